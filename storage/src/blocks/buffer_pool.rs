@@ -138,6 +138,10 @@ impl PendingBuffer {
         self.memory.extend_from_slice(piece);
     }
 
+    pub(crate) fn as_mut_vec(&mut self) -> &mut Vec<u8> {
+        &mut self.memory
+    }
+
     /// Returns the bytes. A pooled buffer is reused when the last reference is dropped.
     #[must_use]
     pub fn finish(self) -> Bytes {

@@ -80,6 +80,10 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.write(set, durability)
     }
 
+    fn encrypt_block(&self, space: Keyspace, index: u64, block: &[u8]) -> Option<Bytes> {
+        self.codec.encrypt_block(space, index, block)
+    }
+
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
         self.inner.with_snapshot(&mut |inner| read(&Encrypted { inner, codec: Arc::clone(&self.codec) }));
     }

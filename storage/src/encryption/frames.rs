@@ -9,7 +9,8 @@
 //!
 //! Each write draws a random salt and numbers its values from zero. So a nonce repeats under a key only if two
 //! writes draw the same 128 bits. No counter is stored or kept in memory, which a crash, a copied directory or a
-//! restored image could reset, and no key encrypts more than one write.
+//! restored image could reset, and no key encrypts more than one write. A large block that its appender encrypts counts as
+//! a write of its own.
 //!
 //! Every frame is authenticated alone, so that one message can be read from a large block. Its associated data has
 //! the value's location and length, so a value cannot be moved or shortened. From store format 5 on, the cipher has the
@@ -17,9 +18,9 @@
 //!
 //! Hot path: one `getrandom` and one key derivation per write; one copy per value.
 
-use std::ops::Range;
+use std::ops::{DerefMut, Range};
 
-use bytes::BytesMut;
+use bytes::BufMut;
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
 use ring::{hkdf, hmac};
 
@@ -129,18 +130,23 @@ impl Encryptor {
     }
 
     /// Appends the encrypted form of a value that is not empty.
-    pub(super) fn encrypt(&mut self, binding: Binding<'_>, value: &[u8], out: &mut BytesMut) {
+    pub(super) fn encrypt(
+        &mut self,
+        binding: Binding<'_>,
+        value: &[u8],
+        out: &mut (impl BufMut + DerefMut<Target = [u8]>),
+    ) {
         let number = self.next_number;
         self.next_number = number.checked_add(1).expect("a write with 2^32 values does not fit in memory");
         binding.write_to(&mut self.associated, value.len(), self.key_name[0] & LINKABLE != 0);
-        out.extend_from_slice(&self.key_name);
-        out.extend_from_slice(&number.to_le_bytes());
+        out.put_slice(&self.key_name);
+        out.put_slice(&number.to_le_bytes());
         for (position, frame) in value.chunks(FRAME_BYTES).enumerate() {
             let start = out.len();
-            out.extend_from_slice(frame);
+            out.put_slice(frame);
             let (nonce, associated) = (nonce(number, position), Aad::from(&self.associated));
             let tag = self.key.seal_in_place_separate_tag(nonce, associated, &mut out[start..]);
-            out.extend_from_slice(tag.expect("a frame is short").as_ref());
+            out.put_slice(tag.expect("a frame is short").as_ref());
         }
     }
 }
@@ -236,6 +242,7 @@ fn nonce(number: u32, position: usize) -> Nonce {
 mod tests {
     use std::collections::BTreeSet;
 
+    use bytes::BytesMut;
     use proptest::prelude::*;
 
     use super::*;

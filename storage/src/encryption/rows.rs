@@ -30,6 +30,8 @@ use crate::version::FORMAT_LINKED_BLOCKS;
 pub(super) const STATE_PREFIX_BYTES: usize = Keyspace::PREFIX_BYTES + 1;
 /// A larger write gets a buffer of its own.
 const RETAINED_BYTES_MAX: usize = 16 << 20;
+/// A smaller block shares the key of its write, because a key of its own takes a system call and a derivation.
+const OWN_KEY_BYTES_MIN: usize = 16 << 10;
 
 pub(super) const fn is_encrypted(table: Table) -> bool {
     match table {
@@ -96,7 +98,7 @@ impl RowCodec {
         let mut named = Vec::new();
         for operation in &mut set.operations {
             match operation {
-                Operation::Put { table, key, value, .. } if is_encrypted(*table) => {
+                Operation::Put { table, key, value, is_encrypted: false, .. } if is_encrypted(*table) => {
                     let (clear, secret) = if *table == Table::State {
                         let name = key.get(STATE_PREFIX_BYTES..).unwrap_or_default();
                         named.clear();
@@ -125,6 +127,17 @@ impl RowCodec {
             }
         }
         Ok(())
+    }
+
+    /// The stored form of a large block, under a key of its own. `None` leaves the block, and any error, to its write.
+    pub(super) fn encrypt_block(&self, space: Keyspace, index: u64, block: &[u8]) -> Option<Bytes> {
+        if block.len() < OWN_KEY_BYTES_MIN || !self.writes_linkable.load(Ordering::Acquire) {
+            return None;
+        }
+        let mut encryptor = Encryptor::linkable(&self.data_key, self.cipher).ok()?;
+        let (key, mut out) = (space.numbered(index), self.memory.buffer(stored_len(block.len())));
+        encryptor.encrypt(Binding { table: Table::Blocks, key: &key, clear: &[] }, block, out.as_mut_vec());
+        Some(out.finish())
     }
 
     fn hash_key(&self, table: Table, key: &mut Bytes, out: &mut BytesMut) {
@@ -178,7 +191,9 @@ fn buffer_bytes(operation: &Operation) -> usize {
         Operation::Put { table: Table::State, key, value, .. } => {
             HASHED_KEY_BYTES + stored_len(4 + key.len() + value.len())
         }
-        Operation::Put { table, value, .. } if is_encrypted(*table) => stored_len(value.len()),
+        Operation::Put { table, value, is_encrypted: false, .. } if is_encrypted(*table) => {
+            stored_len(value.len())
+        }
         Operation::Delete { table: Table::State, .. } => HASHED_KEY_BYTES,
         _ => 0,
     }

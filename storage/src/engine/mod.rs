@@ -50,6 +50,12 @@ pub(crate) trait Engine: View + 'static {
     /// are on stable storage. After an error, the state of the disk is unknown.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
+    /// Encrypts a block ahead of its write, if the store is encrypted and that is worthwhile. The result is valid in every
+    /// generation of the group.
+    fn encrypt_block(&self, _space: Keyspace, _index: u64, _block: &[u8]) -> Option<Bytes> {
+        None
+    }
+
     /// The RocksDB engine behind this one, for what concerns its files.
     fn rocks(&self) -> Option<&rocks::RocksEngine> {
         None
@@ -268,6 +274,8 @@ pub(crate) enum Operation {
         key: Bytes,
         value: Bytes,
         keep: ValueDurability,
+        /// Whether the value is from [`Engine::encrypt_block`].
+        is_encrypted: bool,
     },
     Delete {
         table: Table,
@@ -330,7 +338,13 @@ impl WriteSet {
     ) {
         let key = key.into();
         self.bytes += key.len() + value.len() + 16;
-        self.operations.push(Operation::Put { table, key, value, keep });
+        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: false });
+    }
+
+    pub(crate) fn put_encrypted_block(&mut self, key: Vec<u8>, value: Bytes, keep: ValueDurability) {
+        self.bytes += key.len() + value.len() + 16;
+        let (table, key) = (Table::Blocks, key.into());
+        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: true });
     }
 
     pub(crate) fn link(&mut self, key: Vec<u8>, source: Vec<u8>, place: ValuePointer) {

@@ -4,7 +4,7 @@
 //! replication overlaps with the fsync. The payload of a block is stored once, in `blocks`, and outlives the
 //! entry.
 //!
-//! Hot path: one lock per append, no copy of payloads, one pass over a block for its checksum.
+//! Hot path: one lock per append, no copy of payloads but to encrypt them, one pass over a block for its checksum.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,8 +14,9 @@ use bytes::Bytes;
 use crate::engine::Scan;
 use crate::engine::keys::{self, KeyRange, Table};
 use crate::error::Error;
+use crate::log::encoded::EncodedEntry;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
-use crate::log::group::{Group, LogEntry, LogId, Sync};
+use crate::log::group::{Group, LogEntry, LogId, Sync, encode_log_id};
 use crate::metrics;
 use crate::snapshot::partial;
 use crate::storage::Storage;
@@ -73,18 +74,21 @@ impl EntryLog {
         if !self.storage.queue().try_reserve(bytes) {
             aside(&|| self.storage.queue().reserve(bytes));
         }
+        // After the reservation, so that the queue's capacity also bounds the encrypted copies.
+        let (engine, space) = (self.storage.engine(), self.group.space());
+        let encoded = entries.iter().map(|entry| EncodedEntry::new(engine, space, entry)).collect();
         let mut log = self.group.log.write();
         if let Err(error) = check_contiguous(&self.group, log.last, log.next_index(), &entries) {
             drop(log);
             self.storage.queue().release(bytes);
             return done(Err(error));
         }
-        for entry in &entries {
-            log.push(entry.clone());
-        }
         let mark = if entries.is_empty() { None } else { log.first_mark.take() };
-        let committed = log.take_committed();
-        let work = Work::Append { entries, truncations: log.truncations, committed, mark };
+        for entry in entries {
+            log.push(entry);
+        }
+        let committed = log.take_committed().map(encode_log_id);
+        let work = Work::Append { entries: encoded, truncations: log.truncations, committed, mark };
         // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
         let has_partial_import = log.partial_import.is_some();

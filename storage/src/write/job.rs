@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 
 use crate::engine::keys::HardItem;
 use crate::engine::{Durability, Engine, WriteSet};
 use crate::error::Error;
-use crate::log::group::{Group, LogEntry, LogId, LostSuffix};
+use crate::log::encoded::EncodedEntry;
+use crate::log::group::{Group, LogId, LostSuffix};
 use crate::write::batch::Batch;
 
 /// Called once with the outcome. Runs on the thread that wrote: it must not block and must not write to the
@@ -24,9 +26,10 @@ pub(crate) struct Job {
 
 pub(crate) enum Work {
     Append {
-        entries: Vec<LogEntry>,
+        entries: Vec<EncodedEntry>,
         truncations: u64,
-        committed: Option<LogId>,
+        /// The row of the commit position.
+        committed: Option<Bytes>,
         mark: Option<Mark>,
     },
     Vote {

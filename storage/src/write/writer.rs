@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use parking_lot::Mutex;
 
@@ -24,8 +25,7 @@ use crate::engine::{Durability, Engine, ValueDurability, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint, FailpointSet};
 use crate::gc::erasure;
-use crate::log::entry_row::{EntryRow, kind};
-use crate::log::group::{Group, GroupEntry, LogEntry, LogId, LostSuffix, Sync, encode_log_id};
+use crate::log::group::{Group, GroupEntry, LogId, LostSuffix, Sync, encode_log_id};
 use crate::metrics;
 use crate::snapshot::install::{self, LogTrim};
 use crate::write::job::{Done, Job, Mark, Work};
@@ -125,23 +125,14 @@ impl Writer {
             (Work::Append { entries, truncations, committed, mark }, Some(group)) => {
                 let space = group.space();
                 if let Some(last) = entries.last() {
-                    let bytes = entries.iter().map(LogEntry::memory_bytes).sum();
-                    outcome.effect = Effect::Appended { last: last.id.index, truncations, bytes };
+                    outcome.effect = Effect::Appended { last: last.index, truncations, bytes: outcome.bytes };
                 }
                 let keep = match group.sync() {
                     Sync::Always => ValueDurability::Durable,
                     Sync::Never => ValueDurability::Volatile,
                 };
                 for entry in entries {
-                    set.put(Table::Entries, keys::entry(group.id, entry.id.index), EntryRow::encode(&entry));
-                    if entry.kind == kind::BLOCK {
-                        set.put_with_durability(
-                            Table::Blocks,
-                            space.numbered(entry.id.index),
-                            entry.payload,
-                            keep,
-                        );
-                    }
+                    entry.add_to(set, space, keep);
                 }
                 put_committed(set, group.id, committed);
                 put_mark(set, mark);
@@ -163,7 +154,7 @@ impl Writer {
                 truncate(set, group, from, to);
                 // These indexes will be reused for other entries, which the commit row must not cover.
                 match committed {
-                    Some(_) => put_committed(set, group.id, committed),
+                    Some(id) => put_committed(set, group.id, Some(encode_log_id(id))),
                     None => set.delete(Table::HardState, keys::hard_state(group.id, HardItem::Committed)),
                 }
                 batch.failpoints.add(Failpoint::Truncated);
@@ -182,7 +173,7 @@ impl Writer {
                 }
                 for (id, committed) in committed {
                     if live(id).is_some() {
-                        put_committed(set, id, Some(committed));
+                        put_committed(set, id, Some(encode_log_id(committed)));
                     }
                 }
                 let hooks = rows.resolve(set, |id| live(id).map(|group| group.space()));
@@ -360,9 +351,9 @@ fn delete_all(set: &mut WriteSet, group: GroupId) {
 }
 
 /// Adds the commit position to another write. It is worth persisting, but not worth a write of its own.
-fn put_committed(set: &mut WriteSet, group: GroupId, committed: Option<LogId>) {
-    if let Some(id) = committed {
-        set.put(Table::HardState, keys::hard_state(group, HardItem::Committed), encode_log_id(id));
+fn put_committed(set: &mut WriteSet, group: GroupId, row: Option<Bytes>) {
+    if let Some(row) = row {
+        set.put(Table::HardState, keys::hard_state(group, HardItem::Committed), row);
     }
 }
 
