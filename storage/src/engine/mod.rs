@@ -152,8 +152,8 @@ pub(crate) type Pause<'a> = dyn FnMut(Duration) -> Result<(), Error> + 'a;
 /// How soon [`Engine::move_small_blocks`] should be called again.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum MoveProgress {
-    /// Another batch is due.
-    Behind,
+    /// Another batch is due. The disk took this long for the last write of a move.
+    Behind(Duration),
     /// No batch is due, or the disk is too full.
     Idle,
 }

@@ -19,11 +19,13 @@ use crate::write::job::Work;
 use crate::write::queue::{Queue, closed};
 use crate::write::space::now;
 
-/// The pause between two steps of freeing space or of moving a backlog, which leaves the disk to other I/O.
+/// The pause between two steps of freeing space, and the longest between two due batches. It leaves the disk to other I/O.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// The interval between checks for work. A load that begins meanwhile must not fill a third of the memtables, or its commits
 /// wait for two fsyncs until the move has caught up (broker/design/value-log.md).
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The batches that are moved between two steps of cleaning, which is as much as a step copies.
+const MOVES_PER_STEP_MAX: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Each wipe flushes the memtables and overwrites all new garbage, so frequent secure deletes share one.
 const WIPE_INTERVAL_MIN: Duration = Duration::from_secs(3);
@@ -39,7 +41,10 @@ pub(super) struct ValueUpkeep<'a> {
     /// Whether the store's format has small blocks in the value log.
     moves_small_blocks: bool,
     is_freeing: bool,
+    next_free: Instant,
     next_move: Instant,
+    /// The pause that ends at `next_move`.
+    move_pause: Duration,
     next_rate_check: Instant,
     is_quiet: bool,
     last_cleaning: Pass,
@@ -66,7 +71,9 @@ impl<'a> ValueUpkeep<'a> {
             ends,
             moves_small_blocks: false,
             is_freeing: false,
+            next_free: now(),
             next_move: now(),
+            move_pause: POLL_INTERVAL,
             next_rate_check: now() + INTERVAL,
             is_quiet: false,
             last_cleaning: Pass { ended: now(), worked: Duration::ZERO, removed_segments: 0 },
@@ -106,21 +113,20 @@ impl<'a> ValueUpkeep<'a> {
         }
     }
 
-    fn write(&self, set: WriteSet) -> Result<(), Error> {
-        self.queue.push_watched(None, Work::Moves(set), 0)()
-    }
-
-    fn move_when_due(&mut self) {
+    /// Returns whether it moved a batch, and another is due.
+    fn move_when_due(&mut self) -> bool {
         if now() < self.next_move {
-            return;
+            return false;
         }
         if let Some(Err(error)) = self.engine.rocks().map(RocksEngine::preallocate_wal) {
             // Commits are only slower without it, and report a failing disk themselves.
             tracing::debug!(%error, "failed to preallocate the write-ahead log");
         }
-        let pause = match self.move_small_blocks() {
-            Ok(MoveProgress::Behind) => STEP_PAUSE,
-            Ok(MoveProgress::Idle) => POLL_INTERVAL,
+        let progress = self.move_small_blocks();
+        self.move_pause = match &progress {
+            Ok(MoveProgress::Behind(write_delay)) => STEP_PAUSE.min(*write_delay),
+            // A load that the move has only just caught up with could fill the memtables within a whole interval.
+            Ok(MoveProgress::Idle) => (2 * self.move_pause).clamp(STEP_PAUSE, POLL_INTERVAL),
             // The store has closed, or has logged its failure.
             Err(Error::Failed(_)) => RETRY_INTERVAL,
             Err(error) => {
@@ -128,7 +134,19 @@ impl<'a> ValueUpkeep<'a> {
                 RETRY_INTERVAL
             }
         };
-        self.next_move = now() + pause;
+        self.next_move = now() + self.move_pause;
+        matches!(progress, Ok(MoveProgress::Behind(_)))
+    }
+
+    /// Moves what has become due during a step of cleaning, and returns how long that took.
+    fn move_between_steps(&mut self) -> Duration {
+        let started = now();
+        for _ in 0..MOVES_PER_STEP_MAX {
+            if !self.move_when_due() || self.sleep(self.move_pause).is_err() {
+                break;
+            }
+        }
+        started.elapsed()
     }
 
     fn move_small_blocks(&mut self) -> Result<MoveProgress, Error> {
@@ -137,12 +155,14 @@ impl<'a> ValueUpkeep<'a> {
         if !self.moves_small_blocks {
             return Ok(MoveProgress::Idle);
         }
-        self.engine.move_small_blocks(&mut |set| self.write(set))
+        self.engine.move_small_blocks(&mut |set| write(self.queue, set))
     }
 
     fn clean_when_due(&mut self) {
         let Some(rocks) = self.engine.rocks() else { return };
-        self.free_some(rocks);
+        if now() >= self.next_free {
+            self.free_some(rocks);
+        }
         // Computed each time, so that a disk that fills ends a long pause.
         let pressure = rocks.pressure().unwrap_or(Pressure::NONE);
         let Pass { ended, worked, removed_segments } = self.last_cleaning;
@@ -158,12 +178,19 @@ impl<'a> ValueUpkeep<'a> {
             self.next_rate_check = started + INTERVAL;
             rocks.poll_state_file();
         }
-        let removed_segments =
-            rocks.clean_values(self.is_quiet, &mut |set| self.write(set)).unwrap_or_else(|error| {
-                tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
-                0
-            });
-        self.last_cleaning = Pass { ended: now(), worked: started.elapsed(), removed_segments };
+        let (queue, is_quiet, mut moving) = (self.queue, self.is_quiet, Duration::ZERO);
+        let cleaned = rocks.clean_values(is_quiet, &mut |set| write(queue, set), &mut || {
+            // On a nearly full disk, the pass needs the time and the space.
+            if !pressure.is_urgent() {
+                moving += self.move_between_steps();
+            }
+        });
+        let removed_segments = cleaned.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
+            0
+        });
+        self.last_cleaning =
+            Pass { ended: now(), worked: started.elapsed().saturating_sub(moving), removed_segments };
         self.free_some(rocks);
     }
 
@@ -172,6 +199,7 @@ impl<'a> ValueUpkeep<'a> {
             tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
             false
         });
+        self.next_free = now() + STEP_PAUSE;
     }
 
     /// Serves the wipe requests, if there are any, and returns how long that worked. The other duties continue
@@ -191,9 +219,13 @@ impl<'a> ValueUpkeep<'a> {
             paused += since.elapsed();
             Ok(())
         })?;
-        self.write(requests.completion())?;
+        write(self.queue, requests.completion())?;
         tracing::info!("overwrote securely deleted messages in {:.1?}", started.elapsed());
         metrics::wiped();
         Ok(Some(started.elapsed().saturating_sub(paused)))
     }
+}
+
+fn write(queue: &Queue, set: WriteSet) -> Result<(), Error> {
+    queue.push_watched(None, Work::Moves(set), 0)()
 }

@@ -34,6 +34,7 @@ use self::wipe::{Pins, SegmentMap};
 use crate::blocks::buffer_pool::BufferPool;
 use crate::checksummed::{append_checksum, strip_checksum};
 use crate::failpoints::{self, Failpoint};
+use crate::write::space::now;
 
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
@@ -46,8 +47,8 @@ const SEGMENTS_WANTED: u64 = 8;
 const SEGMENTS_PER_DISK_MIN: u64 = 64;
 /// The size of one write of a paced append. A concurrent fsync waits for all of it.
 const PACED_BYTES: usize = 256 << 10;
-/// The pause between two such writes, in which the commits that have queued up get the disk.
-const PACED_PAUSE: Duration = Duration::from_millis(1);
+/// After such a write, commits get the disk for as long as it took. They need no more than this to get ahead of the next one.
+const PACED_PAUSE_MAX: Duration = Duration::from_millis(1);
 
 /// A pointer to a value in the value log.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -101,6 +102,8 @@ pub(crate) struct ValueLog {
     /// The active segment for copies of values and of inline blocks. Like the others, it is sealed only at the
     /// start of a call, when the pointers to all earlier copies are in the database.
     copies: Mutex<Option<Appender>>,
+    /// How long the last paced write took.
+    write_delay: Mutex<Duration>,
     next_segment: AtomicU64,
     /// Unlinked segments whose space is still to be freed.
     removed: Mutex<Vec<(Arc<Segment>, File)>>,
@@ -162,6 +165,7 @@ impl ValueLog {
             active: Mutex::new(None),
             volatile: Mutex::new(None),
             copies: Mutex::new(None),
+            write_delay: Mutex::new(PACED_PAUSE_MAX),
             next_segment: AtomicU64::new(next_segment),
             removed: Mutex::default(),
             spares: Mutex::default(),
@@ -204,13 +208,19 @@ impl ValueLog {
                 bytes >= PACED_BYTES
             });
             let (piece, rest) = values.split_at(last.map_or(values.len(), |last| last + 1));
+            let started = now();
             places.extend(appender.append(piece)?);
+            *self.write_delay.lock() = started.elapsed();
             if rest.is_empty() {
                 return Ok(places);
             }
             values = rest;
-            std::thread::sleep(PACED_PAUSE);
+            std::thread::sleep(self.write_delay().min(PACED_PAUSE_MAX));
         }
+    }
+
+    pub(crate) fn write_delay(&self) -> Duration {
+        *self.write_delay.lock()
     }
 
     /// The pins that keep values from being overwritten while they are read.

@@ -19,6 +19,8 @@ use crate::write::space::cleaning_reserve;
 const COPY_BYTES: usize = 4 << 20;
 /// The maximum number of pointers per write. Each is looked up while other writes wait.
 const MOVES_PER_WRITE_MAX: usize = 1024;
+/// The pointers that are read in one step.
+const POINTERS_PER_STEP: usize = 4096;
 
 /// Writes changes that need a write of their own.
 type Write<'a> = dyn FnMut(WriteSet) -> Result<(), Error> + 'a;
@@ -26,7 +28,15 @@ type Write<'a> = dyn FnMut(WriteSet) -> Result<(), Error> + 'a;
 impl RocksEngine {
     /// Runs a pass if there may be work, and returns the number of segments that it removed. While there is space, small
     /// amounts are reclaimed only if the store is idle.
-    pub(crate) fn clean_values(&self, is_quiet: bool, write: &mut Write<'_>) -> Result<usize, Error> {
+    ///
+    /// `between` is called between steps, when every copy has its pointer. It may move small blocks: like the writer, that
+    /// appends to no segment that a count has found sealed.
+    pub(crate) fn clean_values(
+        &self,
+        is_quiet: bool,
+        write: &mut Write<'_>,
+        between: &mut dyn FnMut(),
+    ) -> Result<usize, Error> {
         self.fit_segments()?;
         let pressure = self.pressure()?;
         let has_excess = pressure.excess() > 0;
@@ -36,7 +46,7 @@ impl RocksEngine {
         if !self.removed.swap(false, Ordering::Acquire) && !is_shorter && !has_excess {
             return Ok(0);
         }
-        self.clean_some(is_quiet, write).inspect_err(|_| self.request_pass())
+        self.clean_some(is_quiet, write, between).inspect_err(|_| self.request_pass())
     }
 
     /// Frees a little of the space of removed segments, which may stall other I/O for some milliseconds. Returns whether
@@ -73,8 +83,13 @@ impl RocksEngine {
         self.removed.store(true, Ordering::Release);
     }
 
-    fn clean_some(&self, is_quiet: bool, write: &mut Write<'_>) -> Result<usize, Error> {
-        let (census, removed) = self.remove_dead()?;
+    fn clean_some(
+        &self,
+        is_quiet: bool,
+        write: &mut Write<'_>,
+        between: &mut dyn FnMut(),
+    ) -> Result<usize, Error> {
+        let (census, removed) = self.remove_dead(between)?;
         let pressure = self.pressure()?;
         let victims = self.values.victims(&census, pressure);
         if victims.is_empty() {
@@ -88,20 +103,25 @@ impl RocksEngine {
         if !is_quiet && pressure.excess() == 0 && !self.values.has_much_garbage(&census) {
             return Ok(removed);
         }
-        self.move_survivors(&victims, write)?;
+        self.move_survivors(&victims, write, between)?;
         failpoints::reached(Failpoint::ValuesMoved);
-        Ok(removed + self.remove_dead()?.1)
+        Ok(removed + self.remove_dead(between)?.1)
     }
 
     /// Counts the live values, and removes the segments without one. Also returns their number.
-    fn remove_dead(&self) -> Result<(Census, usize), Error> {
+    fn remove_dead(&self, between: &mut dyn FnMut()) -> Result<(Census, usize), Error> {
         let mut census = {
             let _nothing_in_between = self.pointer_lock.lock();
             self.values.seal_full();
             self.values.census()
         };
+        let mut read = 0_usize;
         self.each_pointer(&mut |_, place| {
             census.count(place);
+            read += 1;
+            if read.is_multiple_of(POINTERS_PER_STEP) {
+                between();
+            }
             Ok(())
         })?;
         // After the count, which may itself find that pointers are lost.
@@ -121,17 +141,27 @@ impl RocksEngine {
     }
 
     /// Moves the live values out of the given segments. Values removed meanwhile stay removed.
-    fn move_survivors(&self, victims: &BTreeSet<u64>, write: &mut Write<'_>) -> Result<(), Error> {
+    fn move_survivors(
+        &self,
+        victims: &BTreeSet<u64>,
+        write: &mut Write<'_>,
+        between: &mut dyn FnMut(),
+    ) -> Result<(), Error> {
         let mut survivors: Vec<(Vec<u8>, ValuePointer)> = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut read) = (0, 0_usize);
         self.each_pointer(&mut |key, place| {
             if victims.contains(&place.segment) {
                 bytes += place.len as usize;
                 survivors.push((key.to_vec(), place));
                 if bytes >= COPY_BYTES {
                     bytes = 0;
-                    return self.move_values(std::mem::take(&mut survivors), write);
+                    self.move_values(std::mem::take(&mut survivors), write)?;
+                    between();
                 }
+            }
+            read += 1;
+            if read.is_multiple_of(POINTERS_PER_STEP) {
+                between();
             }
             Ok(())
         })?;

@@ -220,7 +220,11 @@ impl RocksEngine {
         let moved = self.move_due(write);
         self.move_backlog(write).and(moved)?;
         let state = self.inline.state.lock();
-        Ok(if state.is_full() || state.backlog.is_some() { MoveProgress::Behind } else { MoveProgress::Idle })
+        Ok(if state.is_full() || state.backlog.is_some() {
+            MoveProgress::Behind(self.values.write_delay())
+        } else {
+            MoveProgress::Idle
+        })
     }
 
     /// The bytes of live blocks in table files, which a compaction rewrites before it frees anything.

@@ -632,7 +632,7 @@ mod tests {
                 set.delete(Table::Blocks, space.numbered(1));
             }
             engine.write(set, Durability::Ordered).unwrap();
-            engine.clean_values(true, &mut |_| panic!("no value is live")).unwrap();
+            engine.clean_values(true, &mut |_| panic!("no value is live"), &mut || ()).unwrap();
             while engine.free_some().unwrap() {}
 
             let [held, freed] = segments.each_ref().map(|file| file.metadata().unwrap().len());
