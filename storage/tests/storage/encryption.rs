@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::files::{bytes, kinds_containing, wait_until, with_extension};
 use crate::refused::fingerprint;
 use crate::salvage::{copy_of, delete, newest};
-use crate::stream::{GROUP, Stream, append, id, inline, vote, written};
+use crate::stream::{GROUP, Stream, append, block, block_entry, id, inline, vote, written};
 use crate::worker::{die_at, dir};
 
 /// Has no repetitions, so that it survives the compression of table files.
@@ -415,4 +415,23 @@ fn a_secure_delete_overwrites_the_ciphertext() {
     let mut expected = messages();
     expected.remove(1);
     assert!(stream.scan(0) == expected);
+}
+
+#[test]
+fn blocks_that_their_appender_encrypts_share_a_write_with_others_and_are_in_no_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path(), Some(key("one")));
+    storage.require_format(5).unwrap();
+    fill(&storage);
+    let log = |storage: &Arc<Storage>| storage.entry_log(GroupId(19), Sync::Always).unwrap();
+    let blocks = [1, 1100, 900, 20_000, 1].map(|count| block(&[&SECRET.repeat(count)], 1));
+    let entries: Vec<_> = (0..).zip(&blocks).map(|(index, block)| block_entry(index, block)).collect();
+
+    append(&log(&storage), entries.clone()).unwrap();
+    drop(storage);
+
+    assert_unreadable(dir.path());
+    let storage = open(dir.path(), Some(key("one")));
+    assert_filled(&storage);
+    assert!(log(&storage).read(0, 5, usize::MAX).unwrap() == entries);
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use levee_protocol::ids::Seq;
 use levee_storage::{Options, Storage};
@@ -115,4 +116,25 @@ fn a_process_that_dies_while_it_moves_blocks_loses_none() {
         wait_until("all are moved", || kinds_containing(dir.path(), &text(1000)).contains(&"values".into()));
         check(&stream, 1000);
     }
+}
+
+#[test]
+fn blocks_that_are_truncated_and_replaced_while_they_move_do_not_return() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = open(dir.path());
+    stream.storage.require_format(3).unwrap();
+    let stale = block(&[&text(0)], 1);
+
+    for last in (50..=1500).step_by(50) {
+        publish(&mut stream, 50);
+        // Enough for a batch, so that a move is due.
+        append(&stream.log, (last..last + 600).map(|index| block_entry(index, &stale)).collect()).unwrap();
+        std::thread::sleep(Duration::from_millis(last / 50));
+        stream.log.truncate_after(Some(last - 1)).unwrap();
+    }
+
+    wait_until("blocks are moved", || bytes(dir.path(), "values") > 1 << 20);
+    check(&stream, 1500);
+    drop(stream);
+    check(&open(dir.path()), 1500);
 }
