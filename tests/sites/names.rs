@@ -106,10 +106,13 @@ async fn two_writers_without_an_order_are_an_error_in_both_sites_until_one_rejoi
 #[tokio::test]
 async fn a_stream_in_place_of_a_standby_is_an_error_until_the_operator_frees_the_name() -> Result<()> {
     let sites = Sites::linked(1, 1).await?;
-    let (_, west) = protected(&sites, "O").await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    Stream::origin(&east, "P", json!({ "metadata": { "levee.partitions": "2" } })).await?;
+    run(&sites.west, "site protect --from east --stream P --yes").await?;
 
-    west.api("STREAM.DELETE", Value::Null).await?;
-    Stream::origin(&west.client, "O", json!({})).await?;
+    Stream::named(&west, "P").api("STREAM.DELETE", Value::Null).await?;
+    // Without partitions, so that no stream of east has exactly its name.
+    Stream::origin(&west, "P", json!({})).await?;
 
     for site in [&sites.east, &sites.west] {
         assert_ne!(prints(site, &["site", "status"], "both sites accept writes").await?, Some(0));

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::feed::writers::Holding;
+use levee_broker_core::meta::MetaMachine;
+use levee_broker_core::meta::protected::ProtectedName;
 use levee_meta::remote_request::{REQUEST_TIMEOUT, request_as_server};
 use levee_meta::server::Server;
 use levee_protocol::api::site::{IMPORT_SITE, Replication};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
+use levee_protocol::topic::{partition_name, split_partition_name};
 use serde::{Deserialize, Serialize};
 
 use crate::replication::Replicator;
@@ -87,15 +90,18 @@ async fn report(
     account: &AccountName,
     (name, is_protected): (&str, bool),
 ) -> Report {
-    let mut report = replicator.host.nodes.meta().read(|meta| {
-        let stream = StreamName::parse(name).ok().and_then(|name| meta.stream(account, &name));
+    let (holder, mut report) = replicator.host.nodes.meta().read(|meta| {
+        let find = |name: &str| StreamName::parse(name).ok().and_then(|name| meta.stream(account, &name));
+        let stream = find(name);
+        let holder = stream.or_else(|| find(&other_form(name)?)).map(|holder| &holder.config);
         let followed = stream.and_then(|stream| stream.config.standby_of());
         // The record may not show yet that the site has yielded.
-        let record =
-            meta.protected_name(account, name).filter(|_| followed.is_none_or(|site| site == IMPORT_SITE));
+        let has_yielded =
+            holder.and_then(|config| config.standby_of()).is_some_and(|site| site != IMPORT_SITE);
+        let record = record_of(meta, account, name).filter(|_| !has_yielded);
         let origins = stream.into_iter().flat_map(|stream| stream.config.origins());
         let writer = record.filter(|record| record.tenure.is_some()).map(|record| record.group);
-        Report {
+        let report = Report {
             exists: stream.is_some(),
             is_standby: followed.is_some(),
             is_unknown: false,
@@ -105,14 +111,32 @@ async fn report(
                 .map(|origin| origin.name.clone())
                 .collect(),
             deleted_group: writer.filter(|group| meta.stream_of_group(GroupId(*group)).is_none()),
-        }
+        };
+        (holder.filter(|config| config.standby_of().is_none()).map(|config| config.name.clone()), report)
     });
-    if report.exists && !report.is_standby && (is_protected || report.holding.is_protected()) {
-        let info = replicator.api.request::<Replication>(account, (Endpoint::SiteInfo, name), &());
+    if let Some(name) = holder.filter(|_| is_protected || report.holding.is_protected()) {
+        let info = replicator.api.request::<Replication>(account, (Endpoint::SiteInfo, name.as_str()), &());
         match tokio::time::timeout(STREAM_TIMEOUT, info).await {
             Ok(Ok(state)) => report.holding = Holding::new(&state, report.holding.former.as_ref()),
             Ok(Err(_)) | Err(_) => report.is_unknown = true,
         }
     }
     report
+}
+
+/// The record of a name, or else that of its [other form](other_form).
+pub(super) fn record_of<'a>(
+    meta: &'a MetaMachine,
+    account: &AccountName,
+    name: &str,
+) -> Option<&'a ProtectedName> {
+    meta.protected_name(account, name).or_else(|| meta.protected_name(account, &other_form(name)?))
+}
+
+/// To its clients, a stream has one name with and without partitions. So a single stream is compared with a first partition.
+fn other_form(name: &str) -> Option<String> {
+    match split_partition_name(name) {
+        Some((stream, index)) => (index == 0).then(|| stream.to_owned()),
+        None => Some(partition_name(name, 0)),
+    }
 }

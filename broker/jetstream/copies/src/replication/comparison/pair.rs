@@ -15,7 +15,7 @@ use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::ids::{AccountName, ConsumerName};
 use levee_replica::stream::{LeaderHandle, Replica};
 
-use crate::replication::names::{Report, Reports, Request};
+use crate::replication::names::{Report, Reports, Request, record_of};
 use crate::replication::{Replicator, RoleTasks, STREAM_NOT_FOUND, describe, fencing};
 
 /// What the operator must resolve between a stream and another site.
@@ -264,7 +264,7 @@ impl Pair {
 }
 
 fn holding(server: &Server, stream: &StreamAssignment, state: &Replication) -> Holding {
-    server.nodes.meta().read(|meta| Holding::new(state, meta.protected_name(&stream.account, &state.stream)))
+    server.nodes.meta().read(|meta| Holding::new(state, record_of(meta, &stream.account, &state.stream)))
 }
 
 fn if_found(response: Result<Replication, ApiError>) -> Result<Option<Replication>, ApiError> {
