@@ -71,7 +71,7 @@ class Application:
         streams = await self.read(site)
         for name in names:
             if name in streams and await self.change(site, f"STREAM.{verb}.{name}"):
-                self.owed[name] -= self.resolve(held(streams, name))
+                self.owed[name.partition("_DIVERGED_")[0]] -= self.resolve(held(streams, name))
 
     async def change(self, site, endpoint, body=None):
         error = (await self.sites.api(site, endpoint, body)).get("error")

@@ -19,6 +19,7 @@ PAUSE = 3
 ADVICE_ROUNDS = 4
 COMMAND = re.compile(r"levee site (rejoin|promote|protect)(?: --from (east|west))?")
 REPEATS = "since then a second time"
+IN_THE_WAY = re.compile(r"the stream (\S+) of an earlier rejoin still exists")
 DELETION = re.compile(r"delete (the standby|it)\b", re.IGNORECASE)
 
 
@@ -308,6 +309,10 @@ class Operator:
                 return
             is_done, output = await self.command(site, command, name)
             if is_done:
+                return
+            if earlier := IN_THE_WAY.search(output):
+                # Its messages were set aside, and the advice has the operator save them.
+                await self.application.remove(site, "DELETE", [earlier[1]])
                 return
             texts.append((site, output))
 

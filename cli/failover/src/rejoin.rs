@@ -67,8 +67,11 @@ impl<'a> Plan<'a> {
 
 fn work(local: Option<&Replication>, remote: Option<&Replication>, (here, from): (&str, &str)) -> Work {
     let Some(remote) = remote else {
-        let advice =
-            if local.is_some() { "; delete it here too, or keep it with `levee site promote`" } else { "" };
+        let advice = if local.is_some() {
+            "; save what you need of it and delete it here too, or keep it with `levee site promote`"
+        } else {
+            ""
+        };
         return Work::Impossible(format!("{from} has no such stream{advice}"));
     };
     match (local, remote.role) {

@@ -103,7 +103,7 @@ impl MetaMachine {
     ) -> Result<(), ApiError> {
         if self.stream(account, name).is_some() {
             return Err(ApiError::replication_refused(format_args!(
-                "the stream {name} of an earlier rejoin still exists; delete it first"
+                "the stream {name} of an earlier rejoin still exists; save what you need of that stream, and delete it first"
             )));
         }
         Ok(())
