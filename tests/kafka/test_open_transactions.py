@@ -5,12 +5,13 @@ import json
 import signal
 
 import pytest
-from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from support.brokers import until
 from support.harness import TIMEOUT
 from support.kafka_clients import Kafka, refused, result, take, values
 from support.kafka_nodes import http
 from test_transactions import Librdkafka, opened
+from wire import Wire, coordinator, leader
 
 
 def writer(kafka, name):
@@ -173,7 +174,7 @@ def test_a_reader_of_committed_records_has_no_lag_after_an_abort_or_a_purge(node
 
 
 def test_neither_a_size_limit_nor_a_truncation_removes_a_part_of_a_transaction(node, kafka, name):
-    kafka.create(name, retention_bytes=2000)
+    node.create(name, subjects=[name], max_bytes=2000)
     kafka.produce(name, [("k", "before")])
     transaction = opened(writer(kafka, name), name, [("k", "debit")])
     kafka.produce(name, [("k", "x" * 1000)] * 10)
@@ -187,7 +188,9 @@ def test_neither_a_size_limit_nor_a_truncation_removes_a_part_of_a_transaction(n
 
 
 @pytest.mark.slow
-def test_a_stream_that_holds_back_too_much_takes_only_the_rest_of_its_transaction(node, kafka, name):
+def test_a_stream_that_holds_back_too_much_refuses_plain_writers_and_then_later_transactions(
+    cluster, node, kafka, name
+):
     node.create(name, subjects=[name, f"{name}.>"], max_bytes=2_000_000)
     consumer(node, name, "c", filter_subject=name)
     transaction = opened(writer(kafka, name), name, [("k", "debit")])
@@ -195,6 +198,11 @@ def test_a_stream_that_holds_back_too_much_takes_only_the_rest_of_its_transactio
     responses = [node.request(f"{name}.bulk", bytes(1_000_000)) for _ in range(69)]
     assert ["error" in response for response in responses] == [False] * 68 + [True]
     assert "open transaction" in responses[-1]["error"]["description"]
+    later, wire = writer(kafka, f"{name}-later"), Wire(leader(cluster, name))
+    for _ in range(37):
+        send(later, name, [on(f"{name}.bulk", bytes(900_000))] * 2).commit()
+    producer = until(lambda: Wire(coordinator(cluster)).init(f"{name}-last"))
+    assert wire.write(f"{name}-last", name, producer) == KafkaError.KAFKA_STORAGE_ERROR
     transaction.send(name, [("k", "credit")])
     transaction.commit()
 

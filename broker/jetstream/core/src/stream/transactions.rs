@@ -218,8 +218,8 @@ impl StreamMachine {
         }
     }
 
-    /// The settings for a run that the size limits must not refuse: a free one, or one of the transaction for whose end an overfull
-    /// stream waits. `None` if the stream's own apply.
+    /// The settings for a run that the size limits must not refuse: a free one, or one of a transaction that an overfull
+    /// stream still takes. `None` if the stream's own apply.
     pub(super) fn lifted_for(
         &self,
         settings: &Settings,
@@ -229,8 +229,10 @@ impl StreamMachine {
         let is_lifted = if self.level >= FeatureLevel::V5 && claim.subject == FREE_RUN {
             settings.limits.refuse_when_full()
         } else {
-            settings.limits.is_overfull(&self.messages)
-                && self.open_transactions().next().map(|oldest| oldest.id) == ticket.map(|ticket| ticket.id)
+            ticket.filter(|_| settings.limits.is_overfull(&self.messages)).is_some_and(|ticket| {
+                !settings.limits.is_overfull_for_transactions(&self.messages)
+                    || self.open_transactions().next().is_some_and(|oldest| oldest.id == ticket.id)
+            })
         };
         is_lifted.then(|| Settings { limits: settings.limits.lifted(), ..settings.clone() })
     }

@@ -78,12 +78,16 @@ impl Limits {
         self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some()
     }
 
-    /// Whether an open transaction keeps so much from being evicted that other writers must wait for its end.
+    /// Whether an open transaction keeps so much from being evicted that writers without one must wait for its end.
     #[inline]
     pub(crate) fn is_overfull(&self, messages: &Messages) -> bool {
-        messages.transactions.first_held_open().is_some_and(|open| open <= messages.first)
-            && messages.bytes.saturating_sub(messages.transactions.totals().bytes) > HELD_BYTES_MIN
-            && self.doubled().are_exceeded(messages)
+        holds_back_over(messages, HELD_BYTES_MIN) && self.doubled().are_exceeded(messages)
+    }
+
+    /// Whether later transactions must wait too. They get twice the room, because two of them can each be the oldest in one
+    /// partition, and would then wait for each other.
+    pub(crate) fn is_overfull_for_transactions(&self, messages: &Messages) -> bool {
+        holds_back_over(messages, 2 * HELD_BYTES_MIN) && self.doubled().is_overfull(messages)
     }
 
     /// Whether the subject index should track every message of each subject.
@@ -283,6 +287,13 @@ impl Limits {
     pub(crate) fn take_surplus(surplus: &mut BTreeMap<Box<[u8]>, u64>, subject: &[u8]) -> bool {
         surplus.get_mut(subject).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
     }
+}
+
+/// Whether all messages are behind an open transaction, and the committed ones exceed `bytes`.
+#[inline]
+fn holds_back_over(messages: &Messages, bytes: u64) -> bool {
+    messages.transactions.first_held_open().is_some_and(|open| open <= messages.first)
+        && messages.bytes.saturating_sub(messages.transactions.totals().bytes) > bytes
 }
 
 #[cfg(test)]
