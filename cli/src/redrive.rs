@@ -102,18 +102,18 @@ impl Redrive {
         let client = connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
         let stream = stream.with_context(|| format!("stream {}", self.stream))?;
-        let mut parts = match stream.config.is_partitioned() {
-            true => client.partitions(&stream.config).await.context("get the infos of its partitions")?,
-            false => Vec::new(),
+        let (parts, unreached) = match stream.config.is_partitioned() {
+            true => client
+                .reachable_partitions(&stream.config)
+                .await
+                .context("get the infos of its partitions")?,
+            false => (vec![stream.clone()], Vec::new()),
         };
         ensure!(
-            parts.is_empty() || (self.first <= 1 && self.last.is_none()),
+            !stream.config.is_partitioned() || (self.first <= 1 && self.last.is_none()),
             "each partition has its own sequences; with --first or --last, name one, such as {}~0",
             self.stream
         );
-        if parts.is_empty() {
-            parts.push(stream.clone());
-        }
         let mut run = Run {
             options: self,
             stream,
@@ -146,7 +146,13 @@ impl Redrive {
         result.with_context(|| match run.last_handled {
             Some(seq) => format!("stopped after sequence {seq}{place}; run the command again to continue"),
             None => format!("stopped at the first dead letter{place}; run the command again to continue"),
-        })
+        })?;
+        ensure!(
+            unreached.is_empty(),
+            "these partitions are unavailable, so run the command again later: {}",
+            unreached.join(", ")
+        );
+        Ok(())
     }
 }
 

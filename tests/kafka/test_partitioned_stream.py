@@ -197,7 +197,7 @@ def test_commands_take_the_name_of_the_stream(alone, name):
 
 
 @pytest.mark.slow
-def test_a_purge_covers_the_reachable_partitions_and_names_the_others(servers):
+def test_a_purge_and_a_redrive_cover_the_reachable_partitions_and_name_the_others(servers, capsys):
     cluster = servers.start(3)
     node = next(node for node in cluster if node.name == node.get("/jsz")["meta_cluster"]["leader"])
     Kafka(cluster).create("logs", 3, 1)
@@ -205,9 +205,12 @@ def test_a_purge_covers_the_reachable_partitions_and_names_the_others(servers):
     homes = {name: node.leader(name, cluster) for name in node.names("logs")}
     next(home for home in homes.values() if home is not node).kill()
 
+    summary, complaint = node.levee("redrive", "logs", expect=1), capsys.readouterr().out
     description = node.refusal("STREAM.PURGE.logs")["description"]
 
+    assert f"{sum(home.running for home in homes.values())} skipped" in summary, complaint
     for name, home in homes.items():
+        assert (name in complaint.splitlines()[-1]) != home.running, complaint
         assert (name in description) != home.running, description
         assert not home.running or node.count(name) == 0
 

@@ -1,6 +1,6 @@
 //! Lists that take several pages.
 
-use levee_protocol::api::{Call, ConsumerInfo, NamesRequest, StreamConfig, StreamInfo, call};
+use levee_protocol::api::{Call, ConsumerInfo, NamesRequest, StreamConfig, StreamInfo, call, code};
 use levee_protocol::topic::partition_name;
 
 use crate::{Client, Error};
@@ -33,12 +33,27 @@ impl Client {
 
     /// The existing partitions of the stream that has this configuration, by index. None if it is a plain stream.
     pub async fn partitions(&self, config: &StreamConfig) -> Result<Vec<StreamInfo>, Error> {
-        let mut partitions = Vec::new();
+        let (partitions, unreached) = self.reachable_partitions(config).await?;
+        if unreached.is_empty() { Ok(partitions) } else { Err(Error::Incomplete(unreached)) }
+    }
+
+    /// Those of [`Self::partitions`] that respond, and the names of the others.
+    #[doc(hidden)]
+    pub async fn reachable_partitions(
+        &self,
+        config: &StreamConfig,
+    ) -> Result<(Vec<StreamInfo>, Vec<String>), Error> {
+        let (mut partitions, mut unreached) = (Vec::new(), Vec::new());
         for index in (0..config.partition_count()).filter(|_| config.partition_count() > 1) {
-            partitions
-                .extend(self.find(call::stream_info(&partition_name(config.whole_name(), index))).await?);
+            let name = partition_name(config.whole_name(), index);
+            match self.find(call::stream_info(&name)).await {
+                Err(error) if error.has_code(code::STREAM_OFFLINE) || error.has_code(code::NOT_AVAILABLE) => {
+                    unreached.push(name)
+                }
+                info => partitions.extend(info?),
+            }
         }
-        Ok(partitions)
+        Ok((partitions, unreached))
     }
 
     /// All consumers of a stream, sorted by name. Fails if one of them has no leader.
