@@ -227,7 +227,9 @@ fn impossible_key(led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
             })
         })
     })?;
-    Some(kinds::SETTING_INEFFECTIVE.of(stream.clone(), cause))
+    // All partitions have the setting, so their problems merge into one.
+    let whole = Some(led.replica.assignment().config.whole_name().to_owned());
+    Some(kinds::SETTING_INEFFECTIVE.of(Affected { stream: whole, ..stream.clone() }, cause))
 }
 
 /// Names the first consumer of a stream whose dead letters are refused.
