@@ -154,6 +154,10 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
         let _ = ends.updates.send(Update::default().encode_to_vec().into()).await;
         return Ended::Closed;
     }
+    if position.is_some() {
+        // The comparison records that the name is protected, which must outlast the standby.
+        replicator.shared.due.add(led.replica.group_id());
+    }
     let (name, request) = (subscribe.request.stream.clone(), subscribe.request.clone());
     let sender = match led.replica.read(|machine, _| FeedSender::new(machine, subscribe)) {
         Ok(sender) => sender.sharing(&replicator.shared.copy_budget),
