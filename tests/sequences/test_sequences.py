@@ -22,6 +22,7 @@ IN_THE_SIMULATION = [
     "cut-restore",
     "promote-old_disk",
     "purge-cut-undo",
+    "purge-restore-promote",
     "restore_one-promote",
     "switchover-old_standby_disk",
     "switchover-switchover-restore",

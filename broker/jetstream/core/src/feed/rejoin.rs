@@ -51,6 +51,10 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
             "this site is at epoch {own} and site {site} at {theirs}; rejoin there instead"
         ));
     }
+    // A restore that the other site has missed may have brought back what that site has removed, at any sequence.
+    if own.is_restored_since(theirs) && origin.messages < origin.last_seq {
+        return Ok((Rejoin::Rebuild, 0));
+    }
     let common_seq = verdict.resume_after(local.last_seq);
     if let Some(seq) = local.before_missed_commits(origin) {
         return Ok((Rejoin::Rebuild, common_seq.min(seq)));
