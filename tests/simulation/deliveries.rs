@@ -626,11 +626,10 @@ impl IncarnationRecord {
         }
         let skipped = (before.1.next().0..=delivered.1.0).map(Seq).find(|seq| {
             let wanted = expiry.deliverable(model, *seq).is_some_and(|message| self.wants(&message.subject));
-            let known = if self.may_commit_first() {
-                self.log.attempts.contains_key(seq) || self.log.passed.contains(seq)
-            } else {
-                self.sent.contains(seq)
-            };
+            let is_logged = self.log.attempts.contains_key(seq) || self.log.passed.contains(seq);
+            // A leader accepts the ack of a delivery that its predecessor sent and never logged.
+            let known =
+                (self.may_commit_first() && is_logged) || (!self.is_keyed() && self.sent.contains(seq));
             wanted && !known
         });
         if let Some(seq) = skipped {
