@@ -286,8 +286,8 @@ impl StreamMachine {
         let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
         self.remove_aborted(&reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
-        if !settings.limits.are_exceeded(&self.messages) {
-            // All that was released fits, so the limits stay exact.
+        if self.messages.transactions.is_empty() && !settings.limits.are_exceeded(&self.messages) {
+            // All that was released fits, and no open record is yet to count, so the limits stay exact.
             self.messages.transactions.holds.size.clear();
         }
         let mut outcome = Outcome::removed(removals, reply);

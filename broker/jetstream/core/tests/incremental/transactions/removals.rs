@@ -55,6 +55,20 @@ fn a_size_limit_waits_until_readers_have_had_time_to_get_a_transaction() {
 }
 
 #[test]
+fn a_commit_evicts_nothing_of_a_transaction_that_it_has_held_back() {
+    let mut stream = limited(4);
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    stream.append(id(2, 0, 0), &["s.b"; 2]).unwrap();
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    stream.publish("s.b");
+
+    stream.end(id(1, 0, 0), Verdict::Commit);
+    stream.end(id(2, 0, 0), Verdict::Commit);
+
+    assert_eq!(stream.readable("s.a"), [1, 4]);
+}
+
+#[test]
 fn a_size_limit_stays_exact_while_transactions_fit_into_it() {
     let mut stream = limited(2);
 
