@@ -81,6 +81,30 @@ def test_only_an_administrators_import_of_offsets_may_publish_to_the_stream_of_g
     assert kafka.committed(name) == {}
 
 
+def test_a_publish_from_another_account_erases_no_offset(servers):
+    accounts = """
+        no_auth_user: bob
+        accounts {
+          A { users [{ user: ann, password: pw }], exports [{ stream: "$KAFKA.>" }] }
+          B { jetstream: enabled, users [{ user: bob, password: pw }]
+              imports [{ stream: { account: A, subject: "$KAFKA.>" } }] }
+        }
+    """
+    (node,) = servers.start(top=accounts)
+    kafka = Kafka([coordinator([node])])
+    kafka.create("t", 2)
+    kafka.commit("g", "t", {0: 1, 1: 1})
+
+    async def erase(client):
+        await client.publish("$KAFKA.offset.g.t.0")
+        await client.flush()
+
+    node.with_nats(erase, "ann")
+    node.publish("$KAFKA.offset.g.t.1")
+
+    assert kafka.committed("g") == {0: 1}
+
+
 def test_produce_checks_order_fencing_and_the_transactional_id_as_kafka_does(node, kafka, name):
     kafka.create(name)
     wire = Wire(leader([node], name))

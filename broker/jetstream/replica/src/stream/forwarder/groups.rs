@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use levee_protocol::ids::GroupId;
 use levee_protocol::topic::{GROUPS_STREAM, groups};
-use levee_router::{ClientInfo, Inbound, Sink, SinkId};
+use levee_router::{ClientInfo, Inbound, RequestOrigin, Sink, SinkId};
 
 use crate::stream::forwarder::Forwarder;
 
@@ -21,8 +21,10 @@ impl Sink for GroupsSink {
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        // A message from another account has no user here whose permissions could be checked.
+        let is_connected = matches!(from.origin(), RequestOrigin::Connection(_));
         let (items, refused): (Vec<_>, Vec<_>) = batch.items.iter().copied().partition(|item| {
-            from.may_request() && groups::may_import(batch.subject(item), from.permissions.as_deref())
+            is_connected && groups::may_import(batch.subject(item), from.permissions.as_deref())
         });
         let refused = Inbound { chunk: batch.chunk.clone(), items: refused };
         self.forwarder.answer_error(&from.account, self.group, &refused, &groups::refusal());
