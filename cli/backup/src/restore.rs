@@ -205,7 +205,7 @@ impl Run<'_> {
             let text = "the backup could not read its gateway resources, so they go back to an earlier one";
             plan.questions.push((String::new(), text.to_owned()));
         }
-        let discarded = discards::count(&api, &target, &plan).await?;
+        let discarded = discards::count((&api, self.repository), &target, &mut plan).await?;
         Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 

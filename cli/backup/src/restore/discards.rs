@@ -1,49 +1,125 @@
 //! Counts the live messages that a restore deletes and does not bring back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::CutHead;
 use levee_protocol::api::call;
-use levee_protocol::api::site::InfoRequest;
+use levee_protocol::api::site::inventory::{Inventory, RANGES_MAX, RangeDigest};
+use levee_protocol::feed::Runs;
 use levee_protocol::topic::partition_name;
 
 use super::plan::Plan;
+use super::saved::Saved;
 use super::target::{Existing, Target};
 use super::{histories, keep};
-use crate::Error;
 use crate::cluster::Api;
-use crate::format::family_name;
+use crate::format::{self, Segment, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
+use crate::{Error, Repository};
 
-/// The count for each stream that is replaced.
-pub(super) async fn count(api: &Api, target: &Target, plan: &Plan) -> Result<BTreeMap<String, u64>, Error> {
+const OTHER_MESSAGES: &str = "it has other messages than the backup under the same sequences, as after a start from an older \
+    disk; a standby, mirror or source that is not restored with it would miss restored messages, so save what you need of those \
+    and create them again, or restore a copy with --as";
+
+/// What a restore deletes of one stream or partition.
+#[derive(Default)]
+struct Discarded {
+    messages: u64,
+    /// Its messages contradict its lineage.
+    are_others: bool,
+}
+
+/// The count for each stream that is replaced. Adds a question to the plan if a stream's lineage proves wrong.
+pub(super) async fn count(
+    (api, repository): (&Api, &Repository),
+    target: &Target,
+    plan: &mut Plan,
+) -> Result<BTreeMap<String, u64>, Error> {
+    let (planned, mut sums, mut questions) = (&*plan, BTreeMap::new(), BTreeSet::new());
     let replaced =
-        plan.replaced().into_iter().flat_map(|unit| target.named(unit).map(move |old| (unit, old)));
+        planned.replaced().into_iter().flat_map(|unit| target.named(unit).map(move |old| (unit, old)));
     let counts = futures::stream::iter(replaced)
-        .map(async |(unit, old)| of_stream(api, old, plan).await.map(|count| (unit, count)));
-    let mut sums = BTreeMap::new();
+        .map(async |(unit, old)| of_stream((api, repository), old, planned).await.map(|count| (unit, count)));
     for (unit, count) in counts.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
-        *sums.entry(unit.to_owned()).or_default() += count;
+        *sums.entry(unit.to_owned()).or_default() += count.messages;
+        if count.are_others {
+            questions.insert((unit.to_owned(), OTHER_MESSAGES.to_owned()));
+        }
     }
+    plan.questions.extend(questions);
     Ok(sums)
 }
 
-async fn of_stream(api: &Api, old: &Existing, plan: &Plan) -> Result<u64, Error> {
-    let (name, Ok(state)) = (old.config.name.as_str(), &old.state) else { return Ok(0) };
+async fn of_stream(
+    (api, repository): (&Api, &Repository),
+    old: &Existing,
+    plan: &Plan,
+) -> Result<Discarded, Error> {
+    let (name, Ok(state)) = (old.config.name.as_str(), &old.state) else { return Ok(Discarded::default()) };
+    let all = Discarded { messages: state.messages, are_others: false };
     // A stream that gets partitions continues as the first of them.
     let step =
         [name, family_name(name), &partition_name(name, 0)].into_iter().find_map(|name| plan.steps.get(name));
     let both = step.map(|step| &step.saved).zip(state.lineage.as_ref());
     let Some((saved, lineage)) = both.filter(|(saved, lineage)| histories::is_of(&saved.cut.head, lineage))
     else {
-        return Ok(state.messages);
+        return Ok(all);
     };
     let restored = CutHead { last_seq: saved.last_seq, ..saved.cut.head.clone() };
-    let request =
-        InfoRequest { after_seq: histories::shared_seq(&restored, lineage), ..InfoRequest::default() };
-    let counted = keep(name, api.call(call::site_info(name, &request)).await)?.1;
-    // After an earlier restore, it can also have older messages that this backup lacks.
-    Ok(counted
-        .map_or(state.messages, |live| live.messages_after.max(live.messages.saturating_sub(saved.messages))))
+    let shared = histories::shared_seq(&restored, lineage);
+    // Only another history can have brought back what was removed before the backup.
+    let mut gaps = Runs::default();
+    if shared > 0 && lineage.history().id() != restored.lineage.history().id() {
+        let Ok(found) = keep(name, gaps_of(repository, saved, shared).await)?.1 else { return Ok(all) };
+        gaps = found;
+    }
+    let sample = segment_near(saved, shared.min(state.last_seq));
+    let spans = sample.map(|segment| (segment.last, segment.last)).into_iter().chain(gaps.iter());
+    let edges = spans.flat_map(|(first, last)| [first.saturating_sub(1), last]).take(RANGES_MAX - 1);
+    let ends: BTreeSet<u64> = edges.filter(|end| (1..shared).contains(end)).chain([shared]).collect();
+    let ranges = ends.into_iter().map(|last| RangeDigest { last, ..RangeDigest::default() }).collect();
+    let like = Inventory { last_seq: shared, ranges, ..Inventory::default() };
+    let Ok(live) = keep(name, api.call(call::site_inventory(name, Some(&like))).await)?.1 else {
+        return Ok(all);
+    };
+    if sample.is_some_and(|segment| contradicts(&live, segment)) {
+        return Ok(Discarded { are_others: true, ..all });
+    }
+    // It ends before a backup of its own history, so it may be another copy of the store, with earlier messages of its own.
+    if live.last_seq < shared {
+        return Ok(all);
+    }
+    // The last range takes all further gaps, and may count too many.
+    let (mut messages, mut first) = (live.messages_after, 1);
+    for range in &live.ranges {
+        messages += range.messages.min(format::within(&gaps, first, range.last).count());
+        first = range.last.saturating_add(1);
+    }
+    Ok(Discarded { messages: messages.max(live.messages.saturating_sub(saved.messages)), ..all })
+}
+
+/// The sequences up to `last` for which the backup has no message.
+async fn gaps_of(repository: &Repository, saved: &Saved, last: u64) -> Result<Runs, Error> {
+    let mut live = Vec::new();
+    for piece in &saved.pieces {
+        live.extend(piece.among(&repository.live(&piece.segment).await?).iter());
+    }
+    Ok(std::iter::once((1, last)).collect::<Runs>().without(&live.into_iter().collect::<Runs>()))
+}
+
+/// Of the segments that are restored to their end: the first that reaches `seq`, or else the last.
+fn segment_near(saved: &Saved, seq: u64) -> Option<&Segment> {
+    let whole =
+        || saved.pieces.iter().filter(|piece| piece.segment.last <= piece.to).map(|piece| &piece.segment);
+    whole().find(|segment| segment.last >= seq).or_else(|| whole().next_back())
+}
+
+/// Whether the stream has a message of another time at the segment's end, or a later one before it. Times ascend in a history.
+fn contradicts(live: &Inventory, segment: &Segment) -> bool {
+    live.ranges.iter().filter(|range| range.last <= segment.last).any(|range| {
+        range.newest.is_some_and(|time| {
+            time > segment.newest || (time < segment.newest && range.last == segment.last)
+        })
+    })
 }
