@@ -55,6 +55,8 @@ pub(super) struct Plan {
     pub(super) flow: Flow,
     /// The last sequence of each stream that goes back to the backup, now or later.
     pub(super) ends: BTreeMap<String, u64>,
+    /// The streams that are restored to a time, each with the key of a source whose origin had kept its history until then.
+    pub(super) unforked_sources: BTreeSet<(String, String)>,
     /// What the operator should know of a stream, or with an empty name of the account.
     pub(super) notices: Vec<(String, String)>,
     /// What the operator must accept.

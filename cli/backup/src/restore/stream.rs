@@ -92,9 +92,20 @@ impl Run<'_> {
         // The keys of a source's earlier positions begin with a space.
         let earlier =
             head.sources.iter().filter(|one| one.key.starts_with(' ') && saved.last_seq >= head.last_seq);
+        // A position without a witness is of no use once it is given up. The time of the restore bounds the witness, which is
+        // enough for an earlier position, so it also becomes the last of those.
+        let is_bounded = |one: &SourcePosition| {
+            one.witness == 0
+                && account.plan.unforked_sources.contains(&(saved.config.name.clone(), one.key.clone()))
+        };
+        let bounded = sources.clone().filter(is_bounded).map(|one| SourcePosition {
+            key: format!(" 7 {}", one.key),
+            witness: self.point.time(),
+            ..one
+        });
         let changes = Changes {
             origin: Some(origin_state(step, &saved.config)),
-            sources: sources.chain(mirrored).chain(earlier.cloned()).collect(),
+            sources: sources.chain(mirrored).chain(earlier.cloned()).chain(bounded).collect(),
             schedules: head.schedules,
             last_msg_id: head.last_msg_id.clone().filter(|_| saved.last_seq == head.last_seq),
             ..Changes::default()

@@ -13,7 +13,8 @@ use super::mirror::{Origin, Sources};
 /// How many a source keeps. It repeats the messages of a history that it has left before those.
 const EARLIER_MAX: usize = 8;
 
-/// The keys of a source's earlier positions, the latest first. No stream's name begins with a space.
+/// The keys of a source's earlier positions, the latest first. No stream's name begins with a space. Backups have these keys,
+/// and a restore writes the last.
 fn keys(source: &str) -> impl Iterator<Item = String> {
     (0..EARLIER_MAX).map(move |age| format!(" {age} {source}"))
 }

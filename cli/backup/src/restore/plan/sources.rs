@@ -63,6 +63,8 @@ impl Planner<'_> {
                         saved.backups.id
                     );
                     questions.insert((saved.unit().to_owned(), text));
+                } else if origin.is_some() {
+                    self.plan.unforked_sources.insert((saved.config.name.clone(), source.key()));
                 }
             }
         }
