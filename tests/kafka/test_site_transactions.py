@@ -334,3 +334,24 @@ def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup,
     assert "open transactions: 1" in exported
     saved = next((tmp_path / "export").glob("*/orders/backup.json"))
     assert json.loads(saved.read_text())["state"]["messages"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commits", [True, False])
+def test_after_a_promotion_readers_have_time_to_get_what_exceeds_a_size_limit(servers, commits):
+    east, west = servers.start_sites()
+    east.create("orders", max_msgs=2)
+    transaction = Transaction(east, "job").write(b"first", partitions=[0])
+    Kafka([east]).produce("orders", [("k", "behind")] * 5)
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west)
+    if commits:
+        transaction.commit()
+        catch_up(east, west)
+    east.kill()
+
+    site(west, "promote", *FROM_EAST)
+
+    until(lambda: "stable_seq" not in west.info("orders"))
+    assert stored(west, "orders") == [b"first"] * commits + [b"behind"] * 5
+    until(lambda: west.count("orders") == 2)

@@ -388,6 +388,9 @@ impl StreamMachine {
             self.messages.subjects.drop_history();
         }
         let thaws = before.is_frozen && !settings.is_frozen;
+        if thaws {
+            self.messages.transactions.hold_after_promotion(settings.limits.max_age, self.clock);
+        }
         let late =
             if thaws { self.return_to_point(unreached.as_ref(), view, &mut removals)? } else { Vec::new() };
         let consumers = if thaws { self.unpark_consumers(&settings, log_index, view)? } else { Vec::new() };

@@ -273,8 +273,7 @@ impl StreamMachine {
             return Ok(Outcome::reply(reply));
         }
         transactions.version += 1;
-        transactions.hold_age(settings.limits.max_age, self.clock);
-        transactions.hold_size(self.clock);
+        transactions.hold_unstable(settings.limits.max_age, self.clock);
         match verdict {
             Verdict::Commit => {
                 transactions.remove(id);
@@ -305,7 +304,7 @@ impl StreamMachine {
             return Ok(());
         }
         let max_age = self.settings.as_ref().and_then(|settings| settings.limits.max_age);
-        self.messages.transactions.hold_age(max_age, self.clock);
+        self.messages.transactions.hold_unstable(max_age, self.clock);
         let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
         let has_room = |messages: &Messages, removals: &Removals| {
             !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max

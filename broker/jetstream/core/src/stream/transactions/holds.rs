@@ -46,17 +46,25 @@ impl Transactions {
         self.first_held_open().is_none_or(|first| seq < first).then(|| ends.fold(due, Ord::max))
     }
 
-    /// Suspends `max_age`, before a command may release messages to readers.
-    pub(super) fn hold_age(&mut self, max_age: Option<Nanos>, now: Timestamp) {
-        if let Some((first, age)) = self.first_held_open().zip(max_age) {
-            begin(&mut self.holds.age, first, Nanos((age.0 / 2).clamp(1, AGE_PERIOD_MAX.0)), now);
+    /// Begins the holds, before a command may release messages to readers.
+    pub(super) fn hold_unstable(&mut self, max_age: Option<Nanos>, now: Timestamp) {
+        if let Some(first) = self.first_held_open() {
+            self.hold(first, max_age, now);
         }
     }
 
-    /// The same for the size limits.
-    pub(super) fn hold_size(&mut self, now: Timestamp) {
-        if let Some(first) = self.first_held_open() {
-            begin(&mut self.holds.size, first, SIZE_PERIOD, now);
+    /// A standby does not get its origin's holds. So if it is promoted while one may last, it holds all its messages.
+    pub(crate) fn hold_after_promotion(&mut self, max_age: Option<Nanos>, now: Timestamp) {
+        let is_recent = self.committed_at.0 > 0 && now.since(self.committed_at).0 < 2 * AGE_PERIOD_MAX.0;
+        if self.holds.is_enabled && is_recent {
+            self.hold(0, max_age, now);
+        }
+    }
+
+    fn hold(&mut self, first: u64, max_age: Option<Nanos>, now: Timestamp) {
+        begin(&mut self.holds.size, first, SIZE_PERIOD, now);
+        if let Some(age) = max_age {
+            begin(&mut self.holds.age, first, Nanos((age.0 / 2).clamp(1, AGE_PERIOD_MAX.0)), now);
         }
     }
 
@@ -76,5 +84,6 @@ impl Transactions {
 
 fn begin(by_end: &mut BTreeMap<i64, u64>, first: u64, Nanos(period): Nanos, now: Timestamp) {
     by_end.retain(|end, _| *end > now.0);
-    by_end.entry((now.0 - now.0 % period).saturating_add(2 * period)).or_insert(first);
+    let from = by_end.entry((now.0 - now.0 % period).saturating_add(2 * period)).or_insert(first);
+    *from = first.min(*from);
 }
