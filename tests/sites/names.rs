@@ -118,6 +118,7 @@ async fn a_stream_in_place_of_a_standby_is_an_error_until_the_operator_frees_the
         assert_ne!(prints(site, &["site", "status"], "both sites accept writes").await?, Some(0));
     }
     run(&sites.west, "site protect --from east --stop").await?;
+    run(&sites.east, "site protect --from west --stop").await?;
     for site in [&sites.east, &sites.west] {
         wait_until("the error ends", PATIENCE, async || run(site, "site status").await.map(Some)).await?;
     }

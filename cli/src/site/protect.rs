@@ -24,8 +24,8 @@ pub(crate) struct Protect {
     /// Do not wait until the standbys have caught up.
     #[arg(long)]
     no_wait: bool,
-    /// Undo --all for later streams: stop creating standbys for them. Existing standbys stay, and the names of deleted
-    /// ones become free for unrelated streams.
+    /// Undo --all for later streams: stop creating standbys for them. Existing standbys stay. Run it in both sites to free the names
+    /// of deleted standbys for unrelated streams.
     #[arg(long, group = "selection", conflicts_with_all = ["streams", "all"])]
     stop: bool,
     #[command(flatten)]

@@ -77,20 +77,12 @@ impl Holding {
         if !are_peers || self.is_mirror || other.is_mirror {
             return Standing::Alone;
         }
-        // Two different streams have the same clients only if one site took the name over, or both have it as protected.
-        let has_replaced = self.has_replaced_copy() || other.has_replaced_copy();
-        let is_shared = has_replaced || (names(self, there) && names(other, here));
+        // Two different streams under a protected name have the same clients.
         match (self.has_taken_over(other), other.has_taken_over(self)) {
-            (false, false) if !is_shared => Standing::Alone,
             (true, false) if other.is_from_archive => Standing::Wins,
             (false, true) if self.is_from_archive => Standing::Yields(theirs.epoch),
             _ => Standing::Rivals,
         }
-    }
-
-    /// Whether the writer was created in place of a standby or a fenced stream, as by clients that have failed over.
-    fn has_replaced_copy(&self) -> bool {
-        self.former.as_ref().is_some_and(|former| former.tenure.is_none())
     }
 
     fn records(&self) -> impl Iterator<Item = &ProtectedName> {
@@ -171,7 +163,8 @@ mod tests {
             (&old, &has(ProtectedName { tenure: None, ..writer("a", 2) }), [Alone, Alone]),
             (&old, &new("a"), [Rivals, Rivals]),
             (&new("a"), &new("a"), [Alone, Alone]),
-            (&old, &new("c"), [Alone, Alone]),
+            (&old, &new("c"), [Rivals, Rivals]),
+            (&new("a"), &new("c"), [Alone, Alone]),
             (&old, &has(writer("b", 0)), [Rivals, Rivals]),
             (&old, &created_over_standby, [Rivals, Rivals]),
             (&new("c"), &created_over_standby, [Rivals, Rivals]),

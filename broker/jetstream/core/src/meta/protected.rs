@@ -11,7 +11,7 @@ use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
 use levee_protocol::command::{MetaCommand, Undecodable};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Home, Lineage};
-use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
 use super::state::to_value;
@@ -136,19 +136,15 @@ impl MetaMachine {
         self.protected.command(account, name, None)
     }
 
-    /// Drops the records of the deleted standbys and fenced streams of a site, so that their names are free for unrelated streams.
-    pub(super) fn forget_deleted_copies(&mut self, account: &AccountName, site: &str) {
-        let Some(mut names) = self.protected.all.remove(account) else { return };
-        names.retain(|name, (_, record)| {
-            let is_kept = record.tenure.is_some()
-                || !record.peers.contains(site)
-                || self.stream_of_group(GroupId(record.group)).is_some();
-            if !is_kept {
-                self.protected.dirty.insert((account.clone(), name.clone()));
+    /// Frees the names that were shared with a site, except those that this site has taken over and may have to fence there. A
+    /// stream that still has a standby or its origin there records that again.
+    pub(super) fn forget_peer(&mut self, account: &AccountName, site: &str) {
+        let ProtectedNames { all, dirty } = &mut self.protected;
+        for (name, (_, record)) in all.get_mut(account).into_iter().flatten() {
+            if !record.has_taken_over() && record.peers.remove(site) {
+                dirty.insert((account.clone(), name.clone()));
             }
-            is_kept
-        });
-        self.protected.all.insert(account.clone(), names);
+        }
     }
 
     pub(super) fn keeps_names(&self) -> bool {

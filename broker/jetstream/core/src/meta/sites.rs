@@ -20,7 +20,7 @@ impl MetaMachine {
     pub(super) fn set_protect_rule(&mut self, account: &AccountName, rule: &ProtectRule) -> MetaReply {
         self.protect_rules.retain(|(owner, known)| owner != account || known.from != rule.from);
         if rule.remove {
-            self.forget_deleted_copies(account, &rule.from);
+            self.forget_peer(account, &rule.from);
         } else {
             self.protect_rules.push((account.clone(), rule.clone()));
         }
