@@ -3,6 +3,7 @@
 import base64
 import json
 import signal
+import time
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
@@ -322,3 +323,17 @@ def test_open_records_stay_local_until_their_commit(node, kafka, name):
 
     until(lambda: tiered() >= 8)
     assert len(kafka.read(name)) == 9
+
+
+@pytest.mark.slow
+def test_a_tombstones_retention_counts_from_its_commit(node, kafka, name):
+    kafka.create(name, cleanup_policy="compact", min_compaction_lag_ms=1, delete_retention_ms=10_000)
+    kafka.produce(name, [("gone", "old")])
+    transaction = opened(writer(kafka, name), name, [("gone", None), ("new", "value")])
+    time.sleep(10)
+
+    transaction.commit()
+
+    until(lambda: node.count(name) < 3)
+    assert values(kafka.read(name)) == [None, b"value"]
+    until(lambda: node.count(name) == 1)

@@ -16,6 +16,8 @@ use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 /// The removals of one command. Each may cost a read while the stream is locked.
 const REMOVALS_MAX: usize = 2048;
+/// A new leader does not know which commit has released a tombstone, and must not start its retention over.
+const COMMIT_DELAY_MAX: Nanos = Nanos::from_secs(3600);
 
 /// One leader's progress. It is rebuilt from the start of the stream, and must be dropped if a proposal fails.
 #[derive(Debug)]
@@ -110,6 +112,8 @@ impl Compactor {
     ) -> Result<(), ReadFailed> {
         let (mut bytes, mut buffer) = (0, Vec::new());
         let stable = machine.committed_seq();
+        // Readers may have got a tombstone only with the last commit, so its retention counts from then.
+        let released = machine.last_commit().plus(Nanos(-self.policy.lag.0));
         machine.scan_live((self.next, stable), view, &mut |seq, record| {
             self.next_time = record.timestamp;
             if now.since(record.timestamp) < self.policy.lag
@@ -144,7 +148,8 @@ impl Compactor {
                 self.removals.push(seq.0);
             } else {
                 self.kept.insert(key.into(), seq.0);
-                self.tombstones.extend(is_tombstone.then_some((seq.0, record.timestamp)));
+                let since = released.min(record.timestamp.plus(COMMIT_DELAY_MAX)).max(record.timestamp);
+                self.tombstones.extend(is_tombstone.then_some((seq.0, since)));
             }
             ControlFlow::Continue(())
         })

@@ -16,7 +16,7 @@ use crate::stream::{Loading, PublishReply, Reply};
 use crate::testing::Bench;
 
 fn at(seconds: i64) -> Timestamp {
-    Timestamp::ZERO.plus(Nanos::from_secs(seconds))
+    Timestamp(1).plus(Nanos::from_secs(seconds))
 }
 
 fn stream(change: impl FnOnce(&mut StreamConfig)) -> Bench {
@@ -137,7 +137,7 @@ fn readers_see_retention_move_the_start_in_steps_and_a_purge_at_once() {
         (lowest.0, reported.0)
     };
 
-    (1..=3).for_each(|second| publish(&mut stream, at(second), "s", "A: b"));
+    (0..=2).for_each(|second| publish(&mut stream, at(second), "s", "A: b"));
     assert_eq!([1799, 1800, 3600].map(|second| start(&stream, second)), [(1, 1), (1, 3), (3, 3)]);
     (1801..=1803).for_each(|second| publish(&mut stream, at(second), "s", "A: b"));
     assert_eq!([1804, 3601].map(|second| start(&stream, second)), [(1, 3), (3, 6)]);
