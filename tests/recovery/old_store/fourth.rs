@@ -95,7 +95,7 @@ impl Aged {
         let written_at = old.answers["written_at"].as_i64().context("no time")?;
         let ahead_s = written_at + age.whole_seconds() - OffsetDateTime::now_utc().unix_timestamp();
         let clock = old.sites.west.cluster.dir().join("clock_ahead.so").display().to_string();
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/console/clock_ahead.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/clock_ahead.c");
         let flags = ["-shared", "-fPIC", &format!("-DAHEAD_S={ahead_s}"), "-o", &clock, source];
         tools::output(Command::new("cc").args(flags)).await?;
         Ok(Some(Self { old, kafka, clock }))
