@@ -8,7 +8,9 @@ use levee_tests::tools;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::fixture::{ACCOUNTS, Backups, Ran, check, contents, create, fill, publish, single, stream, take};
+use crate::fixture::{
+    ACCOUNTS, Backups, PROBLEMS, Ran, check, contents, create, fill, publish, single, stream, take,
+};
 
 #[tokio::test]
 async fn removals_overwrites_purges_and_acks_cost_little_and_are_restored() -> Result<()> {
@@ -143,6 +145,8 @@ async fn the_backup_of_a_copied_store_is_no_base_for_the_original() -> Result<()
     publish(&swap_stores(&mut cluster).await?, "S.a", "2", "copy").await?;
     backups.create().await?;
     let client = swap_stores(&mut cluster).await?;
+    let refused = backups.fails("restore --overwrite", PROBLEMS, "other messages than the backup").await?;
+    assert_eq!(refused["plan"][0]["discarded"], 1);
     let expected = contents(&client, "S").await?;
 
     backups.create().await?;

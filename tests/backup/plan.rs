@@ -339,3 +339,48 @@ async fn at_a_terminal_live_messages_are_discarded_only_after_a_yes() -> Result<
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn the_plan_counts_the_messages_that_an_earlier_restore_has_brought_back() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    publish(&client, "S.a", "1", "purged").await?;
+    let first = backups.ok("create").await?["id"].as_str().context("no id")?.to_owned();
+    stream(&client, "PURGE", "S", Value::Null).await?;
+    publish(&client, "S.a", "2", "later").await?;
+    backups.create().await?;
+    backups.ok(&format!("restore --overwrite --backup {first}")).await?;
+
+    assert_eq!(backups.ok("restore --overwrite --dry-run").await?["plan"][0]["discarded"], 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_source_that_was_restored_to_a_time_does_not_repeat_a_history_that_returns() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    let store = async |body: &str, count| {
+        publish(&client, "S.a", body, body).await?;
+        holds(&client, "READER", count).await?;
+        anyhow::Ok(stream(&client, "INFO", "READER", Value::Null).await?["ts"].take())
+    };
+    let restore = async |words: &str, value: &Value| {
+        backups.ok(&format!("restore --overwrite {words} {}", value.as_str().unwrap_or_default())).await
+    };
+    create(&client, "S", json!({})).await?;
+    // The duplicate window must not hide a repeat.
+    create(&client, "READER", json!({ "sources": [{ "name": "S" }], "duplicate_window": 100_000_000 }))
+        .await?;
+    store("a", 1).await?;
+    let first = backups.ok("create").await?;
+    let time = store("b", 2).await?;
+    let second = backups.ok("create").await?;
+    restore("--stream READER --until", &time).await?;
+    restore("--stream S --backup", &first["id"]).await?;
+    store("c", 3).await?;
+
+    restore("--stream S --backup", &second["id"]).await?;
+
+    store("d", 4).await?;
+    assert_eq!(bodies(&client, "READER").await?, ["a", "b", "c", "d"]);
+    Ok(())
+}

@@ -352,6 +352,16 @@ mod tests {
     }
 
     #[test]
+    fn a_position_does_not_hold_in_a_backup_that_has_its_sequence_and_predates_its_witness() {
+        for (after_seq, at, expected) in [(30, 200, Some(25)), (20, 100, Some(20)), (30, 100, None)] {
+            let mark = Promotion { epoch: 2, after_seq, at, is_rollback: true, ..Promotion::default() };
+            let lineage = Lineage { identity: "id".into(), promotions: vec![mark], ..Lineage::default() };
+
+            assert_eq!(witnessed_seq(&Origin { witness: 150, ..at_25("id/") }, &lineage), expected);
+        }
+    }
+
+    #[test]
     fn a_source_follows_an_older_stream_that_a_restore_has_brought_back() {
         let (has, origin) = (at_25("newer/"), OriginLineage::new(Timestamp::ZERO));
 
