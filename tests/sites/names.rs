@@ -164,9 +164,7 @@ async fn a_rejoin_keeps_what_an_older_disk_has_stored_below_the_fork() -> Result
     for (east, west) in &pairs {
         east.fill("a", [3]).await?;
         west.holds(3).await?;
-        west.promote("east").await?;
     }
-    pairs[1].1.api("STREAM.PURGE", json!({})).await?;
     sites.west.kill()?;
     sites.east.kill()?;
     std::fs::remove_dir_all(&store)?;
@@ -175,7 +173,15 @@ async fn a_rejoin_keeps_what_an_older_disk_has_stored_below_the_fork() -> Result
     for (east, _) in &pairs {
         east.fill("a", [13]).await?;
     }
+    // The promotion is later than those messages, so its own time does not reveal them.
+    sites.east.kill()?;
     sites.west.restart().await?;
+    for (_, west) in &pairs {
+        west.holds(3).await?;
+        west.promote("east").await?;
+    }
+    pairs[1].1.api("STREAM.PURGE", json!({})).await?;
+    sites.east.restart().await?;
     tokio::try_join!(is_fenced(&pairs[0].0), is_fenced(&pairs[1].0))?;
 
     run(&sites.east, "site rejoin --from west --all --yes").await?;

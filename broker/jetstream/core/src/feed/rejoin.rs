@@ -83,6 +83,8 @@ pub struct Witnesses {
     pub at_or_before: Option<(u64, i64)>,
     /// The first one from that sequence on.
     pub at_or_after: Option<(u64, i64)>,
+    /// Of a promoted stream: no message up to that sequence was later. This holds after they are all removed.
+    pub latest: Option<i64>,
 }
 
 impl Witnesses {
@@ -94,6 +96,7 @@ impl Witnesses {
         Self {
             at_or_before: machine.live_before(Seq(seq.min(last) + 1)).and_then(stamp),
             at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
+            latest: machine.inherited_time(seq),
         }
     }
 
@@ -103,7 +106,12 @@ impl Witnesses {
     pub fn refute(&self, (seq, time): (u64, i64), promoted_at: Option<i64>) -> bool {
         match self.at_or_after {
             Some((next, at)) if next == seq => at != time,
-            next => next.map(|(_, at)| at).into_iter().chain(promoted_at).any(|bound| bound < time),
+            next => next
+                .map(|(_, at)| at)
+                .into_iter()
+                .chain(promoted_at)
+                .chain(self.latest)
+                .any(|bound| bound < time),
         }
     }
 }

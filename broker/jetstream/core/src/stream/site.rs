@@ -97,6 +97,8 @@ struct SiteState {
     late: Vec<LateArrivals>,
     /// The transactions at the beginning of the present history, if that aborted the open ones.
     aborted: Option<TransactionSummary>,
+    /// The point of a promotion that may have lost writes, and the time of the last message that had arrived by then.
+    inherited: Option<(u64, i64)>,
 }
 
 impl Site {
@@ -175,6 +177,11 @@ impl StreamMachine {
     /// The recorded lineage, which a stream has only if it took part in a failover or followed an origin.
     pub(super) fn recorded_lineage(&self) -> Option<&Lineage> {
         self.site.state.lineage.as_ref()
+    }
+
+    /// The latest time that the message of a sequence can have had, if the stream got that sequence as a standby.
+    pub(crate) fn inherited_time(&self, seq: u64) -> Option<i64> {
+        self.site.state.inherited.filter(|(point, _)| seq <= *point).map(|(_, time)| time)
     }
 
     /// The lineage that a standby has adopted from its origin, if it has reached one.

@@ -115,6 +115,7 @@ impl StreamMachine {
             unfenced: _,
             standbys: _,
             aborted: _,
+            inherited: _,
             late: _,
         } = state;
         Carried { window, producers, sources, last_msg_id }

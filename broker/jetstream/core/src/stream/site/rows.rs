@@ -46,6 +46,9 @@ struct SiteRow {
     is_zero_loss: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     aborted: Option<TransactionSummary>,
+    // Feature level 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    inherited: Option<(u64, i64)>,
 }
 
 impl Site {
@@ -88,8 +91,10 @@ impl Site {
                 ..SiteRow::default()
             },
         };
-        let SiteState { lineage, unfenced, standbys, erasures, home, late, aborted } = self.state.clone();
-        let row = SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, ..of_role };
+        let SiteState { lineage, unfenced, standbys, erasures, home, late, aborted, inherited } =
+            self.state.clone();
+        let row =
+            SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, inherited, ..of_role };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
         (row != SiteRow::default()).then(|| StateRow::put(RowKind::Site, &[], json()))
     }
@@ -98,8 +103,8 @@ impl Site {
     pub(in crate::stream) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let row: SiteRow =
             serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
-        let SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, .. } = row;
-        self.state = SiteState { lineage, unfenced, standbys, erasures, home, late, aborted };
+        let SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, inherited, .. } = row;
+        self.state = SiteState { lineage, unfenced, standbys, erasures, home, late, aborted, inherited };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),
             None => RoleState::Standby(Standby {
