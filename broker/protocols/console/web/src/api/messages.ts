@@ -20,6 +20,7 @@ export interface Message {
   event?: Record<string, unknown>;
   /** Only in a page of a partitioned stream. */
   partition?: number;
+  /** There, and with `keys`. The key is encoded as in the header `Kafka-Key`, and a null one is missing. */
   offset?: Int;
   key?: string;
 }
@@ -49,9 +50,15 @@ export function cursorTime(position: string | undefined): number | undefined {
   return nanos === undefined ? undefined : Number(nanos) / 1e6;
 }
 
-export interface Scan {
+/** The messages that a view reads. */
+export interface Selection {
   stream: string;
   subject?: string;
+  /** Adds their keys and offsets. */
+  keys?: "true";
+}
+
+export interface Scan extends Selection {
   /** `all`, a sequence, a time or a cursor. By default a backward scan starts at the end. */
   from?: string | Int;
   direction: "forward" | "backward";
@@ -88,6 +95,11 @@ export function payload(message: Message): Bytes {
 
 export function header(message: Message, name: string): string | undefined {
   return message.headers.find(([other]) => other.toLowerCase() === name.toLowerCase())?.[1];
+}
+
+/** Whether Kafka consumers get a null value. */
+export function isTombstone(message: Message): boolean {
+  return message.size === 0 && header(message, "Kafka-Tombstone") === "true";
 }
 
 export interface PubAck {

@@ -126,6 +126,12 @@ export function storingStream(stream: string, partition: number | string | undef
   return partition === undefined ? stream : `${stream}~${partition}`;
 }
 
+/** The stream and the index in a name that has the form of a partition's. */
+export function parsePartition(name: string): { stream: string; index: number } | undefined {
+  const [, stream, index] = /^(.+)~(0|[1-9]\d*)$/.exec(name) ?? [];
+  return stream === undefined ? undefined : { stream, index: Number(index) };
+}
+
 export function streamLink(session: Session, account: string, name: string): string {
   return href(["streams", name], { account: accountParam(session, account) });
 }

@@ -26,8 +26,8 @@ export interface ConfigField<Config> {
   isFixed?: boolean;
 }
 
-/** The text of the fields that the user has edited. */
-type Edits<Config> = ReadonlyMap<ConfigField<Config>, string>;
+/** The fields that the user has edited, with their texts, by label. */
+type Edits<Config> = ReadonlyMap<string, [ConfigField<Config>, string]>;
 
 interface ConfigFormProps<Config> {
   /** What it configures, such as "stream". */
@@ -35,7 +35,6 @@ interface ConfigFormProps<Config> {
   /** The name of what is edited. Without it, the form creates. */
   name?: string;
   initial: Config;
-  /** They must be the same objects at each render. */
   fields: ConfigField<Config>[];
   /** The fields of Levee's options, which are folded away until one has a value. */
   optionFields?: ConfigField<Config>[];
@@ -82,9 +81,9 @@ export function ConfigForm<Config extends object>({
     const props = {
       label,
       hint,
-      value: edits.get(field) ?? field.show(base),
+      value: edits.get(label)?.[1] ?? field.show(base),
       disabled: field.isFixed && !isNew,
-      onChange: (text: string) => setEdits((edits) => new Map(edits).set(field, text)),
+      onChange: (text: string) => setEdits((edits) => new Map(edits).set(label, [field, text])),
     };
     return options ? (
       <Select
@@ -187,7 +186,10 @@ export function limitField<Config>(
 
 /** Changes only what was edited, so the settings that the form does not know stay as they are. */
 function applyEdits<Config>(config: Config, edits: Edits<Config>): Config {
-  return [...edits].reduce((edited, [field, text]) => ({ ...edited, ...field.read(text, edited) }), config);
+  return [...edits.values()].reduce(
+    (edited, [field, text]) => ({ ...edited, ...field.read(text, edited) }),
+    config,
+  );
 }
 
 /** Checks what the form relies on. The server checks the rest. */

@@ -37,6 +37,29 @@ export function Page({ title, parent, badges, actions, children }: PageProps) {
   );
 }
 
+/** Links to the views of a page, by name. */
+export function Tabs({
+  label,
+  titles,
+  current,
+  link,
+}: {
+  label: string;
+  titles: Record<string, string>;
+  current: string;
+  link: (name: string) => string;
+}) {
+  return (
+    <nav class="tabs" aria-label={label}>
+      {Object.entries(titles).map(([name, title]) => (
+        <a key={name} href={link(name)} aria-current={name === current ? "page" : undefined}>
+          {title}
+        </a>
+      ))}
+    </nav>
+  );
+}
+
 export function Card({
   title,
   actions,

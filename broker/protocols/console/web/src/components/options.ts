@@ -23,6 +23,13 @@ export function useOptionFields<C extends Config>(scope: Scope, unsuitable?: Reg
   return fields;
 }
 
+/** The fields of these options, for a form that shows them among its own. */
+export function optionFieldsOf<C extends Config>(scope: Scope, keys: string[]): ConfigField<C>[] {
+  return keys
+    .flatMap((wanted) => definitions(scope).filter(({ key }) => key === wanted))
+    .map((option) => fieldOf<C>(option));
+}
+
 function fieldOf<C extends Config>({
   key,
   label,

@@ -10,6 +10,7 @@ import { count, isTime, NONE, seconds } from "../../lib/format";
 import { toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { HeldBack } from "../kafka/Transactions";
 import { ConsumerCharts } from "../streams/history";
 import { EditConsumerForm } from "./ConsumerForm";
 import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
@@ -92,6 +93,7 @@ function Details({ consumer }: { consumer: Consumer }) {
     );
   return (
     <>
+      <HeldBack stream={stream_name} />
       <Figures
         entries={[
           ["Lag", count(consumer.lag)],

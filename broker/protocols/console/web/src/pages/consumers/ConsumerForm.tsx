@@ -3,7 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { checkName, jetstream } from "../../api/client";
-import { type Consumer, type ConsumerConfig, subjectsOf } from "../../api/streams";
+import { type Consumer, type ConsumerConfig, storingStream, subjectsOf } from "../../api/streams";
 import {
   choiceField,
   type ConfigField,
@@ -13,15 +13,18 @@ import {
 } from "../../components/ConfigForm";
 import { Input } from "../../components/Field";
 import { creation, lostProtection, revision, useOptionFields } from "../../components/options";
+import { PartitionSelect } from "../../components/PartitionSelect";
 import { href, navigate } from "../../lib/router";
 import { COUNT, DURATION, readSequence } from "../../lib/units";
+import { useStream } from "../streams/role";
 
 type Field = ConfigField<ConsumerConfig>;
 
 const NEW: ConsumerConfig = { durable_name: "", deliver_policy: "all", ack_policy: "explicit" };
 const POLICIES = ["all", "new", "last", "last_per_subject"];
 
-const FIELDS: Field[] = [
+/** A consumer of all partitions can have no setting that needs one sequence. */
+const fields = (isSpanning: boolean): Field[] => [
   {
     label: "Name",
     isWide: true,
@@ -45,7 +48,7 @@ const FIELDS: Field[] = [
   {
     label: "Start at",
     isFixed: true,
-    hint: "all, new, last, a sequence or a time.",
+    hint: isSpanning ? "all, new or a time." : "all, new, last, a sequence or a time.",
     show: ({ deliver_policy = "all", opt_start_seq, opt_start_time }) =>
       opt_start_time ?? String(opt_start_seq ?? deliver_policy),
     read: (text) => ({ opt_start_seq: undefined, opt_start_time: undefined, ...readStart(text.trim()) }),
@@ -53,7 +56,7 @@ const FIELDS: Field[] = [
   {
     ...choiceField("Acknowledgment", "ack_policy", {
       explicit: "Each message",
-      all: "All up to one",
+      ...(!isSpanning && { all: "All up to one" }),
       none: "None",
     }),
     isFixed: true,
@@ -76,9 +79,15 @@ function readStart(text: string): Partial<ConsumerConfig> {
 
 export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) {
   const [stream, setStream] = useState(given);
+  const [partition, setPartition] = useState<string>();
+  const partitions = useStream(stream.trim())?.partition_count;
+  const selectStream = (name: string) => {
+    setStream(name);
+    setPartition(undefined);
+  };
   const optionFields = useOptionFields<ConsumerConfig>("consumer");
   const create = async (config: ConsumerConfig) => {
-    const stream_name = checkName("stream", stream.trim());
+    const stream_name = storingStream(checkName("stream", stream.trim()), partition);
     const name = checkName("consumer", config.durable_name ?? config.name ?? "");
     // The action keeps the request from updating an existing consumer of this name.
     await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, {
@@ -93,18 +102,19 @@ export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) 
     <ConfigForm
       kind="consumer"
       initial={NEW}
-      fields={FIELDS}
+      fields={fields(partitions !== undefined && partition === undefined)}
       optionFields={optionFields}
       note="This creates a durable pull consumer."
       save={create}
     >
-      <Input label="Stream" required value={stream} onChange={setStream} />
+      <Input label="Stream" required value={stream} onChange={selectStream} />
+      <PartitionSelect count={partitions} value={partition} onChange={setPartition} />
     </ConfigForm>
   );
 }
 
 export function EditConsumerForm({
-  consumer: { stream_name, name, config: before },
+  consumer: { stream_name, name, config: before, spanning },
 }: {
   consumer: Consumer;
 }) {
@@ -120,7 +130,7 @@ export function EditConsumerForm({
       kind="consumer"
       name={name}
       initial={before}
-      fields={FIELDS}
+      fields={fields(spanning)}
       optionFields={optionFields}
       note="The consumer keeps its position."
       save={update}

@@ -2,7 +2,7 @@
 
 import { accountParam } from "../../api/access";
 import { useSession } from "../../api/session";
-import { type Consumer, storingStream } from "../../api/streams";
+import { type Consumer, parsePartition, storingStream } from "../../api/streams";
 import { Badge } from "../../components/Page";
 import { Time } from "../../components/Text";
 import { NONE } from "../../lib/format";
@@ -41,7 +41,7 @@ export function OldestUnacked({
   if (!oldest_unacked) return <>{NONE}</>;
   const { seq, time, partition } = oldest_unacked;
   // A consumer of one partition already has that as its stream.
-  const stream = stream_name.endsWith(`~${partition}`) ? stream_name : storingStream(stream_name, partition);
+  const stream = parsePartition(stream_name) ? stream_name : storingStream(stream_name, partition);
   return (
     <>
       <a href={href(["messages", stream], { from: seq, seq, account: accountParam(session, account) })}>

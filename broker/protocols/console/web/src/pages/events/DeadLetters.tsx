@@ -4,21 +4,23 @@ import { useState } from "preact/hooks";
 
 import { post } from "../../api/client";
 import { header, type Message } from "../../api/messages";
+import { storingStream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
 import { Select } from "../../components/Field";
 import { Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
-import { type Column, Table } from "../../components/Table";
+import type { Column } from "../../components/Table";
 import { Clipped, Time } from "../../components/Text";
 import { fromBase64, toText } from "../../lib/bytes";
 import { NONE, plural } from "../../lib/format";
 import type { Int } from "../../lib/json";
 import { refresh } from "../../lib/query";
-import { href, hrefWith, useRoute } from "../../lib/router";
+import { href, useRoute } from "../../lib/router";
+import { MessageTable, PARTITION, SEQUENCE } from "../messages/MessageList";
 import { MessagePanel } from "../messages/MessagePanel";
-import { SlicePager, useSlice } from "../messages/paging";
+import { LeftOut, SlicePager, useSlice } from "../messages/paging";
 
 const POLL_MS = 5_000;
 
@@ -56,11 +58,12 @@ export function DeadLetters({ stream }: { stream: string | undefined }) {
 }
 
 function Letters({ stream }: { stream: string }) {
-  const selected = useRoute().params.seq;
-  const query = useSlice(stream, undefined, POLL_MS);
-  const seqs = query.data?.messages.map(({ seq }) => seq) ?? [];
+  const { seq, partition } = useRoute().params;
+  const query = useSlice({ stream }, POLL_MS);
+  const letters = query.data?.messages ?? [];
   const columns: Column<Message>[] = [
-    { title: "Sequence", cell: ({ seq }) => <a href={hrefWith({ seq })}>{String(seq)}</a> },
+    ...(letters[0]?.partition === undefined ? [] : [PARTITION]),
+    SEQUENCE,
     { title: "Failed", optional: true, cell: ({ time }) => <Time relative value={time} /> },
     {
       title: "Original subject",
@@ -82,8 +85,12 @@ function Letters({ stream }: { stream: string }) {
     {
       title: "Actions",
       kind: "actions",
-      cell: ({ seq }) => (
-        <Action kind="small" label={`Redrive ${seq}`} dialog={<RedriveDialog stream={stream} seqs={[seq]} />}>
+      cell: (letter) => (
+        <Action
+          kind="small"
+          label={`Redrive ${nameOf(letter)}`}
+          dialog={<RedriveDialog stream={stream} letters={[letter]} />}
+        >
           Redrive
         </Action>
       ),
@@ -94,25 +101,20 @@ function Letters({ stream }: { stream: string }) {
       <Card
         title={stream}
         actions={
-          seqs.length > 1 && (
+          letters.length > 1 && (
             <Action
               kind="small"
-              dialog={<RedriveDialog stream={stream} seqs={seqs} />}
-            >{`Redrive these ${seqs.length}`}</Action>
+              dialog={<RedriveDialog stream={stream} letters={letters} />}
+            >{`Redrive these ${letters.length}`}</Action>
           )
         }
       >
         <Loaded query={query}>
           {(slice) => (
             <>
+              <LeftOut partitions={slice.unavailable} />
               {slice.messages.length > 0 ? (
-                <Table
-                  label="Dead letters"
-                  columns={columns}
-                  rows={slice.messages}
-                  rowKey={({ seq }) => String(seq)}
-                  isSelected={({ seq }) => String(seq) === selected}
-                />
+                <MessageTable label="Dead letters" columns={columns} messages={slice.messages} />
               ) : (
                 <Empty title="No dead letters" />
               )}
@@ -121,9 +123,13 @@ function Letters({ stream }: { stream: string }) {
           )}
         </Loaded>
       </Card>
-      {selected !== undefined && <MessagePanel stream={stream} seq={selected} />}
+      {seq !== undefined && <MessagePanel stream={storingStream(stream, partition)} seq={seq} />}
     </div>
   );
+}
+
+function nameOf({ seq, partition }: Pick<Message, "seq" | "partition">): string {
+  return partition === undefined ? String(seq) : `${seq} of partition ${partition}`;
 }
 
 function reason(letter: Message): string {
@@ -143,23 +149,32 @@ function sinkError({ event }: Message): string | undefined {
   }
 }
 
-function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
+function RedriveDialog({ stream, letters }: { stream: string; letters: Message[] }) {
   const [to, setTo] = useState<keyof typeof DESTINATIONS>("failed_consumer");
   const redrive = async () => {
-    // The oldest first, which keeps their order.
-    const request = { stream, to, seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)) };
-    const { results } = await post<{ results: Outcome[] }>("redrive", request);
+    const results = [];
+    for (const partition of new Set(letters.map(({ partition }) => partition))) {
+      const seqs = letters.filter((letter) => letter.partition === partition).map(({ seq }) => seq);
+      // The oldest first, which keeps their order.
+      const request = {
+        stream: storingStream(stream, partition),
+        to,
+        seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)),
+      };
+      const response = await post<{ results: Outcome[] }>("redrive", request);
+      results.push(...response.results.map((result) => ({ ...result, partition })));
+    }
     const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
     const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
     const done = `Redrove ${plural(moved, "dead letter")}.`;
     if (!left) return done;
     refresh();
     throw new Error(
-      `${done} Not redriven: ${seqs.length - moved}. Letter ${left.seq}: ${left.reason ?? "no reason given"}`,
+      `${done} Not redriven: ${letters.length - moved}. Letter ${nameOf(left)}: ${left.reason ?? "no reason given"}`,
     );
   };
   return (
-    <FormDialog title={`Redrive ${plural(seqs.length, "dead letter")}`} submit="Redrive" action={redrive}>
+    <FormDialog title={`Redrive ${plural(letters.length, "dead letter")}`} submit="Redrive" action={redrive}>
       <Select label="Send to" hint={HINTS[to]} options={DESTINATIONS} value={to} onChange={setTo} />
       <p>Each is then deleted here. If it fails again, it returns as a new dead letter.</p>
     </FormDialog>

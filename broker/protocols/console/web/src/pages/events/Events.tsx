@@ -1,4 +1,4 @@
-import { Page } from "../../components/Page";
+import { Page, Tabs } from "../../components/Page";
 import { href } from "../../lib/router";
 import { Buses } from "./Buses";
 import { DeadLetters } from "./DeadLetters";
@@ -9,13 +9,7 @@ const TABS = { buses: "Buses and triggers", dead: "Dead letters", tester: "Filte
 export function Events({ path: [tab = "buses", stream] }: { path: string[] }) {
   return (
     <Page title="Events">
-      <nav class="tabs" aria-label="Events">
-        {Object.entries(TABS).map(([name, title]) => (
-          <a key={name} href={href(["events", name])} aria-current={name === tab ? "page" : undefined}>
-            {title}
-          </a>
-        ))}
-      </nav>
+      <Tabs label="Events" titles={TABS} current={tab} link={(name) => href(["events", name])} />
       {tab === "dead" ? <DeadLetters stream={stream} /> : tab === "tester" ? <FilterTester /> : <Buses />}
     </Page>
   );

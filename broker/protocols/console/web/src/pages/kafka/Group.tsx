@@ -138,6 +138,8 @@ function ResetDialog({ detail: { group, positions } }: { detail: Detail }) {
   const [topic, setTopic] = useState(positions[0]?.topic ?? "");
   const [target, setTarget] = useState<keyof typeof TARGETS>("all");
   const [time, setTime] = useState(localTime(Date.now()).slice(0, 19).replace(" ", "T"));
+  const offline = positions.find((one) => one.topic === topic && one.end_offset === null);
+  const refusal = offline && `Partition ${offline.partition} of this topic does not respond.`;
   const reset = async () => {
     await post("kafka/reset", {
       group: group.name,
@@ -147,7 +149,13 @@ function ResetDialog({ detail: { group, positions } }: { detail: Detail }) {
     return `Reset the offsets of ${group.name} in ${topic}.`;
   };
   return (
-    <FormDialog title={`Reset ${group.name}`} submit="Reset" confirm={group.name} action={reset}>
+    <FormDialog
+      title={`Reset ${group.name}`}
+      submit="Reset"
+      confirm={group.name}
+      refusal={refusal}
+      action={reset}
+    >
       <p>
         The group continues from there in every partition of the topic. An earlier point repeats records, and
         a later one skips them.

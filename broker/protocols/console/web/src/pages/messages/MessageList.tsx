@@ -1,7 +1,7 @@
 /** The table of messages: a page of them, or the newest as they arrive. */
 
 import { get } from "../../api/client";
-import { hasMore, type Message, type MessagePage, scan } from "../../api/messages";
+import { hasMore, type Message, type MessagePage, scan, type Selection } from "../../api/messages";
 import { Badge } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { type Column, PAGE_ROWS, Table } from "../../components/Table";
@@ -10,7 +10,8 @@ import { bytes } from "../../lib/format";
 import { pause, useQuery } from "../../lib/query";
 import { hrefWith, useRoute } from "../../lib/router";
 import { ExportButton } from "./ExportButton";
-import { SlicePager, useSlice } from "./paging";
+import { Key } from "./Key";
+import { LeftOut, SlicePager, useSlice } from "./paging";
 import { Preview } from "./Payload";
 
 const LIVE_PAUSE_MS = 400;
@@ -21,17 +22,24 @@ function link({ seq, partition }: Message): string {
   return hrefWith({ seq, partition });
 }
 
-const SEQUENCE: Column<Message>[] = [
-  { title: "Sequence", cell: (message) => <a href={link(message)}>{String(message.seq)}</a> },
-];
+/** The columns that identify messages like this one. */
+function identity(first: Message | undefined): Column<Message>[] {
+  if (first?.offset === undefined) return [SEQUENCE];
+  return first.partition === undefined ? RECORD : [PARTITION, ...RECORD];
+}
 
-const PLACE: Column<Message>[] = [
-  { title: "Partition", cell: ({ partition }) => partition },
+export const PARTITION: Column<Message> = { title: "Partition", cell: ({ partition }) => partition };
+export const SEQUENCE: Column<Message> = {
+  title: "Sequence",
+  cell: (message) => <a href={link(message)}>{String(message.seq)}</a>,
+};
+
+const RECORD: Column<Message>[] = [
   { title: "Offset", cell: (message) => <a href={link(message)}>{String(message.offset)}</a> },
-  { title: "Key", cell: ({ key }) => <Clipped mono value={key ?? ""} /> },
+  { title: "Key", cell: ({ key }) => <Key value={key} /> },
 ];
 
-const CONTENT: Column<Message>[] = [
+const content = (hasKeys: boolean): Column<Message>[] => [
   {
     title: "Time",
     optional: true,
@@ -41,7 +49,7 @@ const CONTENT: Column<Message>[] = [
       </span>
     ),
   },
-  { title: "Subject", cell: ({ subject }) => <Clipped mono value={subject} /> },
+  { title: "Subject", optional: hasKeys, cell: ({ subject }) => <Clipped mono value={subject} /> },
   {
     title: "Payload",
     kind: "fill",
@@ -50,12 +58,20 @@ const CONTENT: Column<Message>[] = [
   { title: "Size", kind: "number", optional: true, cell: ({ size }) => bytes(size) },
 ];
 
-export function MessageTable({ messages }: { messages: Message[] }) {
+export function MessageTable({
+  messages,
+  label = "Messages",
+  columns = [...identity(messages[0]), ...content(messages[0]?.offset !== undefined)],
+}: {
+  messages: Message[];
+  label?: string;
+  columns?: Column<Message>[];
+}) {
   const selected = useRoute().params;
   return (
     <Table
-      label="Messages"
-      columns={[...(messages[0]?.partition === undefined ? SEQUENCE : PLACE), ...CONTENT]}
+      label={label}
+      columns={columns}
       rows={messages}
       rowKey={({ seq, partition }) => `${partition} ${seq}`}
       isSelected={({ seq, partition }) =>
@@ -65,17 +81,19 @@ export function MessageTable({ messages }: { messages: Message[] }) {
   );
 }
 
-export function MessageList({ stream }: { stream: string }) {
-  const { subject, from, before } = useRoute().params;
+export function MessageList({ selection }: { selection: Selection }) {
+  const { stream, subject } = selection;
+  const { from, before } = useRoute().params;
   const isFiltered = (subject ?? from ?? before) !== undefined;
   return (
-    <Loaded query={useSlice(stream, subject, "once")}>
+    <Loaded query={useSlice(selection, "once")}>
       {(slice) => (
         <>
+          <LeftOut partitions={slice.unavailable} />
           {slice.messages.length > 0 ? (
             <MessageTable messages={slice.messages} />
           ) : (
-            <Empty title={isFiltered ? "No matching messages in this range" : "The stream has no messages"} />
+            <Empty title={isFiltered ? "No matching messages in this range" : "No messages to read"} />
           )}
           <SlicePager slice={slice}>
             <ExportButton messages={slice.messages} stream={stream} />
@@ -86,14 +104,14 @@ export function MessageList({ stream }: { stream: string }) {
   );
 }
 
-export function LiveList({ stream }: { stream: string }) {
-  const { subject } = useRoute().params;
-  const query = useQuery<Tail>([stream, subject], (signal, tail) => follow(stream, subject, tail, signal), {
+export function LiveList({ selection }: { selection: Selection }) {
+  const { stream, subject } = selection;
+  const query = useQuery<Tail>([stream, subject], (signal, tail) => follow(selection, tail, signal), {
     everyMs: LIVE_PAUSE_MS,
   });
   return (
     <Loaded query={query}>
-      {({ messages }) => (
+      {({ messages, unavailable }) => (
         <>
           <header>
             <Badge tone={query.error ? "warn" : "good"}>{query.error ? "Interrupted" : "Live"}</Badge>
@@ -102,6 +120,7 @@ export function LiveList({ stream }: { stream: string }) {
               <ExportButton messages={messages} stream={stream} />
             </div>
           </header>
+          <LeftOut partitions={unavailable} />
           {messages.length > 0 ? (
             <MessageTable messages={messages} />
           ) : (
@@ -118,20 +137,16 @@ interface Tail {
   messages: Message[];
   /** A partitioned stream has none. */
   next?: bigint;
+  unavailable?: number[];
 }
 
 /** Waits for messages after the tail. If more than a page has arrived it skips to the end, so it never falls behind. */
-async function follow(
-  stream: string,
-  subject: string | undefined,
-  tail: Tail | undefined,
-  signal: AbortSignal,
-): Promise<Tail> {
+async function follow(selection: Selection, tail: Tail | undefined, signal: AbortSignal): Promise<Tail> {
   if (tail && tail.next === undefined) await pause(MERGED_LIVE_PAUSE_MS, signal);
   if (tail?.next !== undefined) {
     const page = await get<MessagePage>(
       "messages",
-      { stream, subject, from: tail.next, limit: PAGE_ROWS, wait: "true" },
+      { ...selection, from: tail.next, limit: PAGE_ROWS, wait: "true" },
       signal,
     );
     const wasRecreated = BigInt(page.last_seq) + 1n < tail.next;
@@ -143,6 +158,9 @@ async function follow(
       };
     }
   }
-  const page = await scan({ stream, subject, direction: "backward", limit: PAGE_ROWS }, signal);
-  return { messages: page.messages, next: "partitions" in page ? undefined : BigInt(page.last_seq) + 1n };
+  const page = await scan({ ...selection, direction: "backward", limit: PAGE_ROWS }, signal);
+  const { messages } = page;
+  return "partitions" in page
+    ? { messages, unavailable: page.unavailable }
+    : { messages, next: BigInt(page.last_seq) + 1n };
 }

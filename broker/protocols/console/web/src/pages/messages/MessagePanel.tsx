@@ -1,5 +1,6 @@
 import { get } from "../../api/client";
-import type { Message } from "../../api/messages";
+import type { Message, Selection } from "../../api/messages";
+import { parsePartition } from "../../api/streams";
 import { CopyButton } from "../../components/Code";
 import { openDialog } from "../../components/Dialog";
 import { Facts } from "../../components/Page";
@@ -9,19 +10,22 @@ import { Text, Time } from "../../components/Text";
 import { bytes } from "../../lib/format";
 import { type Query, useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { Key } from "./Key";
 import { Payload } from "./Payload";
 import { ReplayDialog } from "./ReplayDialog";
 
 /** A list has only the start of each payload, so the selected message is loaded whole. */
-export function useMessage(stream: string, seq: string): Query<Message> {
-  return useQuery([stream, seq], (signal) => get<Message>("message", { stream, seq }, signal), {
+export function useMessage(stream: string, seq: string, keys?: "true"): Query<Message> {
+  return useQuery([stream, seq, keys], (signal) => get<Message>("message", { stream, seq, keys }, signal), {
     everyMs: "once",
   });
 }
 
-export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
-  const { subject, view, type, partition } = useRoute().params;
-  const query = useMessage(stream, seq);
+export function MessagePanel({ stream, seq, keys }: Omit<Selection, "subject"> & { seq: string }) {
+  const { subject, view, type } = useRoute().params;
+  const query = useMessage(stream, seq, keys);
+  const partition = parsePartition(stream);
+  const unit = partition ? `Partition ${partition.index}, offset` : "Offset";
   const message = query.data;
   const actions = message && (
     <>
@@ -41,7 +45,7 @@ export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
   );
   return (
     <Panel
-      title={partition === undefined ? `Message ${seq}` : `Partition ${partition}, offset ${Number(seq) - 1}`}
+      title={keys ? `${unit} ${Number(seq) - 1}` : `Message ${seq}`}
       close={{ seq: undefined, partition: undefined }}
       actions={actions}
     >
@@ -57,6 +61,7 @@ export function MessageDetails({ message, fileName }: { message: Message; fileNa
     <div class="card-body">
       <Facts
         entries={[
+          message.offset !== undefined && ["Key", <Key key="key" isWhole value={message.key} />],
           [
             "Subject",
             <code key="subject">

@@ -1,19 +1,22 @@
-/** Browsing and searching a stream. The URL has the start, the filter, the search, the selected message and its view. */
+/** Browsing and searching a stream. The URL has the start, the filters, the search, the selected message and its view. */
 
 import { useState } from "preact/hooks";
 
 import { readRefusal } from "../../api/access";
-import { cursorTime } from "../../api/messages";
+import { cursorTime, type Selection } from "../../api/messages";
 import { useSession } from "../../api/session";
-import { storingStream } from "../../api/streams";
+import { storingStream, type Stream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { Input, Select } from "../../components/Field";
 import { Page } from "../../components/Page";
+import { PartitionSelect } from "../../components/PartitionSelect";
 import { Empty } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
 import { localTime } from "../../lib/format";
 import { refresh } from "../../lib/query";
 import { href, hrefWith, navigate, type Route, useRoute } from "../../lib/router";
+import { readSequence } from "../../lib/units";
+import { HeldBack } from "../kafka/Transactions";
 import { frozenReason, RoleNotice, useStream } from "../streams/role";
 import { LiveList, MessageList } from "./MessageList";
 import { MessagePanel } from "./MessagePanel";
@@ -33,7 +36,7 @@ const NO_SEARCH = {
 };
 
 export function Messages({ path: [stream] }: { path: string[] }) {
-  if (stream !== undefined) return <Browser stream={stream} />;
+  if (stream !== undefined) return <StreamMessages stream={stream} />;
   return (
     <Page title="Messages">
       <StreamPicker
@@ -50,35 +53,41 @@ export function Messages({ path: [stream] }: { path: string[] }) {
   );
 }
 
-function Browser({ stream }: { stream: string }) {
-  const { params } = useRoute();
-  const refusal = readRefusal(useSession(), params.account);
+function StreamMessages({ stream }: { stream: string }) {
+  const refusal = readRefusal(useSession(), useRoute().params.account);
   const details = useStream(stream);
-  const [submissions, setSubmissions] = useState(0);
-  const parent = { title: "Messages", href: href(["messages"]) };
-  if (refusal)
-    return (
-      <Page title={stream} parent={parent}>
-        <Empty title="Not permitted">{refusal}</Empty>
-      </Page>
-    );
-  const { subject, payload, header, value, from, until } = params;
-  const search =
-    (payload ?? header ?? value) === undefined
-      ? undefined
-      : { stream, subject, payload, header, value, from, until };
-  const isLive = !search && params.live !== undefined;
-  const repeat = () => {
-    setSubmissions(submissions + 1);
-    refresh();
-  };
-  const toggleLive = () =>
-    navigate(hrefWith({ ...NO_SEARCH, live: isLive ? undefined : 1, from: undefined, before: undefined }));
-  const actions = (
+  const actions = !refusal && (
     <>
       <a class="button" href={href(["streams", stream])}>
         Stream details
       </a>
+      <BrowserActions stream={stream} details={details} />
+    </>
+  );
+  return (
+    <Page title={stream} parent={{ title: "Messages", href: href(["messages"]) }} actions={actions}>
+      <HeldBack stream={stream} />
+      <Browser stream={stream} details={details} />
+    </Page>
+  );
+}
+
+interface BrowserProps {
+  stream: string;
+  details: Stream | undefined;
+}
+
+function modeOf({ payload, header, value, live }: Route["params"]): "search" | "live" | "page" {
+  if ((payload ?? header ?? value) !== undefined) return "search";
+  return live === undefined ? "page" : "live";
+}
+
+export function BrowserActions({ stream, details }: BrowserProps) {
+  const isLive = modeOf(useRoute().params) === "live";
+  const toggleLive = () =>
+    navigate(hrefWith({ ...NO_SEARCH, live: isLive ? undefined : 1, from: undefined, before: undefined }));
+  return (
+    <>
       <button aria-pressed={isLive} onClick={toggleLive}>
         Follow live
       </button>
@@ -87,30 +96,48 @@ function Browser({ stream }: { stream: string }) {
       </Action>
     </>
   );
+}
+
+/** The URL's `only` is the one partition to read, and `partition` is that of the selected message in a page of all. */
+export function Browser({ stream, details, isTopic = false }: BrowserProps & { isTopic?: boolean }) {
+  const { params } = useRoute();
+  const refusal = readRefusal(useSession(), params.account);
+  const [submissions, setSubmissions] = useState(0);
+  if (refusal) return <Empty title="Not permitted">{refusal}</Empty>;
+  const { subject, payload, header, value, from, until, only, partition = only, seq } = params;
+  const keysIn = (partition?: string) => (isTopic || partition !== undefined ? "true" : undefined);
+  const selection: Selection = { stream: storingStream(stream, only), subject, keys: keysIn(only) };
+  const search = { ...selection, payload, header, value, from, until };
+  const mode = modeOf(params);
+  const repeat = () => {
+    setSubmissions(submissions + 1);
+    refresh();
+  };
   return (
-    <Page title={stream} parent={parent} actions={actions}>
+    <>
       <RoleNotice stream={details} />
       <Filters
-        key={JSON.stringify([from, subject, payload, header, value])}
+        key={JSON.stringify([from, only, subject, payload, header, value])}
         params={params}
-        isPartitioned={details?.partition_count !== undefined}
+        partitions={details?.partition_count}
+        isTopic={isTopic}
         onRepeat={repeat}
       />
       <div class="split">
         <div class="card">
-          {search ? (
+          {mode === "search" ? (
             <SearchResults key={JSON.stringify([search, submissions])} request={search} />
-          ) : isLive ? (
-            <LiveList stream={stream} />
+          ) : mode === "live" ? (
+            <LiveList selection={selection} />
           ) : (
-            <MessageList stream={stream} />
+            <MessageList selection={selection} />
           )}
         </div>
-        {params.seq !== undefined && (
-          <MessagePanel stream={storingStream(stream, params.partition)} seq={params.seq} />
+        {seq !== undefined && (
+          <MessagePanel stream={storingStream(stream, partition)} seq={seq} keys={keysIn(partition)} />
         )}
       </div>
-    </Page>
+    </>
   );
 }
 
@@ -123,11 +150,13 @@ function startOf(from: string | undefined): Start {
 /** `onRepeat` is called if the form is submitted unchanged. */
 function Filters({
   params,
-  isPartitioned,
+  partitions,
+  isTopic,
   onRepeat,
 }: {
   params: Route["params"];
-  isPartitioned: boolean;
+  partitions: number | undefined;
+  isTopic: boolean;
   onRepeat: () => void;
 }) {
   const { from, live } = params;
@@ -136,8 +165,16 @@ function Filters({
   const [header, setHeader] = useState(params.header ?? "");
   const [value, setValue] = useState(params.value ?? "");
   const isSearch = payload + header.trim() + value !== "";
+  const [only, setOnly] = useState(params.only);
   const [start, setStart] = useState(startOf(from));
-  const [seq, setSeq] = useState(start === "sequence" ? (from ?? "") : "");
+  // The URL always has a sequence, which is one more than the offset.
+  const [unit, shift] = isTopic || only !== undefined ? ["Offset", 1n] : ["Sequence", 0n];
+  const given = readSequence(from ?? "");
+  const [position, setPosition] = useState(given ? String(given - shift) : "");
+  const selectPartition = (partition: string | undefined) => {
+    setOnly(partition);
+    if (partition === undefined && start === "sequence") setStart("newest");
+  };
   const [time, setTime] = useState(
     localTime(start === "time" && from ? (cursorTime(from) ?? from) : Date.now())
       .slice(0, 19)
@@ -145,9 +182,12 @@ function Filters({
   );
   const apply = (event: Event) => {
     event.preventDefault();
-    const starts = { newest: undefined, oldest: "all", sequence: seq.trim(), time: new Date(time).toJSON() };
+    const sequence = start === "sequence" ? BigInt(position) + shift : undefined;
+    const starts = { newest: undefined, oldest: "all", sequence, time: new Date(time).toJSON() };
     const link = hrefWith({
       ...NO_SEARCH,
+      ...(only !== params.only && { seq: undefined, partition: undefined }),
+      only,
       subject: subject.trim(),
       payload,
       header: header.trim(),
@@ -165,14 +205,15 @@ function Filters({
       <Input label="Payload contains" value={payload} onChange={setPayload} />
       <Input label="Header name" placeholder="any" value={header} onChange={setHeader} />
       <Input label="Header value contains" value={value} onChange={setValue} />
+      <PartitionSelect count={partitions} value={only} onChange={selectPartition} />
       <Select<string>
         label="Start at"
-        options={isPartitioned ? TIME_STARTS : STARTS}
+        options={partitions !== undefined && only === undefined ? TIME_STARTS : { ...STARTS, sequence: unit }}
         value={start}
         onChange={(start) => setStart(start as Start)}
       />
       {start === "sequence" && (
-        <Input label="Sequence" required pattern="\s*\d{1,20}\s*" value={seq} onChange={setSeq} />
+        <Input label={unit} required pattern="\s*\d{1,20}\s*" value={position} onChange={setPosition} />
       )}
       {start === "time" && (
         <Input label="Local time" type="datetime-local" required value={time} onChange={setTime} />

@@ -2,7 +2,7 @@
 
 import { useMemo } from "preact/hooks";
 
-import { type Message, payload } from "../../api/messages";
+import { isTombstone, type Message, payload } from "../../api/messages";
 import { Code, CopyButton, Json } from "../../components/Code";
 import { Segments } from "../../components/Field";
 import { Facts } from "../../components/Page";
@@ -30,7 +30,7 @@ export function Preview({ message, href }: { message: Message; href?: string }) 
       : undefined;
   }, [decoder, message]);
   const { data, data_base64, size } = message;
-  if (size === 0) return <span class="muted">empty</span>;
+  if (size === 0) return <span class="muted">{isTombstone(message) ? "tombstone" : "empty"}</span>;
   const text =
     decoded ??
     (data_base64 === undefined

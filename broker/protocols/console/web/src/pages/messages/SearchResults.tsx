@@ -4,7 +4,14 @@ import { useEffect, useRef, useState } from "preact/hooks";
 
 import { get, LIST_LIMIT_MAX } from "../../api/client";
 import { hasStatus } from "../../api/http";
-import { type AnyPage, hasMore, type MergedPage, type Message, type MessagePage } from "../../api/messages";
+import {
+  type AnyPage,
+  hasMore,
+  type MergedPage,
+  type Message,
+  type MessagePage,
+  type Selection,
+} from "../../api/messages";
 import { Empty, Notice } from "../../components/States";
 import { PAGE_ROWS, Pager, turnPage, useOffset } from "../../components/Table";
 import { count } from "../../lib/format";
@@ -12,15 +19,13 @@ import { asError, pause } from "../../lib/query";
 import type { Params } from "../../lib/router";
 import { ExportButton } from "./ExportButton";
 import { MessageTable } from "./MessageList";
-import { leftOut } from "./paging";
+import { LeftOut } from "./paging";
 
 /** A search stops at this many, which bounds the page's memory. */
 const MATCHES_MAX = 1_000;
 const BUSY_RETRY_MS = 500;
 
-export interface SearchRequest {
-  stream: string;
-  subject?: string;
+export interface SearchRequest extends Selection {
   payload?: string;
   header?: string;
   value?: string;
@@ -96,7 +101,7 @@ export function SearchResults({ request }: { request: SearchRequest }) {
         </div>
       </header>
       {error && <Notice tone="bad">{error.message}</Notice>}
-      {progress.unavailable.length > 0 && <Notice tone="warn">{leftOut(progress.unavailable)}</Notice>}
+      <LeftOut partitions={progress.unavailable} />
       {matches.length > 0 ? (
         <MessageTable messages={matches.slice(offset, offset + PAGE_ROWS)} />
       ) : (

@@ -1,7 +1,7 @@
 import { accountParam, readRefusal } from "../../api/access";
 import { get } from "../../api/client";
 import { useSession } from "../../api/session";
-import type { Source, Stream } from "../../api/streams";
+import { parsePartition, type Source, type Stream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { CopyButton, Json } from "../../components/Code";
 import { Badge, Card, Facts, Figures, Page } from "../../components/Page";
@@ -12,6 +12,7 @@ import { ago, bytes, count, nanos, NONE, plural, rate } from "../../lib/format";
 import { type Int, toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { HeldBack } from "../kafka/Transactions";
 import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
 import { StreamCharts } from "./history";
 import { Partitions } from "./Partitions";
@@ -22,7 +23,7 @@ import { StreamForm } from "./StreamForm";
 export function StreamDetail({ name }: { name: string }) {
   const { account } = useRoute().params;
   const query = useQuery([name, account], (signal) => get<Stream>("stream", { name, account }, signal));
-  const whole = query.data?.config.metadata?.["levee.partitions"] && /^(.+)~\d+$/.exec(name)?.[1];
+  const whole = query.data?.config.metadata?.["levee.partitions"] && parsePartition(name)?.stream;
   return (
     <Page
       title={name}
@@ -77,7 +78,7 @@ function Actions({ stream }: { stream: Stream }) {
         <Action
           account={account}
           refusal={config.deny_purge && "The stream's configuration denies purges."}
-          dialog={<PurgeDialog name={name} />}
+          dialog={<PurgeDialog stream={stream} />}
         >
           Purge
         </Action>
@@ -123,6 +124,7 @@ function Details({ stream }: { stream: Stream }) {
   return (
     <>
       <RoleNotice stream={stream} />
+      <HeldBack stream={stream.name} />
       {stream.problems.map((problem) => (
         <Notice key={problem} tone="warn">
           {problem}

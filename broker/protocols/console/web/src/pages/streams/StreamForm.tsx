@@ -10,7 +10,13 @@ import {
   limitField,
   textField,
 } from "../../components/ConfigForm";
-import { creation, lostProtection, revision, useOptionFields } from "../../components/options";
+import {
+  creation,
+  lostProtection,
+  optionFieldsOf,
+  revision,
+  useOptionFields,
+} from "../../components/options";
 import { href, navigate } from "../../lib/router";
 import { COUNT, DURATION, SIZE } from "../../lib/units";
 
@@ -65,7 +71,11 @@ const FIELDS: Field[] = [
 /** Edits `current`, or creates a stream without it. */
 export function StreamForm({ current }: { current?: StreamConfig }) {
   const num_replicas = useSession().default_replicas;
-  const optionFields = useOptionFields<StreamConfig>("stream");
+  const optionFields = useOptionFields<StreamConfig>("stream", /^levee\.(key|partitions)$/);
+  const partitioning =
+    current && !mayHavePartitions(current)
+      ? []
+      : optionFieldsOf<StreamConfig>("stream", ["levee.partitions", "levee.key"]);
   const save = async (config: StreamConfig) => {
     if (current) {
       await updateStream(current, config);
@@ -80,13 +90,17 @@ export function StreamForm({ current }: { current?: StreamConfig }) {
       kind="stream"
       name={current?.name}
       initial={current ?? { name: "", subjects: [], retention: "limits", storage: "file", num_replicas }}
-      fields={FIELDS}
+      fields={[...FIELDS, ...partitioning]}
       optionFields={optionFields}
       note={UNITS_NOTE}
       save={save}
       danger={dangerOf}
     />
   );
+}
+
+function mayHavePartitions({ name, mirror, sources }: StreamConfig): boolean {
+  return !mirror && !sources && !/^(KV|OBJ)_/.test(name);
 }
 
 export async function updateStream(before: StreamConfig, after: StreamConfig): Promise<void> {

@@ -13,7 +13,8 @@ const IMPORT_SITE = "$IMPORT";
 
 /** A stream of the user's account, once it is loaded. A user may be allowed to read its messages only. */
 export function useStream(name: string): Stream | undefined {
-  return useQuery([name], (signal) => get<Stream>("stream", { name }, signal), { everyMs: POLL_MS }).data;
+  const load = async (signal: AbortSignal) => (name ? get<Stream>("stream", { name }, signal) : undefined);
+  return useQuery([name], load, { everyMs: POLL_MS }).data;
 }
 
 /** Why nothing can be written to the stream or removed from it, if that is so. */
