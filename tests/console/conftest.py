@@ -18,10 +18,11 @@ async def start(tmp_path):
     nodes = []
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as http:
 
-        async def start(count=1, **settings):
+        async def start(count=1, each=lambda _: {}, **settings):
+            """`each` returns the settings that a server has of its own."""
             nodes.extend(Node(tmp_path, f"n{number + 1}", http) for number in range(count))
             for node in nodes:
-                node.configure(nodes, **settings)
+                node.configure(nodes, **settings, **each(node))
                 node.start()
             for node in nodes:
                 await node.ready()

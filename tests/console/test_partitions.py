@@ -3,7 +3,8 @@
 import asyncio
 import subprocess
 
-from pages import act, button, fact, fill, rows
+import pytest
+from pages import act, button, fact, fill, rows, submit
 from playwright.async_api import expect
 from servers import ACCOUNTS
 from support.harness import free_port
@@ -63,6 +64,66 @@ async def test_a_partitioned_stream_is_one_row_and_is_browsed_whole(start, page,
     await expect(rows(page, "Messages").locator("td")).to_contain_text(place)
     await rows(page, "Messages").get_by_role("link").first.click()
     await expect(fact(page, "Subject")).to_have_text("s.ann")
+
+
+@pytest.mark.slow
+async def test_forms_offer_partitions_and_only_what_the_stream_accepts(node, page):
+    dialog = page.get_by_role("dialog")
+    await page.goto(node.console + "#/streams")
+    await button(page, "Create stream").click()
+    await expect(dialog.get_by_label("Partitions")).to_be_visible()
+    await submit(page, {"Name": "S", "Subjects": "s.*", "Partitions": "3", "Partition key": "token:2"})
+    await expect(rows(page, "Partitions")).to_have_count(3)
+    stored = [(await node.api.publish(f"s.k{number}"))["stream"] for number in range(20)]
+
+    await page.goto(node.console + "#/consumers/S")
+    await button(page, "Create consumer").click()
+    await expect(dialog.get_by_label("Acknowledgment").locator("option")).to_have_text(
+        ["Each message", "None"]
+    )
+    await submit(
+        page, {"Name": "one", "Partition": "1", "Acknowledgment": "All up to one", "Start at": "last"}
+    )
+    await expect(fact(page, "Stream")).to_have_text("S~1")
+    await node.api.create_consumer("S", "all")
+    for stream, name in [("S~1", "one"), ("S", "all")]:
+        await page.goto(f"{node.console}#/consumers/{stream}/{name}")
+        await button(page, "Reset").click()
+        await expect(dialog).to_contain_text("its first unacknowledged message")
+        await expect(dialog.get_by_label("Next sequence")).to_have_count(0)
+        await submit(page, confirm=name)
+        await expect(dialog).to_have_count(0)
+    await act(page, "Reset", {"Partition": "1", "Next sequence": "3"}, confirm="all")
+    await expect(fact(page, "Undelivered")).to_have_text("18")
+
+    await page.goto(node.console + "#/streams/S")
+    await button(page, "Purge").click()
+    await expect(dialog.get_by_label("Keep the newest")).to_be_disabled()
+    await submit(page, {"Partition": "1", "Keep the newest": "1"}, confirm="S")
+    await expect(fact(page, "Messages")).to_have_text(str(21 - stored.count("S~1")))
+
+
+@pytest.mark.slow
+async def test_dead_letters_in_a_partitioned_stream_are_shown_and_redriven(node, page, nats):
+    await node.api.create_stream("S", "s.*")
+    await node.api.create_stream("DEAD_S", "dead", metadata={**PARTITIONED, "levee.key": "header:Customer"})
+    await node.api.create_consumer("S", "worker", metadata={"levee.dead_letter": "dead"})
+    worker = await (await nats(node)).jetstream(timeout=60).pull_subscribe_bind("worker", "S")
+    for number in range(6):
+        await node.api.publish("s.a", "job", headers=[["Customer", str(number)]])
+        await (await worker.fetch(1, timeout=60))[0].term()
+
+    await page.goto(node.console + "#/events/dead/DEAD_S")
+    await expect(rows(page, "Dead letters")).to_have_count(6)
+    assert (
+        len({one["partition"] for one in (await node.api.get("messages", stream="DEAD_S"))["messages"]}) > 1
+    )
+    await rows(page, "Dead letters").get_by_role("link").first.click()
+    await expect(fact(page, "Subject")).to_have_text("dead")
+    await act(page, "Redrive these 6")
+
+    await expect(page.get_by_text("No dead letters")).to_be_visible()
+    assert len(await worker.fetch(6, timeout=60)) == 6
 
 
 async def test_a_group_shows_its_lag_by_partition_and_is_reset(start, page):
