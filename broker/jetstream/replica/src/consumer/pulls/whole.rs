@@ -160,6 +160,8 @@ impl Pulls {
                 self.review(group);
             }
             (PullEnd::Returned, _) => {}
+            // A leader that has just reconnected may have sent the status before it knew the client's subscription again.
+            (PullEnd::Finished, Place::Unassigned(_)) => {}
             (PullEnd::Finished | PullEnd::Passed | PullEnd::Drained | PullEnd::Missing, _) => {
                 stream.pulls.end_unawaited(id);
             }
