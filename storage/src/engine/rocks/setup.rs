@@ -39,6 +39,9 @@ const PROBE_WRITES: usize = 2;
 /// The first nine bytes of a key identify its group, also in the redundant rows, which start with a table's number.
 /// The Rust binding has no setter for this option.
 const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.9";
+/// Drops the cached blocks of a table file that a compaction deletes. Otherwise they fill the cache, however small the
+/// store is. RocksDB's documentation suggests this value, and the Rust binding has no setter for it.
+const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=300";
 /// The oldest RocksDB that is safe with these options, and an option that it introduced, because the C API does not tell
 /// the version. Before 9.2, insert hints with range deletes corrupt data. Before 9.6, a failed write can delete the manifest
 /// or duplicate log records. Before 9.10, a compaction can drop a key while a snapshot is open. `deploy/lib/environment` has
@@ -162,7 +165,7 @@ fn default_options(options: &Options) -> RocksOptions {
     family.set_write_buffer_size(options.write_buffer_bytes / 3 * 2);
     // Writes continue while the other memtables are being flushed.
     family.set_max_write_buffer_number(5);
-    family
+    family.get_options_from_string(UNCACHE_DELETED_FILES).expect("RocksDB has this option")
 }
 
 /// Options common to the column families that every append writes to. They suffice for RocksDB's mandatory default
@@ -291,6 +294,7 @@ mod tests {
         let count = |option: &str| in_effect.lines().filter(|line| line.trim() == option).count();
         assert_eq!(count(INSERT_HINTS), 4);
         let memtable_size = format!("write_buffer_size={}", options.write_buffer_bytes / 3 * 2);
+        assert_eq!(count(UNCACHE_DELETED_FILES), family_names().count());
         assert_eq!(count(&memtable_size), family_names().count());
     }
 }
