@@ -2,6 +2,7 @@
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod allocator;
 mod api_error;
 mod apply;
 mod backup;
@@ -47,11 +48,6 @@ use clap::{Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 use levee_protocol::api::code;
-
-// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory
-// (broker/design/performance.md).
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.
 const EXIT_PROBLEMS: u8 = 3;
