@@ -38,6 +38,8 @@ const RANGES_MAX_V4: usize = 1 << 18;
 const ABORT_STEP: u64 = 256;
 /// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
 const ABORT_SUBJECTS_MAX: usize = 1024;
+/// An open transaction may hold back this much, however low the size limits are.
+const HELD_BYTES_MIN: u64 = 64 << 20;
 
 impl StreamMachine {
     /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
@@ -107,6 +109,18 @@ impl StreamMachine {
     #[must_use]
     pub fn open_transaction(&self, id: TransactionId) -> Option<&OpenTransaction> {
         self.messages.transactions.get(id)
+    }
+
+    /// The transaction that keeps the size limits from evicting, if the stream cannot afford to wait for it any longer.
+    #[doc(hidden)]
+    pub fn overfilling_transaction(&self, is_storage_full: impl FnOnce() -> bool) -> Option<TransactionId> {
+        let (messages, limits) = (&self.messages, self.settings.as_ref()?.limits);
+        let is_blocking =
+            messages.transactions.first_held_open()? <= messages.first && limits.are_exceeded(messages);
+        let held_bytes = messages.bytes.saturating_sub(messages.transactions.totals().bytes);
+        let is_overfull = held_bytes > HELD_BYTES_MIN && limits.doubled().are_exceeded(messages);
+        let oldest = self.open_transactions().next()?;
+        (is_blocking && (is_overfull || is_storage_full())).then_some(oldest.id)
     }
 
     /// The ticket of a producer's latest transaction, if that takes batches of this epoch.
@@ -218,22 +232,10 @@ impl StreamMachine {
         }
     }
 
-    /// The settings for a run that the size limits must not refuse: a free one, or one of a transaction that an overfull
-    /// stream still takes. `None` if the stream's own apply.
-    pub(super) fn lifted_for(
-        &self,
-        settings: &Settings,
-        claim: &RecordRef<'_>,
-        ticket: Option<&Ticket>,
-    ) -> Option<Settings> {
-        let is_lifted = if self.level >= FeatureLevel::V5 && claim.subject == FREE_RUN {
-            settings.limits.refuse_when_full()
-        } else {
-            ticket.filter(|_| settings.limits.is_overfull(&self.messages)).is_some_and(|ticket| {
-                !settings.limits.is_overfull_for_transactions(&self.messages)
-                    || self.open_transactions().next().is_some_and(|oldest| oldest.id == ticket.id)
-            })
-        };
+    /// The settings for a free run, which the size limits must not refuse. `None` if the stream's own apply.
+    pub(super) fn lifted_for(&self, settings: &Settings, claim: &RecordRef<'_>) -> Option<Settings> {
+        let is_lifted =
+            self.level >= FeatureLevel::V5 && claim.subject == FREE_RUN && settings.limits.refuse_when_full();
         is_lifted.then(|| Settings { limits: settings.limits.lifted(), ..settings.clone() })
     }
 

@@ -46,6 +46,16 @@ impl Log {
         self.replica.read(|machine, _| machine.open_transactions().map(OpenTransaction::summary).collect())
     }
 
+    /// The transaction that must be aborted, because it holds back too many messages beyond the size limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn overfilling_transaction(&self) -> Option<TransactionId> {
+        let (stream, quota) = (self.replica.assignment(), self.host.quota());
+        let storage = stream.config.storage;
+        let is_full = || !quota.has_room(storage) || quota.full_accounts(storage).contains(&stream.account);
+        self.replica.read(|machine, _| machine.overfilling_transaction(is_full))
+    }
+
     /// The idempotent producers that the stream knows.
     #[must_use]
     pub fn producers(&self) -> Vec<ProducerState> {

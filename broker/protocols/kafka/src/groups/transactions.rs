@@ -178,11 +178,12 @@ async fn is_deleted(server: &Server, account: &AccountName, stream: &str, partit
         && nodes.meta().read(|meta| !meta.streams(account).any(|one| is_meant(&one.config.name)))
 }
 
-/// Open transactions, each with its transactional id and the partitions that list it.
-type Suspects = BTreeMap<TransactionId, (String, Vec<GroupId>)>;
+/// Open transactions, each with the question to its coordinator and the partitions that list it.
+type Suspects = BTreeMap<TransactionId, (Resolve, Vec<GroupId>)>;
 
 /// Ends the transactions of this server's partitions that their coordinator has lost, because its stream was restored, promoted or
-/// deleted. The partitions' leaders do this, since an account without that stream has no coordinator. Runs until dropped.
+/// deleted. The partitions' leaders do this, since an account without that stream has no coordinator. They also have those
+/// aborted that overfill a partition. Runs until dropped.
 pub(crate) async fn end_orphans(server: Arc<Server>) {
     loop {
         tokio::time::sleep(ORPHAN_INTERVAL).await;
@@ -203,8 +204,20 @@ fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
             continue;
         }
         let of_account = found.entry(stream.account.clone()).or_default();
+        let overfilling = log.overfilling_transaction();
         for OpenTransaction { id, name, .. } in open {
-            of_account.entry(id).or_insert_with(|| (name, Vec::new())).1.push(stream.group);
+            let (request, groups) =
+                of_account.entry(id).or_insert_with(|| (Resolve { name, id, aborts: false }, Vec::new()));
+            groups.push(stream.group);
+            if overfilling == Some(id) {
+                request.aborts = true;
+                tracing::warn!(
+                    "aborting transaction {:?} unless it is decided: it holds back too many messages beyond the size limits of stream '{} > {}'",
+                    request.name,
+                    stream.account,
+                    stream.config.name
+                );
+            }
         }
     }
     found
@@ -212,9 +225,8 @@ fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
 
 /// Failures are left to the next round.
 async fn end_orphans_of(server: &Server, account: &AccountName, suspects: &Suspects) {
-    for (id, (name, groups)) in suspects {
-        let request = Resolve { name: name.clone(), id: *id, aborts: false };
-        let Ok(verdict) = resolve(server, account, request).await else { return };
+    for (id, (request, groups)) in suspects {
+        let Ok(verdict) = resolve(server, account, request.clone()).await else { return };
         if let Some(verdict) = verdict {
             let end = |group: &GroupId| log::end_transaction(&server.jetstream.host, *group, *id, verdict);
             join_all(groups.iter().map(end)).await;

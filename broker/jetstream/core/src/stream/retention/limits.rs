@@ -16,8 +16,6 @@ use crate::stream::view::ReadFailed;
 
 /// nats-server stores the length of a header block in 16 bits, and clients know its error.
 const HEADER_BYTES_MAX: usize = 65_535;
-/// An open transaction may hold back this much, however low the limits are. Kafka's producers are never refused for retention.
-const HELD_BYTES_MIN: u64 = 64 << 20;
 
 /// The capacity that one more message requires.
 pub(crate) struct CapacityRequest<'a> {
@@ -78,18 +76,6 @@ impl Limits {
         self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some()
     }
 
-    /// Whether an open transaction keeps so much from being evicted that writers without one must wait for its end.
-    #[inline]
-    pub(crate) fn is_overfull(&self, messages: &Messages) -> bool {
-        holds_back_over(messages, HELD_BYTES_MIN) && self.doubled().are_exceeded(messages)
-    }
-
-    /// Whether later transactions must wait too. They get twice the room, because two of them can each be the oldest in one
-    /// partition, and would then wait for each other.
-    pub(crate) fn is_overfull_for_transactions(&self, messages: &Messages) -> bool {
-        holds_back_over(messages, 2 * HELD_BYTES_MIN) && self.doubled().is_overfull(messages)
-    }
-
     /// Whether the subject index should track every message of each subject.
     pub(crate) fn keep_history(&self) -> bool {
         self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))
@@ -134,8 +120,7 @@ impl Limits {
 
     fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
         if self.discard == DiscardPolicy::Old {
-            let reason = "the stream is full of messages that an open transaction holds back";
-            return self.is_overfull(messages).then_some(Shortage { reason, replaces: None });
+            return None;
         }
         let CapacityRequest { record, bytes, rolls_up, batch_effects: ahead } = *wanted;
         let full = |reason| Some(Shortage { reason, replaces: None });
@@ -287,13 +272,6 @@ impl Limits {
     pub(crate) fn take_surplus(surplus: &mut BTreeMap<Box<[u8]>, u64>, subject: &[u8]) -> bool {
         surplus.get_mut(subject).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
     }
-}
-
-/// Whether all messages are behind an open transaction, and the committed ones exceed `bytes`.
-#[inline]
-fn holds_back_over(messages: &Messages, bytes: u64) -> bool {
-    messages.transactions.first_held_open().is_some_and(|open| open <= messages.first)
-        && messages.bytes.saturating_sub(messages.transactions.totals().bytes) > bytes
 }
 
 #[cfg(test)]

@@ -275,7 +275,7 @@ impl StreamMachine {
                 let first = position + 1 + count;
                 replies.resize(first as usize, PublishReply::Skipped);
                 let (next, bytes) = (self.messages.last + 1, self.messages.bytes);
-                let lifted = self.lifted_for(settings, &block.record(position), ticket.as_ref());
+                let lifted = self.lifted_for(settings, &block.record(position));
                 let settings = lifted.as_ref().unwrap_or(settings);
                 self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
                 if let Some(ticket) = ticket.filter(|_| self.messages.last >= next) {
