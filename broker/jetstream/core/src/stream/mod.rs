@@ -346,7 +346,7 @@ impl StreamMachine {
         if !self.settings.as_ref()?.limits.are_exceeded(&self.messages) {
             return None;
         }
-        self.messages.transactions.postponed(Hold::Size, self.messages.first, Timestamp::ZERO)
+        self.messages.transactions.postponed(Hold::Brief, self.messages.first, Timestamp::ZERO)
     }
 
     /// Whether the last tick removed a full chunk or a part of an abort, so that more may be due.
@@ -389,7 +389,7 @@ impl StreamMachine {
         }
         let thaws = before.is_frozen && !settings.is_frozen;
         if thaws {
-            self.messages.transactions.hold_after_promotion(settings.limits.max_age, self.clock);
+            self.hold_after_promotion();
         }
         let late =
             if thaws { self.return_to_point(unreached.as_ref(), view, &mut removals)? } else { Vec::new() };
@@ -490,7 +490,7 @@ impl StreamMachine {
         }
         if !settings.ignores_time() {
             while !removals.is_chunk_full()
-                && let Some(due) = self.expiries.due(self.clock)
+                && let Some(due) = self.expiries.removable(&self.messages.transactions, self.clock)
             {
                 let departed = self.messages.expire(due, &reads, &mut removals)?;
                 self.expiries.mark_expired(departed);

@@ -183,7 +183,13 @@ struct StateValue {
     age_holds: BTreeMap<i64, u64>,
     /// Feature level 5.
     #[prost(btree_map = "sint64, uint64", tag = "33")]
-    size_holds: BTreeMap<i64, u64>,
+    brief_holds: BTreeMap<i64, u64>,
+    /// Feature level 5.
+    #[prost(sint64, tag = "34")]
+    released_at: i64,
+    /// Feature level 5.
+    #[prost(uint64, tag = "35")]
+    released_to: u64,
 }
 
 impl StreamMachine {
@@ -271,7 +277,9 @@ impl StreamMachine {
         messages.transactions.version = state.transactions_version;
         messages.transactions.committed_at = Timestamp(state.committed_at);
         messages.transactions.holds.age = state.age_holds;
-        messages.transactions.holds.size = state.size_holds;
+        messages.transactions.holds.brief = state.brief_holds;
+        messages.transactions.holds.released_at = Timestamp(state.released_at);
+        messages.transactions.holds.released_to = state.released_to;
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -332,7 +340,9 @@ impl StreamMachine {
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
             age_holds: self.messages.transactions.holds.age.clone(),
-            size_holds: self.messages.transactions.holds.size.clone(),
+            brief_holds: self.messages.transactions.holds.brief.clone(),
+            released_at: self.messages.transactions.holds.released_at.0,
+            released_to: self.messages.transactions.holds.released_to,
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
             log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self

@@ -274,8 +274,9 @@ impl StreamMachine {
         if count.is_none() {
             return Ok(Outcome::reply(reply));
         }
+        self.hold_unstable();
+        let transactions = &mut self.messages.transactions;
         transactions.version += 1;
-        transactions.hold_unstable(settings.limits.max_age, self.clock);
         match verdict {
             Verdict::Commit => {
                 transactions.remove(id);
@@ -287,10 +288,6 @@ impl StreamMachine {
         let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
         self.remove_aborted(&reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
-        if self.messages.transactions.is_empty() && !settings.limits.are_exceeded(&self.messages) {
-            // All that was released fits, and no open record is yet to count, so the limits stay exact.
-            self.messages.transactions.holds.size.clear();
-        }
         let mut outcome = Outcome::removed(removals, reply);
         outcome.events.push(Event::TransactionEnded);
         Ok(outcome)
@@ -305,8 +302,7 @@ impl StreamMachine {
         if !self.messages.transactions.has_aborted() {
             return Ok(());
         }
-        let max_age = self.settings.as_ref().and_then(|settings| settings.limits.max_age);
-        self.messages.transactions.hold_unstable(max_age, self.clock);
+        self.hold_unstable();
         let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
         let has_room = |messages: &Messages, removals: &Removals| {
             !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max

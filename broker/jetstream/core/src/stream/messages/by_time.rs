@@ -45,7 +45,7 @@ impl Messages {
             return Ok(());
         }
         let mut next = self.next_aging(self.aged);
-        let (mut stays, held_from) = (None, self.transactions.held_from(Hold::Age, now));
+        let mut stays = None;
         if let Some(from) = next {
             reads.scan(from, &mut |seq, record| {
                 match next {
@@ -53,7 +53,10 @@ impl Messages {
                     Some(next) if seq == next => {}
                     _ => return ControlFlow::Break(()),
                 }
-                if record.timestamp.plus(age) > now || seq >= held_from || removals.is_chunk_full() {
+                if record.timestamp.plus(age) > now
+                    || self.transactions.is_held(Hold::Age, seq, now)
+                    || removals.is_chunk_full()
+                {
                     stays = Some(record.timestamp);
                     return ControlFlow::Break(());
                 }

@@ -18,6 +18,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::messages::Messages;
+use crate::stream::transactions::{Hold, Transactions};
 
 /// Messages are removed up to this much later than they expire.
 const SLOT: Nanos = Nanos::from_millis(250);
@@ -67,9 +68,32 @@ impl Expiries {
         self.slots.first_key_value().map(|(number, _)| due_of(*number))
     }
 
+    /// Like [`Self::due`], after moving the messages that a transaction holds back to the slot in which they may be free.
+    pub(crate) fn removable(&mut self, transactions: &Transactions, now: Timestamp) -> Option<&[u64]> {
+        let (&number, slot) = self.slots.first_key_value().filter(|(number, _)| due_of(**number) <= now)?;
+        let is_held = |seq: &u64| transactions.is_held(Hold::Brief, *seq, now);
+        if transactions.holds_any(Hold::Brief, now) && slot.seqs[slot.expired..].iter().any(is_held) {
+            let mut held: Vec<u64> = self.rewrite(number).extract_if(.., |seq| is_held(seq)).collect();
+            let later = self.rewrite(slot_of(Hold::next_end(now)));
+            later.append(&mut held);
+            // The stable sort merges two ascending runs in linear time.
+            later.sort();
+        }
+        self.due(now)
+    }
+
+    /// The entries of a slot, all of whose rows the next checkpoint replaces.
+    fn rewrite(&mut self, number: i64) -> &mut Vec<u64> {
+        let slot = self.slots.entry(number).or_default();
+        self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (number, page)));
+        self.dirty.insert(number);
+        (slot.expired, slot.written) = (0, 0);
+        &mut slot.seqs
+    }
+
     /// The remaining messages of the earliest slot, ascending, if it is due. Some may have been removed
-    /// already. The caller reports how many it processed to [`departed`](Self::departed).
-    pub(crate) fn due(&self, now: Timestamp) -> Option<&[u64]> {
+    /// already. The caller reports how many it processed to [`Self::mark_expired`].
+    fn due(&self, now: Timestamp) -> Option<&[u64]> {
         let (number, slot) = self.slots.first_key_value()?;
         (due_of(*number) <= now).then(|| &slot.seqs[slot.expired..])
     }

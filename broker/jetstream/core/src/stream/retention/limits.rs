@@ -223,10 +223,9 @@ impl Limits {
             messages.evict_aged(age, now, reads, removals)?;
             max_age = None;
         }
-        let [age_held, size_held] =
-            [Hold::Age, Hold::Size].map(|hold| messages.transactions.held_from(hold, now));
-        let most_leave =
-            size_held == u64::MAX && messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
+        let most_leave = messages.count_before > max_msgs
+            && messages.count / 2 >= max_msgs
+            && !messages.transactions.holds_any(Hold::Brief, now);
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
         if most_leave && max_msgs <= REMOVAL_CHUNK_COUNT && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES {
             // Reads only the messages that remain.
@@ -234,14 +233,12 @@ impl Limits {
         }
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
             let is_portion = removals.is_chunk_full();
-            let exceeds = |size: u64, max: u64, before: u64| {
-                size > max && messages.first < size_held && (size > before || !is_portion)
-            };
-            exceeds(messages.count, max_msgs, messages.count_before)
-                || exceeds(messages.bytes, max_bytes, messages.bytes_before)
-                || max_age.is_some_and(|age| first_time.plus(age) <= now)
-                    && messages.first < age_held
-                    && !is_portion
+            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
+            let is_large = exceeds(messages.count, max_msgs, messages.count_before)
+                || exceeds(messages.bytes, max_bytes, messages.bytes_before);
+            let is_old = !is_portion && max_age.is_some_and(|age| first_time.plus(age) <= now);
+            let is_free = |hold| !messages.transactions.is_held(hold, messages.first, now);
+            (is_large && is_free(Hold::Brief)) || (is_old && is_free(Hold::Age))
         };
         messages.evict_while(&mut over, reads, removals)
     }

@@ -67,9 +67,7 @@ impl Purge {
             messages.transactions.first_held_open().filter(|first| *first < end && self.keep == 0);
         let Some(mut from) = first_open else { return self.remove_all(messages, reads, removals) };
         Self { below: from, ..self.clone() }.remove_all(messages, reads, removals)?;
-        let open =
-            messages.transactions.open().flat_map(|open| &open.ranges).filter(|range| range.first < end);
-        let mut spared: Vec<(u64, u64)> = open.map(|range| (range.first, range.last)).collect();
+        let mut spared: Vec<_> = messages.transactions.spared().filter(|(first, _)| *first < end).collect();
         spared.sort_unstable();
         let mut unwanted = |_, subject: &[u8]| self.filter.matches(subject);
         for (first, last) in spared.into_iter().chain([(end, end)]) {
@@ -280,6 +278,9 @@ pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64)
     }
     if !messages.is_live(seq) {
         return Err(ApiError::sequence_not_found(seq));
+    }
+    if messages.transactions.spared().any(|(first, last)| (first..=last).contains(&seq)) {
+        return Err(ApiError::message_delete_failed("the message is part of an open transaction"));
     }
     Ok(())
 }

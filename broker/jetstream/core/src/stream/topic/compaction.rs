@@ -12,12 +12,13 @@ use levee_protocol::topic::{Compaction, KeyRule, is_tombstone};
 use crate::stream::messages::{REMOVAL_CHUNK_BYTES, Removals};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
+use crate::stream::transactions::Hold;
 use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 /// The removals of one command. Each may cost a read while the stream is locked.
 const REMOVALS_MAX: usize = 2048;
-/// A new leader does not know which commit has released a tombstone, and must not start its retention over.
-const COMMIT_DELAY_MAX: Nanos = Nanos::from_secs(3600);
+/// A new leader does not know which transaction has released a tombstone, and must not start its retention over.
+const RELEASE_DELAY_MAX: Nanos = Nanos::from_secs(3600);
 
 /// One leader's progress. It is rebuilt from the start of the stream, and must be dropped if a proposal fails.
 #[derive(Debug)]
@@ -87,6 +88,7 @@ impl Compactor {
         while self.removals.len() < REMOVALS_MAX
             && let Some(oldest) =
                 self.tombstones.first_entry().filter(|oldest| now.since(*oldest.get()) >= tombstone_age)
+            && !machine.messages.transactions.is_held(Hold::Brief, *oldest.key(), now)
         {
             self.removals.push(oldest.remove_entry().0);
         }
@@ -112,8 +114,9 @@ impl Compactor {
     ) -> Result<(), ReadFailed> {
         let (mut bytes, mut buffer) = (0, Vec::new());
         let stable = machine.committed_seq();
-        // Readers may have got a tombstone only with the last commit, so its retention counts from then.
-        let released = machine.last_commit().plus(Nanos(-self.policy.lag.0));
+        // Readers may have got a tombstone only when the last transaction ended, so its retention counts from then.
+        let released = machine.last_commit().max(machine.messages.transactions.holds.released_at);
+        let released = released.plus(Nanos(-self.policy.lag.0));
         machine.scan_live((self.next, stable), view, &mut |seq, record| {
             self.next_time = record.timestamp;
             if now.since(record.timestamp) < self.policy.lag
@@ -148,7 +151,7 @@ impl Compactor {
                 self.removals.push(seq.0);
             } else {
                 self.kept.insert(key.into(), seq.0);
-                let since = released.min(record.timestamp.plus(COMMIT_DELAY_MAX)).max(record.timestamp);
+                let since = released.min(record.timestamp.plus(RELEASE_DELAY_MAX)).max(record.timestamp);
                 self.tombstones.extend(is_tombstone.then_some((seq.0, since)));
             }
             ControlFlow::Continue(())

@@ -69,15 +69,75 @@ fn a_commit_evicts_nothing_of_a_transaction_that_it_has_held_back() {
 }
 
 #[test]
-fn a_size_limit_stays_exact_while_transactions_fit_into_it() {
+fn the_next_publish_does_not_halve_a_commit_that_just_fits() {
     let mut stream = limited(2);
+    stream.append(id(1, 0, 0), &["s.a"; 2]).unwrap();
+    stream.end(id(1, 0, 0), Verdict::Commit);
 
-    for number in 0..5 {
-        stream.append(id(1, 0, number), &["s.a"]).unwrap();
-        stream.end(id(1, 0, number), Verdict::Commit);
+    stream.publish("s.b");
+
+    assert_eq!(stream.live(), [1, 2, 3]);
+    stream.wait(10);
+    assert_eq!(stream.live(), [2, 3]);
+}
+
+#[test]
+fn a_size_limit_is_exact_for_messages_that_were_never_held_back() {
+    let mut stream = limited(2);
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    stream.end(id(1, 0, 0), Verdict::Abort);
+
+    (0..3).for_each(|_| stream.publish("s.b"));
+
+    assert_eq!(stream.live(), [3, 4]);
+}
+
+#[test]
+fn a_ttl_waits_only_for_the_messages_that_a_transaction_has_held_back() {
+    let publish = |stream: &mut Stream| {
+        let mut block = BlockBuilder::default();
+        block.push(b"s.b", b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", b"x");
+        stream.apply(&StreamCommand::Publish(block.finish(stream.now)));
+    };
+    for verdict in [Verdict::Commit, Verdict::Abort] {
+        let mut stream =
+            Stream::new(FeatureLevel::V5, StreamConfig { allow_msg_ttl: true, ..StreamConfig::default() });
+        publish(&mut stream);
+        stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+        publish(&mut stream);
+        for _ in 0..10 {
+            stream.restart();
+            stream.wait(2);
+        }
+
+        stream.end(id(1, 0, 0), verdict);
+        publish(&mut stream);
+        stream.restart();
+        stream.wait(5);
+
+        assert_eq!(stream.readable("s.b"), [3]);
+        assert!(!stream.machine.is_expired(Seq(3), &stream.store.0[&Seq(3)].borrowed(), stream.now));
+        stream.wait(5);
+        assert!(stream.readable("s.b").is_empty());
     }
+}
 
-    assert_eq!(stream.live(), [4, 5]);
+#[test]
+fn a_delete_is_refused_only_for_an_open_record() {
+    let mut stream = limited(0);
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    stream.publish("s.b");
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    let is_refused = |stream: &mut Stream, seq| {
+        refusal(stream.apply(&StreamCommand::DeleteMessage { now: stream.now, seq: Seq(seq) }).reply)
+            .is_some()
+    };
+
+    assert_eq!([1, 2, 3].map(|seq| is_refused(&mut stream, seq)), [true, false, true]);
+    stream.end(id(1, 0, 0), Verdict::Commit);
+
+    assert!(!is_refused(&mut stream, 1));
+    assert_eq!(stream.live(), [3]);
 }
 
 #[test]

@@ -104,7 +104,7 @@ impl StreamMachine {
     fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
         self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
             && !self.messages.exempt.contains(seq)
-            && seq < self.messages.transactions.held_from(Hold::Age, now)
+            && !self.messages.transactions.is_held(Hold::Age, seq, now)
     }
 
     fn is_past_ttl(&self, seq: u64, record: &RecordRef<'_>, now: Timestamp) -> bool {
@@ -121,6 +121,7 @@ impl StreamMachine {
         let spans = [Some(ttl), minimum.filter(|minimum| *minimum > ttl)].into_iter().flatten();
         let mut ends = spans.map(|span| record.timestamp.plus(span));
         ends.any(|end| end <= now && self.expiries.listed(end).binary_search(&seq).is_ok())
+            && !self.messages.transactions.is_held(Hold::Brief, seq, now)
     }
 
     fn max_age(&self) -> Option<Nanos> {
