@@ -21,10 +21,12 @@ mod tests;
 
 use std::fmt;
 
-use self::partitions::{holds_for_either, is_allowed, widened};
+use self::partitions::{holds_for_either, widened};
 use crate::subject::{self, Filter, Trie};
 use crate::time::Nanos;
 
+#[doc(hidden)]
+pub use partitions::change_of_whole;
 pub use replies::Replies;
 
 /// The permissions configured for a user. The default allows everything.
@@ -141,9 +143,10 @@ impl Permissions {
     /// Whether a message may be published on `subject`, which is taken literally.
     #[must_use]
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        let (allow, deny) = (self.publish_allow.as_ref(), &self.publish_deny);
-        allow.is_none_or(|allow| is_allowed(subject, |subject| allow.has_match(subject)))
-            && (deny.is_empty() || !holds_for_either(subject, |subject| deny.has_match(subject)))
+        let matches = |rules: &Trie<()>| {
+            !rules.is_empty() && holds_for_either(subject, |subject| rules.has_match(subject))
+        };
+        self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
     }
 
     /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.

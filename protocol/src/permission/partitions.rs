@@ -39,11 +39,15 @@ pub(super) fn holds_for_either(subject: &[u8], holds: impl Fn(&[u8]) -> bool) ->
         || partition_suffix(subject).is_some_and(|(suffix, _)| holds_without(subject, &suffix, holds))
 }
 
-/// Like [`holds_for_either`], but a request that changes the whole stream must be allowed for that stream.
-pub(super) fn is_allowed(subject: &[u8], allows: impl Fn(&[u8]) -> bool) -> bool {
-    let Some((suffix, endpoint)) = partition_suffix(subject) else { return allows(subject) };
-    let changes_all = endpoint.is_some_and(|endpoint| CHANGING_ALL.contains(&endpoint));
-    (!changes_all && allows(subject)) || holds_without(subject, &suffix, allows)
+/// For a request that changes all partitions if it names one: that name, and the same request for the whole stream. The user needs
+/// the permission for the latter too, unless the name belongs to a plain stream.
+#[must_use]
+pub fn change_of_whole(subject: &[u8]) -> Option<(&str, Vec<u8>)> {
+    let (suffix, endpoint) = partition_suffix(subject)?;
+    let name = std::str::from_utf8(&subject[..suffix.end]).ok()?.rsplit('.').next()?;
+    CHANGING_ALL
+        .contains(&endpoint?)
+        .then(|| (name, [&subject[..suffix.start], &subject[suffix.end..]].concat()))
 }
 
 fn holds_without(subject: &[u8], suffix: &Range<usize>, holds: impl Fn(&[u8]) -> bool) -> bool {

@@ -83,13 +83,14 @@ fn a_rule_on_one_partition_or_on_an_ordinary_subject_covers_nothing_else() {
 }
 
 #[test]
-fn a_request_that_changes_all_partitions_needs_the_permission_for_their_stream() {
+fn a_request_that_changes_all_partitions_names_the_request_for_their_stream() {
     for call in ["$JS.API.STREAM.UPDATE", "from.other.STREAM.UPDATE", "$JS.API.LEVEE.SITE.FENCE"] {
         let (whole, partition) = (format!("{call}.S"), format!("{call}.S~1"));
 
         assert!(publishing(&[&whole], &[]).may_publish(partition.as_bytes()), "{call}");
-        assert!(!publishing(&[&partition], &[]).may_publish(partition.as_bytes()), "{call}");
+        assert_eq!(change_of_whole(partition.as_bytes()), Some(("S~1", whole.into_bytes())));
     }
+    assert_eq!(change_of_whole(b"$JS.API.STREAM.PURGE.S~1"), None);
 }
 
 #[test]

@@ -292,6 +292,10 @@ impl Services for Proxy {
             .unwrap_or_default()
     }
 
+    fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
+        self.directory.is_partition(account, stream)
+    }
+
     fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.directory.defers(account, subject)
     }

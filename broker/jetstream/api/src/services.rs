@@ -95,6 +95,10 @@ impl Services for StreamServices {
         self.jetstream.server.directory().lists_subject(account, subject)
     }
 
+    fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
+        self.jetstream.server.directory().is_partition(account, stream)
+    }
+
     fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.remote.resolve(subject).is_none() && self.jetstream.server.directory().defers(account, subject)
     }

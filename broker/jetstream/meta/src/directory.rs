@@ -238,6 +238,13 @@ impl Directory {
             .and_then(|stream| streams.by_account.get(account)?.partitioned.get(stream).cloned())
     }
 
+    /// Whether a stream is a partition, and is not merely named like one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
+        self.group(account, stream).and_then(|group| self.siblings(group)).is_some()
+    }
+
     /// The standby whose origin captures a subject.
     pub fn standby_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
         let streams = self.streams.read();

@@ -33,6 +33,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
+use levee_protocol::permission::change_of_whole;
 use levee_runtime::rng::Rng;
 
 use self::replies::{PendingReply, ReplyTable};
@@ -149,6 +150,20 @@ impl<'a> RouteBuilder<'a> {
             self.add_crossings(route, rules, subject, entry);
         }
         route.prefer_this_cluster(self.router, (&table.name, subject), self.stage.has_own() && !is_unchosen);
+        if let Some(guard) = guard
+            && let Some((stream, whole)) = change_of_whole(subject)
+            && guard.authorize_publish(&whole) != Verdict::Allowed
+            && self.reaches_partition(route, table, stream)
+        {
+            route.clear();
+            route.verdict = Verdict::Denied;
+        }
+    }
+
+    /// Whether `stream` is a partition in an account whose services get the route's requests.
+    fn reaches_partition(&self, route: &Route, table: &AccountTable, stream: &str) -> bool {
+        (!route.sinks.is_empty() && self.router.services().is_partition(&table.name, stream))
+            || route.crossings.iter().any(|next| self.reaches_partition(&next.route, &next.table, stream))
     }
 
     fn map(

@@ -19,6 +19,12 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
+    /// Whether a stream is a partition, and is not merely named like one.
+    #[doc(hidden)]
+    fn is_partition(&self, _account: &AccountName, _stream: &str) -> bool {
+        false
+    }
+
     /// Whether its sinks for a subject would only refuse the message, so that another cluster's service comes first.
     fn defers(&self, _account: &AccountName, _subject: &[u8]) -> bool {
         false
@@ -101,6 +107,10 @@ impl ServiceRegistry {
 
     pub(super) fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.entries().any(|entry| entry.services.is_stream_subject(account, subject))
+    }
+
+    pub(super) fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
+        self.entries().any(|entry| entry.services.is_partition(account, stream))
     }
 
     /// See [`Services::defers`].
