@@ -231,9 +231,10 @@ fn publish(server: &Server, route: &mut RouteBatch, account: &AccountName, advis
     let stamp = Stamp { id: &id, timestamp: server.clock().now(), domain: server.nodes.domain() };
     let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
     let message = MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() };
-    route.publish(account, message);
     if let Some(whole) = whole_subject(server, account, advisory) {
-        route.publish_again(account, message.subject, MessageRef { subject: whole.as_bytes(), ..message });
+        route.publish_and_repeat(account, message, whole.as_bytes(), &id);
+    } else {
+        route.publish(account, message);
     }
 }
 
@@ -257,8 +258,10 @@ fn whole_subject(server: &Server, to: &AccountName, advisory: &Advisory) -> Opti
     let whole = PartitionName::parse(name)?.stream;
     // The system account gets advisories about the streams of others.
     let owner = if owner.is_empty() { to.clone() } else { AccountName::parse(owner).ok()? };
-    server.directory().siblings(server.directory().group(&owner, name)?)?;
-    Some(advisory.subject().replacen(name.as_str(), whole, 1))
+    server
+        .directory()
+        .is_partition(&owner, name)
+        .then(|| advisory.subject().replacen(name.as_str(), whole, 1))
 }
 
 #[cfg(test)]

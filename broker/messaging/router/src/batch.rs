@@ -12,7 +12,7 @@ use crate::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted}
 use crate::sink::{ClientInfo, Inbound, Sink};
 use crate::stage::crossings::Capture;
 use crate::stage::{Recipients, Stage, Staged};
-use crate::{AccountTable, MessageRef, Router, SinkId};
+use crate::{AccountTable, MessageRef, Router, SinkId, repeat};
 
 /// Stages many messages and flushes them once. Keep one for its owner's lifetime, because it caches routes.
 pub struct RouteBatch {
@@ -112,11 +112,16 @@ impl RouteBatch {
         copies + resolved.sinks.len()
     }
 
-    /// Publishes a message that was published on `first` under a second subject, for those that missed it. No stream of the account
-    /// gets both. Peers route by subject, so a subscriber to both gets both if another recipient needs the second.
+    /// Publishes a partition's advisory, which has no header, and repeats it on the subject `second` for those that this misses.
     #[doc(hidden)]
-    pub fn publish_again(&mut self, account: &AccountName, first: &[u8], message: MessageRef<'_>) {
-        let (router, second) = (Arc::clone(&self.router), message.subject);
+    pub fn publish_and_repeat(
+        &mut self,
+        account: &AccountName,
+        message: MessageRef<'_>,
+        second: &[u8],
+        id: &str,
+    ) {
+        let (router, first) = (Arc::clone(&self.router), message.subject);
         let own = router.account(account);
         let sinks =
             |table: &AccountTable, subject: &[u8]| router.services().resolve(&table.name, subject).sinks;
@@ -134,17 +139,25 @@ impl RouteBatch {
         let subscriber_missed = |importer: &AccountTable, local: &[u8]| {
             importer.has_any(local, |filter, _| !had_first(importer, &|first| matches(filter, first)))
         };
-        if own.any_crossing(second, &stream_missed) {
-            self.push_stored(account, message);
-            self.flush_streams();
-        } else if own.has_any(second, |filter, _| !matches(filter, first))
+        let is_for_importers = own.any_crossing(second, &stream_missed);
+        if is_for_importers
+            || own.has_any(second, |filter, _| !matches(filter, first))
             || own.any_crossing(second, &subscriber_missed)
         {
-            self.send(account, second, message);
+            // A stream behind an import or a link may get both, and then stores one.
+            let id = format!("Nats-Msg-Id: {id}\r\n\r\n");
+            let [header, marked] =
+                [&b"NATS/1.0\r\n"[..], repeat::MARK].map(|start| [start, id.as_bytes()].concat());
+            self.publish(account, MessageRef { header: &header, ..message });
+            let capture = if is_for_importers { Capture::Importers } else { Capture::None };
+            self.stage(account, second, MessageRef { subject: second, header: &marked, ..message }, capture);
+            self.flush_streams();
+        } else {
+            self.publish(account, message);
         }
         let mut missed = sinks(&own, second);
         missed.retain(|sink| !takes(&own, first, sink.id()));
-        self.hand_over(account, message, &missed);
+        self.hand_over(account, MessageRef { subject: second, ..message }, &missed);
     }
 
     fn hand_over(&mut self, account: &AccountName, message: MessageRef<'_>, sinks: &[Arc<dyn Sink>]) {

@@ -38,6 +38,7 @@ use levee_runtime::rng::Rng;
 
 use self::replies::{PendingReply, ReplyTable};
 use self::rules::{AccountRules, ActiveMapping, ServiceImport};
+use crate::repeat;
 use crate::route::{Cacheable, Route, RouteScope};
 use crate::stage::Stage;
 use crate::{AccountTable, Router};
@@ -210,7 +211,11 @@ impl<'a> RouteBuilder<'a> {
             rules.stream_importers.for_each_match(subject, |import| {
                 let local = import.subjects.to_local(subject);
                 let crossing = self.cross(CrossingKind::Stream, &import.importer, local, Entry::Stream, None);
-                route.crossings.extend(crossing.filter(|crossing| !crossing.route.is_empty()));
+                if let Some(mut crossing) = crossing.filter(|crossing| !crossing.route.is_empty()) {
+                    crossing.route.imports_any_stream =
+                        repeat::takes_any_stream(import.subjects.exported().as_bytes(), subject);
+                    route.crossings.push(crossing);
+                }
             });
         }
         if is_published || matches!(entry, Entry::Request | Entry::MappedRequest) {

@@ -15,6 +15,7 @@
 //! | [`crossing`] | subject mappings, and imports between accounts |
 //! | [`yield_budget`] | how long a task runs before it yields |
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
+//! | [`repeat`] | who gets a partition's advisory under the name of its stream |
 //! | [`changes`] | recent interest changes, for selective cache invalidation |
 //! | [`watchers`] | notifications of interest changes on a subject |
 //! | [`local_client`] | a client inside this process |
@@ -41,6 +42,7 @@ pub mod peer_frames;
 pub mod peer_queue;
 pub(crate) mod pending_flushes;
 pub mod publisher;
+mod repeat;
 pub mod route;
 pub(crate) mod services;
 pub(crate) mod sink;

@@ -12,13 +12,13 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{has_wildcard, matches};
 use levee_runtime::rng::Rng;
 
-use crate::Router;
 use crate::crossing::{Crossing, Entry, RouteBuilder};
 use crate::encoding::Encoding;
 use crate::leaf::Origin;
 use crate::leaf::route::{LeafMembers, LeafTarget};
 use crate::stage::{Stage, Staged};
 use crate::table::{AccountTable, Interest, Subscription};
+use crate::{Router, repeat};
 
 /// All destinations of one subject.
 #[derive(Default)]
@@ -38,6 +38,8 @@ pub struct Route {
     pub(crate) crossings: Vec<Crossing>,
     /// Whether the subject is mapped. Its crossings are then alternatives, and it has no other destinations.
     pub(crate) is_mapped: bool,
+    /// Whether it continues an import of any stream's advisories, which has thus passed the original of a repeat.
+    pub(crate) imports_any_stream: bool,
     /// Whether the publisher may publish on the subject.
     pub(crate) verdict: Verdict,
     /// Whether it is on the stage's list of routes with deliveries to count.
@@ -61,13 +63,13 @@ pub struct Target {
 
 impl Target {
     /// Whether permissions deny a message that is routed by a subject other than its own. Its own subject was
-    /// checked when the route was built.
+    /// checked when the route was built. Also true of a [repeat] whose original the subscription has got.
     #[inline]
-    pub(crate) fn is_denied(&self, staged: &Staged<'_>) -> bool {
+    pub(crate) fn skips(&self, staged: &Staged<'_>) -> bool {
         self.guard.as_ref().is_some_and(|guard| {
             let subject = staged.message.subject;
             subject != staged.to && guard.denies_delivery(subject, &self.subscription.queue)
-        })
+        }) || (repeat::is_repeat(staged) && repeat::takes_any_stream(&self.subscription.filter, staged.to))
     }
 }
 

@@ -276,7 +276,7 @@ impl Stage {
         let mut copies = 0;
         if !matches!(wanted, Recipients::Named { plain: false, .. }) {
             for target in &mut route.plain {
-                if target.is_denied(staged) {
+                if target.skips(staged) {
                     continue;
                 }
                 let Some(uncounted) = admit(&target.subscription, &mut self.ended) else { continue };
@@ -323,7 +323,7 @@ impl Stage {
             let taken = (0..count).map(|step| (first + step) % count).find(|&at| {
                 let member = &group.members[at];
                 // A member that cannot take it is passed over for the next.
-                if member.is_denied(staged)
+                if member.skips(staged)
                     || self.slots[member.slot as usize].to.outbound.pressure() == Pressure::Gone
                 {
                     return false;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::{LeafEnd, Origin, Role};
-use crate::Subscriber;
 use crate::route::{Route, RouteScope};
 use crate::stage::Stage;
 use crate::super_cluster::route::ClusterTarget;
 use crate::table::{RemoteInterest, Subscription};
+use crate::{Subscriber, repeat};
 
 /// A link with interest in a subject. It gets one copy, however many of its subscriptions match.
 pub struct LeafTarget {
@@ -17,6 +17,8 @@ pub struct LeafTarget {
     pub(crate) headers: bool,
     /// Whether it has plain subscribers. Otherwise it gets only the messages for which its queue group is picked.
     pub is_plain: bool,
+    /// Whether one of those would miss an advisory without its repeat. A nats-server behind the link does not know the mark.
+    pub(crate) needs_repeats: bool,
     pub(crate) cluster: Option<ClusterTarget>,
 }
 
@@ -59,6 +61,7 @@ impl Route {
         let at = self.leaf_target(&subscription.owner, end, stage);
         if subscription.queue.is_empty() {
             self.leaves[at].is_plain = true;
+            self.leaves[at].needs_repeats |= !repeat::takes_any_stream(&subscription.filter, subject);
             return;
         }
         let weight = subscription.weight();
@@ -81,6 +84,7 @@ impl Route {
                 end: Arc::clone(end),
                 headers,
                 is_plain: false,
+                needs_repeats: end.cluster.is_some(),
                 cluster: None,
             });
             self.leaves.len() - 1

@@ -15,7 +15,7 @@ use crate::crossing::rules::ServiceImport;
 use crate::crossing::{Crossing, CrossingKind};
 use crate::route::Route;
 use crate::super_cluster::is_queue_of_importer;
-use crate::{AccountTable, ClientInfo, MessageRef};
+use crate::{AccountTable, ClientInfo, MessageRef, repeat};
 
 /// The part of a stage that only crossings use.
 #[derive(Default)]
@@ -114,6 +114,7 @@ impl Stage {
         for Crossing { kind, table, subject, route } in &mut route.crossings {
             let to: Destination<'_> = (table, subject, route);
             copies += match kind {
+                CrossingKind::Stream if repeat::is_repeat(&passage.staged) => self.import_repeat(to, passage),
                 CrossingKind::Mapped(_) | CrossingKind::Stream => self.enter(to, passage),
                 // A peer sent this copy for a queue group only.
                 _ if matches!(passage.wanted, Recipients::Named { plain: false, .. }) => 0,
@@ -125,6 +126,21 @@ impl Stage {
             };
         }
         copies
+    }
+
+    #[cold]
+    fn import_repeat(&mut self, (table, to, route): Destination<'_>, passage: &Passage<'_>) -> usize {
+        let (mut passage, exported) = (*passage, passage.staged.to);
+        if !route.imports_any_stream {
+            // The importer has not got the original, so this is no repeat there.
+            passage.staged.message.header = &[];
+            passage.staged.tail = &[];
+        } else if !table.has_any(to, |filter, _| repeat::names_stream(filter, exported)) {
+            // Its subscriptions cannot tell by themselves if the import has renamed the subject.
+            self.sink_copy(route, MessageRef { subject: to, ..passage.staged.message });
+            return 0;
+        }
+        self.enter((table, to, route), &passage)
     }
 
     fn enter(&mut self, (table, to, route): Destination<'_>, passage: &Passage<'_>) -> usize {

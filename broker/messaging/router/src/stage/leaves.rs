@@ -4,6 +4,7 @@ use super::crossings::Capture;
 use super::{MESSAGE_BYTES_USUAL, Recipients, SLOT_BYTES_USUAL, Stage, Staged, touch};
 use crate::leaf::encode;
 use crate::leaf::route::{LeafMembers, Via};
+use crate::repeat;
 use crate::route::{QueueGroup, Route};
 use crate::super_cluster::is_importer_queue;
 
@@ -48,7 +49,8 @@ impl Stage {
             let services = services.filter(|service| !is_stored || is_importer_queue(&service.queue));
             let mut queues =
                 services.map(|service| &*service.queue).chain(picked.map(|group| &*group.name)).peekable();
-            let is_wanted = (is_for_plain && leaf.is_plain) || queues.peek().is_some();
+            let is_plain = leaf.is_plain && (leaf.needs_repeats || !repeat::is_repeat(staged));
+            let is_wanted = (is_for_plain && is_plain) || queues.peek().is_some();
             // Routes of a peer's messages are shared by all origins, so the origin is checked for each message.
             if !is_wanted || leaf.end.origin == self.origin {
                 continue;
