@@ -97,12 +97,24 @@ impl Message<'_> {
     /// The event that the message is, or else one that wraps it, with the given type and source or default ones.
     #[must_use]
     pub fn to_event(&self, wrap_as: Option<(&str, &str)>) -> Event {
+        self.to_event_in(None, wrap_as)
+    }
+
+    /// Like [`Self::to_event`], for a reader of all partitions. A given source does not name the partition, so the id must,
+    /// because receivers deduplicate by the two.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_event_in(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
         decode(self.header, self.payload).map(|event| self.as_firing(event)).unwrap_or_else(|| {
             let source = format!("/streams/{}", binary::encode_value(self.stream));
             let (kind, source) = wrap_as.unwrap_or((WRAPPED_TYPE, &source));
             let mut event = Event::empty();
             event.data = self.payload.clone();
-            let (id, time) = (self.seq.to_string(), self.time.to_string());
+            let id = match partition.filter(|_| wrap_as.is_some()) {
+                Some(index) => format!("{index}:{}", self.seq),
+                None => self.seq.to_string(),
+            };
+            let time = self.time.to_string();
             for (name, value) in
                 [("specversion", "1.0"), ("id", &id), ("source", source), ("type", kind), ("time", &time)]
             {

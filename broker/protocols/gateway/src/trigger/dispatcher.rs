@@ -203,14 +203,7 @@ impl Dispatcher {
             header: &message.header,
             payload: &message.payload,
         };
-        let wrap_as = route.bus.value.rules.wrap_as();
-        let mut event = stored.to_event(wrap_as);
-        if let Some(index) = route.partition.filter(|_| wrap_as.is_some())
-            && stored::decode(&message.header, &message.payload).is_none()
-        {
-            // The bus's source does not name the partition, and receivers deduplicate by source and id.
-            event.annotate("id", &format!("{index}:{seq}"));
-        }
+        let event = stored.to_event_in(route.partition, route.bus.value.rules.wrap_as());
         let is_match = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
             Some(consumer) if consumer != route.consumer.as_bytes() => Ok(false),
             // The attempt decides, because it removes the attributes of the dead letter.
