@@ -73,6 +73,10 @@ pub(super) fn checked_config(
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
         check_new_keys(cx, &config)?;
+        cx.jetstream
+            .nodes
+            .meta()
+            .read(|meta| topic::groups::check_config(&config, meta.whole_config(cx.account, &config.name)))?;
         LeaderTags::check(&config)?;
         check_level_3_metadata(cx, &config)?;
         tiering::check_config(&cx.jetstream.server, cx.account, &config)?;
