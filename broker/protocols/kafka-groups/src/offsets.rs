@@ -146,7 +146,6 @@ pub(crate) fn fetch(
         }
         wanted.retain(|name, _| caller.access.may_read_topic(name));
     }
-    let has_members = group.is_some_and(|group| group.member_count() > 0);
     // Other clients take an error of one partition for fatal.
     let takes_partition_errors = unstable.is_some() || request.topics.is_none();
 
@@ -168,12 +167,13 @@ pub(crate) fn fetch(
                 return Ok(offset.serve(topics, name, partition));
             }
             // A consumer reads nothing until it has all its offsets. If this partition returns with another history, the members
-            // are removed, and ask again.
+            // are removed, and ask again. Other consumers learn of it by the leader epoch, as if they had been running.
             let created = topics.creation_of_offline(name, partition);
-            if has_members
-                && created == Some(offset.born)
-                && offset.last_fork == epochs.last_seen(name, partition)
-            {
+            // A lineage that came from a backup or another site is older than its stream.
+            let is_of_this_stream = created.is_some_and(|created| {
+                created == offset.born || created < offset.committed_at_ms.saturating_mul(1_000_000)
+            });
+            if is_of_this_stream && offset.last_fork == epochs.last_seen(name, partition) {
                 return Ok(offset.serve(topics, name, partition));
             }
             (created.is_some() && takes_partition_errors)
