@@ -115,16 +115,19 @@ pub(crate) async fn reset(
 }
 
 async fn offset_at(start: Start, position: &GroupPosition, source: &Source) -> Result<i64, Problem> {
-    let (first, end) = position.start_offset.zip(position.end_offset).ok_or_else(|| {
+    let offline = || {
         Problem::unavailable(format_args!(
             "partition {} does not respond; nothing was reset",
             position.partition
         ))
-    })?;
+    };
+    let (first, end) = position.start_offset.zip(position.end_offset).ok_or_else(offline)?;
+    // The partition is asked in any case, because the coordinator reports the last known offsets of one that is offline.
+    let resolved = source.resolve(start).await.map_err(|_| offline())?.cast_signed() - 1;
     Ok(match start {
         Start::All => first,
-        Start::Time(_) => (source.resolve(start).await?.cast_signed() - 1).max(first).min(end),
-        _ => end,
+        Start::Time(_) => resolved.max(first).min(end),
+        _ => end.max(resolved),
     })
 }
 
