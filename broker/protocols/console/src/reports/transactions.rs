@@ -8,8 +8,9 @@ use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
 use levee_monitor::Monitor;
+use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::time::Timestamp;
-use levee_protocol::transaction::TransactionId;
+use levee_protocol::transaction::{self, TransactionId};
 use serde::{Deserialize, Serialize};
 
 use super::{Query, Reach, Report, Scope, ask_all};
@@ -18,6 +19,7 @@ use crate::input::{Paging, Params, Search};
 
 /// A server reports this many holds, the oldest first.
 const HOLDS_MAX: usize = 5_000;
+const UNAVAILABLE_MAX: usize = 20;
 
 /// The stream or partition whose transactions a request wants. Without one, it wants all.
 #[derive(Default, Deserialize)]
@@ -35,6 +37,13 @@ pub(super) struct Selection {
     search: String,
     /// Otherwise a follower, which may be behind, reports only while its stream has no leader.
     has_followers: bool,
+}
+
+impl Selection {
+    fn has(&self, stream: &StreamAssignment) -> bool {
+        self.account.as_ref().is_none_or(|name| name == stream.account.as_str())
+            && self.stream.as_ref().is_none_or(|name| stream.config.is_named(name))
+    }
 }
 
 /// One transaction in one stream or partition.
@@ -78,6 +87,8 @@ pub(crate) struct Transactions {
     report: Report<Transaction>,
     /// Whether a server has reached [`HOLDS_MAX`].
     partial: bool,
+    /// Streams and partitions without a leader, whose transactions may be missing.
+    unavailable: Vec<String>,
 }
 
 pub(crate) async fn list(
@@ -92,13 +103,34 @@ pub(crate) async fn list(
         Scope::Server | Scope::Cluster(_) => stream.is_some().then(|| scope.account_or_own(account)),
     };
     let (search, has_followers) = (paging.search.clone(), scope.reach() == Reach::Server);
-    let query = Query::Transactions(Selection { account, stream, search, has_followers });
+    let selection = Selection { account, stream, search, has_followers };
+    let unavailable = leaderless(&console.monitor, &scope, &selection);
+    let query = Query::Transactions(selection);
     let parts: Vec<Vec<Hold>> = ask_all(&console, scope.reach(), query).await?;
     let partial = parts.iter().any(|holds| holds.len() >= HOLDS_MAX);
     let mut holds: Vec<Hold> = parts.into_iter().flatten().collect();
     holds.retain(|hold| scope.shows_stream(&hold.account, &hold.place.stream));
     let report = Report { scope: scope.reach(), listing: paging.page(join(holds)) };
-    Ok(Json(Transactions { report, partial }))
+    Ok(Json(Transactions { report, partial, unavailable }))
+}
+
+/// The first selected streams that take transactions and have no leader. A report on one server lacks nothing.
+fn leaderless(monitor: &Monitor, scope: &Scope, selection: &Selection) -> Vec<String> {
+    let Some(jetstream) = monitor.jetstream.as_ref().filter(|_| scope.reach() != Reach::Server) else {
+        return Vec::new();
+    };
+    let mut selected: Vec<_> = jetstream.nodes.meta().read(|meta| {
+        meta.all_streams()
+            .filter(|stream| selection.has(stream) && transaction::check(&stream.config).is_ok())
+            .filter(|stream| scope.shows_stream(stream.account.as_str(), stream.config.whole_name()))
+            .map(|stream| (stream.group, stream.config.name.clone()))
+            .collect()
+    });
+    let online = jetstream.nodes.reachable();
+    selected.retain(|(group, _)| {
+        jetstream.server.directory().ready_leader(*group).is_none_or(|leader| !online.contains(&leader))
+    });
+    selected.into_iter().map(|(_, name)| name).take(UNAVAILABLE_MAX).collect()
 }
 
 /// The transactions that have these holds, the oldest first.
@@ -128,8 +160,7 @@ pub(super) fn local_holds(monitor: &Monitor, selection: &Selection) -> Vec<Hold>
     for replica in jetstream.host.replicas().all() {
         let assignment = replica.assignment();
         let (account, config) = (&assignment.account, &assignment.config);
-        let is_selected = selection.account.as_ref().is_none_or(|name| name == account.as_str())
-            && selection.stream.as_ref().is_none_or(|name| config.is_named(name))
+        let is_selected = selection.has(&assignment)
             && server.accounts().may_have_streams(account)
             && (selection.has_followers
                 || replica.leader().is_some()

@@ -9,6 +9,8 @@ export interface List<Item> {
   items: Item[];
   /** The server left out the items beyond its limit. */
   partial?: boolean;
+  /** Streams and partitions without a leader, whose items may be missing. */
+  unavailable?: string[];
 }
 
 /** The most that one request for a list returns. */

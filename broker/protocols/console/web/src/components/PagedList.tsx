@@ -7,6 +7,7 @@ import { useQuery } from "../lib/query";
 import { type Params, queryString, useRoute } from "../lib/router";
 import { Empty, Loaded, Notice } from "./States";
 import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "./Table";
+import { Text } from "./Text";
 
 interface PagedListProps<Row> {
   label: string;
@@ -37,9 +38,15 @@ export function PagedList<Row>({
     everyMs,
     group: route + queryString(params ?? {}),
   });
+  const unavailable = query.data?.unavailable ?? [];
   return (
     <>
       {query.data?.partial && <Notice tone="info">{partialNote}</Notice>}
+      {unavailable.length > 0 && (
+        <Notice tone="warn">
+          The list may be incomplete, because there is no leader for <Text value={unavailable.join(", ")} />.
+        </Notice>
+      )}
       <Loaded query={query}>
         {({ total, items }) =>
           total > 0 ? (
