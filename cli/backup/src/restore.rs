@@ -11,6 +11,7 @@
 mod bucket;
 mod discards;
 mod execute;
+mod held;
 mod histories;
 mod import;
 mod partitions;

@@ -119,6 +119,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     let nodes = saved.iter().map(|(name, one)| (name.clone(), node(one))).collect();
     planner.plan.flow = Flow::of(&target.domain, &nodes, planner.request.resources);
 
+    super::held::raise_limits(&mut saved);
     let mut units: BTreeMap<String, Vec<Saved>> = BTreeMap::new();
     for one in saved.into_values() {
         units.entry(one.unit().to_owned()).or_default().push(one);
@@ -273,6 +274,11 @@ impl Planner<'_> {
         if let Some(damage) = &saved.damage {
             return refuse(damage.clone());
         }
+        if let Some(limits) = saved.needed.unmet_by(&saved.config) {
+            return refuse(format!(
+                "its stream would evict messages that a Kafka transaction had held back; first raise that stream's {limits}"
+            ));
+        }
         if let Some(Err(error)) =
             room::limits(target, saved, options).map(|limits| limits.check_stream(&saved.config))
         {
@@ -314,6 +320,7 @@ impl Planner<'_> {
             return Err(Obstacle::Unwanted(why));
         }
         saved.config = live.of_partition(own.index);
+        saved.raised_for_held = None;
         saved.raised.clear();
         saved.changed.clear();
         Ok(())

@@ -164,6 +164,9 @@ impl Point {
             for cut in &cuts {
                 saved.raise_limits(&cut.index.config()?);
             }
+            for cut in &cuts[state..] {
+                saved.note_held(repository, &cut.index).await?;
+            }
         }
         Ok(Some(saved))
     }

@@ -12,6 +12,7 @@ use levee_protocol::topic::{CONFIG_PREFIX, KEY_RULE_KEY};
 use serde_json::{Value, json};
 
 use super::bucket::Renaming;
+use super::held::NeededLimits;
 use crate::format::{self, List, Segment, StreamIndex};
 use crate::{Error, Repository};
 
@@ -42,6 +43,9 @@ pub(super) struct Saved {
     pub(super) backups: Backups,
     /// The limits that it has from another backup than its state, because they are higher there.
     pub(super) raised: BTreeSet<&'static str>,
+    /// The limits that keep what a transaction has held back, and how its own were raised for that.
+    pub(super) needed: NeededLimits,
+    pub(super) raised_for_held: Option<String>,
     /// The settings that a later backup has otherwise than its state.
     pub(super) changed: BTreeSet<String>,
     /// Its positions in its sources in the later backups.

@@ -81,6 +81,13 @@ impl Planner<'_> {
                 let list = if *replaces { &mut questions } else { &mut notices };
                 list.insert((saved.unit().to_owned(), text));
             }
+            if let Some(limits) = &saved.raised_for_held {
+                let text = format!(
+                    "a Kafka transaction had held back more messages than its limits allow, so the restore raises its {limits}; \
+                     undo that when they have been read"
+                );
+                questions.insert((saved.unit().to_owned(), text));
+            }
             for limit in &saved.raised {
                 let text = format!(
                     "its {limit} differs between the backups around that time, and none shows when it changed; it gets the \
