@@ -234,9 +234,16 @@ impl Leader {
             return self.rebuild();
         }
         self.consumers.begin_stop();
-        let consumers = Arc::clone(&self.consumers);
+        let (consumers, replica) = (Arc::clone(&self.consumers), Weak::clone(&self.replica));
         self.spawn_essential("commit progress before a rebuild", async move {
-            let _ = tokio::time::timeout(REBUILD_COMMIT_TIMEOUT, consumers.commit_all()).await;
+            if tokio::time::timeout(REBUILD_COMMIT_TIMEOUT, consumers.commit_all()).await.is_err()
+                && let Some(replica) = replica.upgrade()
+            {
+                tracing::warn!(
+                    group = %replica.group_id(),
+                    "the stream's consumers restart before their progress is committed; messages may be delivered again"
+                );
+            }
         });
     }
 
