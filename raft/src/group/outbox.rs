@@ -37,7 +37,7 @@ mod order;
 /// two hundred a second are enough.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest wait of a deferred report. The shortest is 50 ms less.
-const DEFERRAL_MAX: Duration = Duration::from_millis(150);
+const DEFERRAL_MAX: Duration = Duration::from_millis(100);
 /// Reports with more events than this together are not deferred, which bounds what a crash loses.
 const DEFERRED_EVENTS_MAX: u64 = 32;
 /// Delay before a rejected entry is retried.

@@ -81,7 +81,7 @@ async fn deferred_reports_share_an_entry_until_they_are_many_or_awaited() {
     let check = async {
         for _ in 0..3 {
             outbox.defer((), 1);
-            assert_eq!(entries_within(30).await, 0);
+            assert_eq!(entries_within(15).await, 0);
         }
         assert_eq!(entries_within(80).await, 1);
 
@@ -98,6 +98,30 @@ async fn deferred_reports_share_an_entry_until_they_are_many_or_awaited() {
 
     tokio::select! {
         () = outbox.run(&leader, raft_term, |_| payload("reports"), |_, _| ()) => panic!("an entry is in doubt"),
+        () = check => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_is_deferred_for_at_most_a_tenth_of_a_second() {
+    let (_network, _nodes, leader) = three_nodes(&Arc::default()).await;
+    let (outbox, entries) = (Outbox::<(), ()>::default(), AtomicUsize::new(0));
+    let raft_term = leader.status().raft_term;
+    let encode = |_: Vec<()>| {
+        entries.fetch_add(1, Ordering::Relaxed);
+        payload("reports")
+    };
+    let check = async {
+        for reports in 1..=25 {
+            outbox.defer((), 1);
+            // The excess covers the timer's rounding, and shifts each report against the shared instants.
+            sleep(Duration::from_millis(102)).await;
+            assert_eq!(entries.load(Ordering::Relaxed), reports);
+        }
+    };
+
+    tokio::select! {
+        () = outbox.run(&leader, raft_term, encode, |_, _| ()) => panic!("an entry is in doubt"),
         () = check => {}
     }
 }
