@@ -194,7 +194,11 @@ impl World {
             return Ok(());
         };
         let mut verdict = Ok(());
+        let was_drained = self.origin.machine().fenced_by().is_some() && self.copy.info().is_drained;
         let mut check = |copy: &Site| {
+            if was_drained && !copy.info().is_drained {
+                verdict = Err("the standby of a fenced origin is no longer drained".to_owned());
+            }
             if let Some(oracle) = self.oracle.as_mut().filter(|_| verdict.is_ok()) {
                 verdict = oracle.check(&self.origin, copy, &self.ids);
             }
@@ -256,6 +260,11 @@ impl World {
         let (messages, mut consumers) = (self.origin.messages(), self.origin.consumers());
         fence(&mut self.origin, self.copy.name, None)?;
         self.catch_up()?;
+        // A new feed may begin between the decision to promote and the promotion.
+        self.end_feed();
+        for _ in 0..self.rng.below(30) {
+            self.replicate()?;
+        }
         self.promote()?;
         consumers
             .values_mut()

@@ -29,6 +29,8 @@ pub(super) struct ChangeTracker {
     unsent: BTreeSet<ConsumerName>,
     /// The state version and drained sequence that were sent.
     state: Option<(u64, Option<u64>)>,
+    /// The sequence at which the standby may be drained already, by this feed or by an earlier one.
+    maybe_drained_seq: Option<u64>,
     /// Of a mirror: the history of its origin that was sent.
     mirrored: Option<History>,
     pub(super) cuts: Cuts,
@@ -50,12 +52,14 @@ impl ChangeTracker {
     ) -> Result<Self, ApiError> {
         super::standby::check_position(machine, position)?;
         let journal = machine.journal();
+        let has_lineage = position.lineage == Some(machine.lineage());
         Ok(Self {
             site,
             generation: journal.generation,
             version: None,
             unsent: BTreeSet::new(),
             state: None,
+            maybe_drained_seq: has_lineage.then_some(position.last_seq),
             mirrored: None,
             cuts: Cuts::new(machine, position),
             takes_batches: position.takes_state,
@@ -97,7 +101,11 @@ impl ChangeTracker {
             let is_urgent =
                 self.cuts.has_backlog(machine) || !self.unsent.is_empty() || (is_fenced && !is_complete);
             self.due = if is_urgent { now } else { now.plus(Self::INTERVAL) };
-            if may_send_state {
+            // A promotion may have been decided because the standby is drained. A state that revoked that, even for one update,
+            // would make the promotion count as lossy. The state can wait, because no message follows it.
+            let would_revoke =
+                is_fenced && !is_complete && self.maybe_drained_seq == Some(machine.last_seq().0);
+            if may_send_state && !would_revoke {
                 self.origin_state(machine, is_fenced && is_complete, &mut changes)?;
             }
         }
@@ -134,6 +142,7 @@ impl ChangeTracker {
         changes: &mut Changes,
     ) -> Result<(), ApiError> {
         let drained_seq = is_drained.then_some(machine.last_seq().0);
+        self.maybe_drained_seq = drained_seq;
         let state = Some((machine.journal().state_version, drained_seq));
         if std::mem::replace(&mut self.state, state) != state {
             let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
