@@ -50,6 +50,8 @@ class Application:
         self.sites, self.numbers = sites, itertools.count(1)
         # The acknowledged messages that no client has removed, and that no confirmed plan has counted.
         self.owed = {name: set() for name in CONFIGS}
+        # The sites as they were last read, and when that ended.
+        self.seen, self.seen_at = {}, None
 
     async def create(self, site, name):
         subjects = [f"{PREFIXES[name]}.>"] if name in PREFIXES else []
@@ -124,7 +126,15 @@ class Application:
         return messages | {one for one in self.owed[BUCKET] if one.partition("=")[0] in messages}
 
     async def read(self, site):
-        """All streams of a site, by name."""
+        """All streams of a site, by name. Reads are costly, so none is repeated while virtual time stands still."""
+        if self.sites.now() != self.seen_at:
+            self.seen.clear()
+        if site not in self.seen:
+            self.seen[site] = await self.fetch(site)
+            self.seen_at = self.sites.now()
+        return self.seen[site]
+
+    async def fetch(self, site):
         streams = {}
 
         async def errors():

@@ -3,6 +3,8 @@
 import json
 
 SITES = ("east", "west")
+# In seconds. An origin collects removals for 250 ms, so more frequent polls of its standby would be wasted.
+FEED_DELAY = 0.3
 
 
 def other(site):
@@ -21,9 +23,9 @@ class Deployment:
     async def api(self, site, endpoint, body=None):
         return (await self.ask(site, [(f"$JS.API.{endpoint}", body)]))[0]
 
-    async def wait(self, objections, seconds):
+    async def wait(self, objections, seconds, pause=FEED_DELAY):
         """Polls until a function returns no objections or the time is over, and returns its last result."""
-        deadline, pause = self.now() + seconds, 0.05
+        deadline = self.now() + seconds
         while (found := await objections()) and self.now() < deadline:
             await self.sleep(pause)
             pause = min(2 * pause, 2)
@@ -44,4 +46,5 @@ class Deployment:
             responses = [await self.ask(site, [(f"$JS.{other(site)}.API.INFO", None)]) for site in SITES]
             return [response for [response] in responses if "error" in response]
 
-        assert not await self.wait(unreachable, 60), "the link does not come up"
+        # The next operation should come before the sites have settled.
+        assert not await self.wait(unreachable, 60, pause=0.05), "the link does not come up"

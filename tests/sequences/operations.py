@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import checks
 from application import BILLING, CONFIGS, HOT_KEY, ORDERS, PREFIXES, Application, held, kept
-from deployment import SITES, other
+from deployment import FEED_DELAY, SITES, other
 from enumeration import OLD_DISKS, OPERATIONS, RESTORES
 
 # Seconds in which the sites must reach a state by themselves.
@@ -69,6 +69,7 @@ class Operator:
         await self.application.work()
         assert all(self.application.owed[name] for name in PREFIXES)
         assert (await self.command("west", "protect"))[0]
+        await self.sites.sleep(FEED_DELAY)
         assert not (found := await self.sites.wait(self.unsettled, PATIENCE)), found
         if operations & {"rewind", "undo"} and operations & {"switchover", "promote"}:
             assert await self.back_up("west")
@@ -77,6 +78,7 @@ class Operator:
         for site in SITES if operations & set(OLD_DISKS) else ():
             self.sites.save_disk(site)
         await self.application.work()
+        await self.sites.sleep(FEED_DELAY)
         await self.pause()
         self.beginning = await self.moment() if "undo" in operations else None
 
@@ -245,6 +247,7 @@ class Operator:
         await self.follow_advice()
         # The copies must also follow what comes next.
         await self.application.work()
+        await self.sites.sleep(FEED_DELAY)
         await self.require(self.unsettled)
         both = await self.application.read_both()
         for site, streams in both.items():

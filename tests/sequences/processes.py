@@ -1,6 +1,7 @@
 """Two sites of real servers, and the real commands."""
 
 import asyncio
+import functools
 import json
 import os
 import shutil
@@ -8,6 +9,8 @@ import signal
 import subprocess
 import time
 from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import aiohttp
 import nats
@@ -54,15 +57,13 @@ class Processes(Deployment):
         self.nodes = {site: Node(directory, site, http) for site in SITES}
 
     async def start(self):
-        port, certs = free_port(), self.directory / "certs"
+        port, certs = free_port(), Path(certificates().name)
         await asyncio.get_running_loop().create_datagram_endpoint(lambda: self.relay, (LOOPBACK, port))
         ends = {
             "east": f"listen: '{LOOPBACK}:{self.relay.east[1]}', remotes: [{{ site: west }}]",
             "west": f"remotes: [{{ site: east, urls: ['quic://{LOOPBACK}:{port}'] }}]",
         }
         for site, node in self.nodes.items():
-            status, _, errors = await run("certs", "--dir", certs, "--site", site, "--server", site)
-            assert status == 0, errors
             own = certs / site / site
             tls = f"tls {{ cert_file: '{own}.pem', key_file: '{own}.key', ca_file: '{certs}/ca.pem' }}"
             node.configure([node], jetstream=f"domain: {site}", levee=f"links {{ {ends[site]}, {tls} }}")
@@ -146,6 +147,16 @@ class Processes(Deployment):
         await self.destroy_server(site)
         copy(self.directory / f"{site}.saved", self.nodes[site].store)
         await self.start_server(site)
+
+
+@functools.cache
+def certificates():
+    """One directory for all sequences, which is removed at the exit."""
+    directory = TemporaryDirectory()
+    for site in SITES:
+        words = ["certs", "--dir", directory.name, "--site", site, "--server", site]
+        subprocess.run([LEVEE, *words], stdout=subprocess.DEVNULL, check=True)
+    return directory
 
 
 def copy(store, to):
