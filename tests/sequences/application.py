@@ -71,6 +71,9 @@ class Application:
     async def remove(self, site, verb, names):
         """Purges or deletes streams."""
         streams = await self.read(site)
+        if ORDERS in names:
+            # The source will have the only copies.
+            self.owed[BILLING] |= held(streams, BILLING)
         for name in names:
             if name in streams and await self.change(site, f"STREAM.{verb}.{name}"):
                 self.owed[name.partition("_DIVERGED_")[0]] -= self.resolve(held(streams, name))
