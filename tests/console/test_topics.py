@@ -167,6 +167,11 @@ async def test_a_topic_with_offline_partitions_shows_the_others(start, page):
         return [[place["partition"] for place in one["places"]] for one in found] == [[0, 1, 2]]
 
     await until(is_listed_once)
+    member = Consumer(kafka.settings | {"group.id": "billing"})
+    member.commit(offsets=[TopicPartition("single", 0, 1)], asynchronous=False)
+    member.close()
+    reset = {"group": "billing", "topic": "single", "to": "new"}
+    await node.api.post("kafka/reset", reset, expect=204)
     lost.kill()
 
     await page.goto(node.console + "#/kafka/topics/single")
@@ -176,3 +181,7 @@ async def test_a_topic_with_offline_partitions_shows_the_others(start, page):
     missing = rows(page, "Partitions").filter(has_text="Not reported")
     await expect(missing.locator("td:first-child")).to_have_text(offline)
     await until(is_listed_once)
+    await page.goto(node.console + "#/kafka/transactions")
+    names = ", ".join(f"single~{index}" for index in offline)
+    await expect(page.get_by_text(f"there is no leader for {names}.")).to_be_visible()
+    await node.api.post("kafka/reset", reset, expect=503)

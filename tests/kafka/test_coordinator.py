@@ -105,6 +105,17 @@ def test_a_publish_from_another_account_erases_no_offset(servers):
     assert kafka.committed("g") == {0: 1}
 
 
+def test_no_setting_lets_other_messages_into_the_stream_of_groups(node):
+    transform = {"src": "$KAFKA.offset.a.>", "dest": "$KAFKA.offset.~transactions.>"}
+    config = node.info(GROUPS)["config"]
+
+    for setting in ({"sources": [{"name": "any"}]}, {"subject_transform": transform}):
+        assert (
+            "only the coordinator"
+            in node.refusal(f"STREAM.UPDATE.{GROUPS}", **config | setting)["description"]
+        )
+
+
 def test_produce_checks_order_fencing_and_the_transactional_id_as_kafka_does(node, kafka, name):
     kafka.create(name)
     wire = Wire(leader([node], name))
@@ -185,12 +196,19 @@ def test_a_commit_succeeds_at_its_first_attempt_while_a_partitions_leader_hangs(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("offline", [0, 1])
-def test_a_group_resumes_and_commits_in_the_other_partitions_while_one_is_offline(servers, offline):
+@pytest.mark.parametrize(
+    ("offline", "case"), [(0, "member"), (1, "member"), (1, "assigned"), (1, "restored")]
+)
+def test_a_group_resumes_and_commits_in_the_other_partitions_while_one_is_offline(
+    servers, backup, offline, case
+):
     cluster = servers.start(3)
     kafka = Kafka(cluster)
     kafka.create("logs", 3, 1)
     kafka.produce("logs", [{"value": value, "partition": at} for at in range(3) for value in ("old", "new")])
+    if case == "restored":
+        backup(cluster[0], "create")
+        backup(cluster[0], "restore", "--stream", "logs", "--overwrite", "--yes")
     kafka.commit("g", "logs", dict.fromkeys(range(3), 1))
     homes = [leader(cluster, "logs", partition) for partition in range(3)]
     live = [node for node in cluster if node is not homes[offline]]
@@ -202,7 +220,10 @@ def test_a_group_resumes_and_commits_in_the_other_partitions_while_one_is_offlin
         node.start()
 
     with Kafka(live).consumer("g") as member:
-        member.subscribe(["logs"])
+        if case == "assigned":
+            member.assign([TopicPartition("logs", partition) for partition in range(3)])
+        else:
+            member.subscribe(["logs"])
 
         assert reachable and values(take(member, len(reachable))) == [b"new"] * len(reachable)
         offsets = [TopicPartition("logs", partition, 2) for partition in reachable]

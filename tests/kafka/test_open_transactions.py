@@ -6,13 +6,12 @@ import signal
 import time
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka import KafkaException, TopicPartition
 from support.brokers import until
 from support.harness import TIMEOUT
 from support.kafka_clients import Kafka, refused, result, take, values
 from support.kafka_nodes import http
 from test_transactions import Librdkafka, opened
-from wire import Wire, coordinator, leader
 
 
 def writer(kafka, name):
@@ -189,27 +188,65 @@ def test_neither_a_size_limit_nor_a_truncation_removes_a_part_of_a_transaction(n
 
 
 @pytest.mark.slow
-def test_a_stream_that_holds_back_too_much_refuses_plain_writers_and_then_later_transactions(
-    cluster, node, kafka, name
-):
+def test_a_transaction_that_holds_back_too_much_is_aborted_in_all_its_topics(node, kafka, name):
+    other = f"{name}-other"
     node.create(name, subjects=[name, f"{name}.>"], max_bytes=2_000_000)
+    kafka.create(other)
     consumer(node, name, "c", filter_subject=name)
     transaction = opened(writer(kafka, name), name, [("k", "debit")])
+    transaction.send(other, [("k", "credit")])
+    node.publish(name, b"behind")
 
-    responses = [node.request(f"{name}.bulk", bytes(1_000_000)) for _ in range(69)]
-    assert ["error" in response for response in responses] == [False] * 68 + [True]
-    assert "open transaction" in responses[-1]["error"]["description"]
-    later, wire = writer(kafka, f"{name}-later"), Wire(leader(cluster, name))
-    for _ in range(37):
-        send(later, name, [on(f"{name}.bulk", bytes(900_000))] * 2).commit()
-    producer = until(lambda: Wire(coordinator(cluster)).init(f"{name}-last"))
-    assert wire.write(f"{name}-last", name, producer) == KafkaError.KAFKA_STORAGE_ERROR
-    transaction.send(name, [("k", "credit")])
-    transaction.commit()
+    for _ in range(72):
+        node.publish(f"{name}.bulk", bytes(1_000_000))
 
-    node.publish(f"{name}.bulk")
-    assert pulled(node, name, "c", 2) == ["debit", "credit"]
-    until(lambda: node.info(name)["state"]["bytes"] <= 2_000_000)
+    until(lambda: "stable_seq" not in node.info(name), timeout=20)
+    assert pulled(node, name, "c", 1) == ["behind"]
+    with pytest.raises(KafkaException):
+        transaction.commit()
+    until(lambda: node.count(other) == 0 and node.info(name)["state"]["bytes"] <= 2_000_000)
+
+
+@pytest.mark.slow
+def test_a_transaction_is_aborted_if_what_it_holds_back_fills_the_account(servers):
+    (node,) = servers.start(
+        top="no_auth_user: a, accounts { A { jetstream { max_store: 5MB }, users [{ user: a, password: pw }] } }"
+    )
+    node.create("t", subjects=["t"], max_bytes=2_000_000)
+    transaction = opened(writer(Kafka([node]), "job"), "t", [("k", "open")])
+
+    until(lambda: "error" in node.request("t", bytes(500_000)))
+
+    until(lambda: "error" not in node.request("t", bytes(500_000)), timeout=30)
+    with pytest.raises(KafkaException):
+        transaction.commit()
+
+
+@pytest.mark.parametrize("limit", [{"max_msgs": 5}, pytest.param({"max_bytes": 500}, marks=pytest.mark.slow)])
+def test_a_restore_raises_a_limit_only_for_messages_that_were_held_back(servers, backup, limit):
+    (node,) = servers.start()
+    kafka, (key,) = Kafka([node]), limit
+    for topic in ("held", "full"):
+        kafka.create(topic, 2)
+        node.update(topic, **limit)
+    records = [{"value": "x" * 30, "partition": 1}] * 20
+    kafka.produce("full", records)
+    transactions = [send(writer(kafka, topic), topic, records[:2]) for topic in ("held", "full")]
+    kafka.produce("held", records)
+    backup(node, "create")
+    for transaction in transactions:
+        transaction.abort()
+
+    backup(node, "restore", "--stream", "full", "--as", "same")
+    backup(node, "restore", "--stream", "held", "--as", "copy", expect=3)
+    backup(node, "restore", "--stream", "held", "--as", "copy", "--yes")
+    backup(node, "restore", "--stream", "held~1", "--overwrite", "--yes", expect=3)
+    backup(node, "restore", "--stream", "held", "--overwrite", "--yes")
+
+    assert node.info("same")["config"][key] == limit[key]
+    for topic in ("copy", "held"):
+        assert node.count(topic) == 20
+        assert node.info(f"{topic}~0")["config"][key] == node.info(f"{topic}~1")["config"][key] > limit[key]
 
 
 @pytest.mark.slow
@@ -247,6 +284,7 @@ def test_limits_updates_and_purges_do_not_act_on_open_records(node, kafka, name)
     keyed = node.info(name)["config"] | {"max_msgs_per_subject": 1}
     assert node.refusal(f"STREAM.UPDATE.{name}", **keyed)["err_code"] == 60124
     assert node.refusal(f"STREAM.PURGE.{name}", keep=1)["err_code"] == 60124
+    assert "open transaction" in node.refusal(f"STREAM.MSG.DELETE.{name}", seq=4)["description"]
     with refused("INVALID_RECORD"):
         transaction.send(name, [("k", "one too many")])
     transaction.abort()
@@ -337,3 +375,20 @@ def test_a_tombstones_retention_counts_from_its_commit(node, kafka, name):
     until(lambda: node.count(name) < 3)
     assert values(kafka.read(name)) == [None, b"value"]
     until(lambda: node.count(name) == 1)
+
+
+@pytest.mark.slow
+def test_a_tombstone_and_a_ttl_outlast_the_aborted_transaction_that_held_them_back(node, kafka, name):
+    kafka.create(name, cleanup_policy="compact", min_compaction_lag_ms=1, delete_retention_ms=1)
+    node.update(name, allow_msg_ttl=True)
+    kafka.produce(name, [("gone", "old")])
+    transaction = opened(writer(kafka, name), name, [("other", "aborted")])
+    kafka.produce(name, [("gone", None)])
+    node.publish(f"kafka.{name}.brief", b"brief", {"Nats-TTL": "1s"})
+    time.sleep(2)
+
+    transaction.abort()
+
+    until(lambda: node.info(name)["state"]["first_seq"] > 1)
+    assert values(kafka.read(name)) == [None, b"brief"]
+    until(lambda: node.count(name) == 0)
