@@ -24,6 +24,20 @@ async fn shell(dir: &Path, script: &str) -> Result<String> {
     output(Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(dir)).await
 }
 
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn the_checksum_of_the_package_equals_that_of_rocksdb() -> Result<()> {
+    let archive = std::env::var_os("ROCKSDB_LIB_DIR").map(|dir| Path::new(&dir).join("librocksdb.a"));
+    let Some(archive) = archive.filter(|path| path.exists()) else {
+        return skip::missing("the package's checksum", "it needs librocksdb.a in ROCKSDB_LIB_DIR");
+    };
+
+    let printed = output(Command::new(in_repository("tests/admin/checksum")).arg(archive)).await?;
+
+    assert_eq!(printed.lines().next(), Some("e3069283"), "the check value of CRC-32C");
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> Result<()> {
     let dir = Dir::new("package")?;
