@@ -57,7 +57,8 @@ pub struct FetchRequest {
     /// messages; empty is none.
     #[prost(string, tag = "12")]
     pub consumer: String,
-    /// The last sequence that is wanted; 0 is no bound.
+    /// The last sequence that is wanted; 0 is no bound. From feature level 5 on, the highest value asks for the origin's terms
+    /// instead of messages.
     #[prost(uint64, tag = "13")]
     pub until: u64,
     /// The reader follows the origin's promotions, and wants [`FetchAnswer::lineage`].
@@ -67,7 +68,7 @@ pub struct FetchRequest {
     #[prost(bool, tag = "15")]
     pub accepts_compression: bool,
     /// When the origin stored the newest message that the reader has; 0 is not set. An origin that has later messages
-    /// before `from` starts with those.
+    /// before `from` starts with those. A standby sends the time at which the term of its last sequence began instead.
     #[prost(sint64, tag = "16")]
     pub witness: i64,
 }

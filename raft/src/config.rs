@@ -153,6 +153,7 @@ impl Config {
             enable_tick: false,
             enable_elect: false,
             // A restarted leader would depose its successor, because this campaign has no pre-vote.
+            // Streams also rely on a new term after each start, to notice an older copy of their store.
             enable_leader_restore: Some(false),
             // A follower's log shrinks when it is rebuilt, or when an unsynced one loses its tail.
             allow_log_reversion: Some(true),

@@ -39,6 +39,8 @@ mod config;
 #[doc(hidden)]
 pub mod inventory;
 pub mod resources;
+#[doc(hidden)]
+pub mod terms;
 
 use std::collections::BTreeMap;
 

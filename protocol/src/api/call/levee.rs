@@ -7,6 +7,7 @@ use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
+use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::{
     AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, LeaderNotice,
     PromoteRequest, Promoted, ProtectRule, RefreshRequest, RejoinRequest, Rejoined, Replication, SiteStatus,
@@ -151,6 +152,13 @@ pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory>
     let ends = like.iter().flat_map(|like| &like.ranges).map(|range| range.last).collect();
     let request = InventoryRequest { inventory: Some(ends), after_seq: like.map_or(0, |like| like.last_seq) };
     typed(Endpoint::SiteInfo, &[stream], json(&request))
+}
+
+/// The terms in which a stream has assigned its sequences.
+#[doc(hidden)]
+#[must_use]
+pub fn site_terms(stream: &str) -> Call<TermReport> {
+    typed(Endpoint::SiteInfo, &[stream], json(&TermRequest { terms: true }))
 }
 
 /// Stops writes at an origin.

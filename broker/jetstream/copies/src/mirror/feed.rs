@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::FutureExt;
 use levee_broker_core::feed::FeedReader;
+use levee_broker_core::mirror::terms;
 use levee_cluster::site::{Channel, LinkError, Service};
 use levee_meta::server::Server;
 use levee_protocol::api::site::Lag;
@@ -173,7 +174,9 @@ impl Feed {
         let update = FeedReader::merge(self.updates.drain(..count).collect());
         let update = update.ok_or_else(|| self.malformed("its messages do not decode"))?;
         self.share.set_busy(update.answer.through < update.answer.last_seq || !self.updates.is_empty());
-        self.note(&update);
+        if terms::report_in(&update.answer).is_none() {
+            self.note(&update);
+        }
         Ok(update)
     }
 

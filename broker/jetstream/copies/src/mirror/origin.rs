@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker_core::mirror::{readers, server, witness};
+use levee_broker_core::mirror::{readers, server, terms, witness};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
@@ -55,9 +55,11 @@ pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> Fet
         let Some(group) = host.server.directory().group(&account, &request.stream) else {
             return FetchAnswer::refused(&ApiError::stream_not_found());
         };
-        let Some(LeaderHandle { replica, leader }) = host.local_leader(group) else {
-            return elsewhere();
-        };
+        let Some(led) = host.local_leader(group) else { return elsewhere() };
+        if let Some(answer) = respond_with_terms(&host.server, &led, &request).await {
+            return answer;
+        }
+        let LeaderHandle { replica, leader } = led;
         let was_frozen = replica.read(|machine, _| machine.is_frozen());
         if let Err(error) = accept_reader(&host.server, &replica, &mut request).await {
             return FetchAnswer::refused(&error);
@@ -132,6 +134,24 @@ async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest
         server::attached(machine, view, &name, from).map(|answer| FetchAnswer { lineage, ..answer })
     });
     Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))
+}
+
+/// The response to a request for the stream's terms. It settles nothing, because they may show that the reader's position is void.
+pub(crate) async fn respond_with_terms(
+    server: &Server,
+    led: &LeaderHandle,
+    request: &FetchRequest,
+) -> Option<FetchAnswer> {
+    if request.until != terms::REQUEST {
+        return None;
+    }
+    let raft_term = led.replica.group().leadership().borrow().raft_term;
+    let answer = led.replica.read(|machine, _| terms::respond(machine, request, raft_term))?;
+    if request.from == 0 {
+        // An interest stream must keep a new reader's messages at once. The next request reports a failure.
+        let _ = Box::pin(track_reader(server, &led.replica, request)).await;
+    }
+    Some(answer)
 }
 
 /// Checks a request's position against this stream, and tracks its reader.

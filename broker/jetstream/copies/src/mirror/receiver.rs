@@ -2,9 +2,12 @@
 //!
 //! While the origin has more, the next messages are fetched while the previous ones are being stored.
 
+mod terms;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use levee_broker_core::mirror::terms::report_in;
 use levee_broker_core::mirror::{
     Copied, Copier, FetchMode, OriginLineage, Puller, mirror_is_ahead, readers, witness,
 };
@@ -27,6 +30,7 @@ use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 
+use self::terms::TermCheck;
 use crate::mirror::backpressure::Backpressure;
 use crate::mirror::confirmed::ConfirmedPosition;
 use crate::mirror::link::{self, Link};
@@ -57,6 +61,7 @@ pub(super) struct Receiver {
     confirmed: Mutex<ConfirmedPosition>,
     /// Of a mirror that its witness has stopped: the last sequence that it shares with the origin.
     stopped_after: Mutex<Option<u64>>,
+    terms: Mutex<TermCheck>,
     link: Box<dyn Link>,
     /// See [`Reader::home`].
     home: Option<Home>,
@@ -119,6 +124,7 @@ impl Receiver {
             lineage: Mutex::new(lineage),
             confirmed: Mutex::default(),
             stopped_after: Mutex::default(),
+            terms: Mutex::default(),
             link,
             home,
             tenure_epoch: tenure_epoch(host, replica),
@@ -204,6 +210,13 @@ impl Receiver {
                 Err(NotStored(None))
             } else if let Some(error) = answer.refusal() {
                 Err(NotStored(Some(error)))
+            } else if let Some(report) = report_in(&answer) {
+                match self.check_terms(report, &mut proposer).await {
+                    Ok(()) => continue,
+                    Err(not_stored) => Err(not_stored),
+                }
+            } else if self.lacks_terms(&answer) {
+                continue;
             } else if let Err(not_stored) = self.check_history(&answer) {
                 Err(not_stored)
             } else if let Err(not_stored) = self.check_recreation(&answer, &mut proposer).await {
@@ -243,6 +256,7 @@ impl Receiver {
                 }
                 Err(NotStored(error)) => {
                     (ahead, is_attached) = (None, false);
+                    *self.terms.lock() = TermCheck::Due;
                     let Some(pause) = self.failed(error) else { return };
                     tokio::time::sleep(pause).await;
                 }
@@ -293,7 +307,7 @@ impl Receiver {
         let reader = Some(Reader { stored, ..self.reader(&replica, &has) });
         let witness = if is_attached { 0 } else { has.witness };
         let follows_epochs = follows_epochs(&replica);
-        Some(FetchRequest { reader, follows_epochs, witness, ..request })
+        Some(FetchRequest { reader, follows_epochs, witness, until: self.next_until(&replica), ..request })
     }
 
     fn reader(&self, replica: &Replica, has: &Origin) -> Reader {

@@ -4,6 +4,7 @@
 use std::sync::Weak;
 
 use futures::future::BoxFuture;
+use levee_broker_core::mirror::terms;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{StreamSource, StreamSourceInfo};
 use levee_protocol::ids::AccountName;
@@ -34,7 +35,8 @@ impl Remote {
         let reader = request.reader.clone().unwrap_or_default();
         let mut open = self.feed.lock().await;
         // After a failure the reader rewinds to its stored position, and the feed may be ahead of that.
-        let continues = |next: u64| next == request.from && request.witness == 0 && !reader.leaves;
+        let continues =
+            |next: u64| next == request.from && request.witness == 0 && request.until == 0 && !reader.leaves;
         let mut feed = match open.take().filter(|(_, next)| continues(*next)) {
             Some((mut feed, _)) => {
                 feed.report(&reader).await;
@@ -46,7 +48,7 @@ impl Remote {
             }
         };
         let answer = feed.next().await?.answer;
-        if !reader.leaves {
+        if !reader.leaves && terms::report_in(&answer).is_none() {
             *open = Some((feed, answer.through.saturating_add(1).max(answer.from)));
         }
         Ok(answer)

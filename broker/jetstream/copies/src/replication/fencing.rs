@@ -33,11 +33,18 @@ const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 pub(super) async fn check_history(
     server: &Server,
     replica: &Replica,
-    standby: &StandbyPosition,
+    (standby, last_term): (&StandbyPosition, i64),
     site: &str,
 ) -> Result<(), ApiError> {
+    let (is_of_other_term, role) =
+        replica.read(|machine, _| (standby::is_of_other_term(machine, standby, last_term), machine.role()));
+    if is_of_other_term && role != Role::Origin {
+        return Err(ApiError::replication_refused(
+            "this standby has diverged from its origin, because the origin has lost messages; run `levee site rejoin`",
+        ));
+    }
     let rolled_back = replica.read(|machine, view| {
-        standby::is_rolled_back(machine, view, standby).then(|| {
+        (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| {
             (machine.level(), machine.lineage().epoch(), standby::shared_seq(machine, view, standby))
         })
     });

@@ -89,10 +89,11 @@ impl Follower {
     async fn follow(&self, host: &StreamHost, replica: &Replica) -> Failed {
         loop {
             let level = replica.read(|machine, _| machine.level());
-            let position = position(host.replicas(), replica)?;
+            let (position, witness) = position(host.replicas(), replica)?;
+            let request = FetchRequest { witness, ..self.request(false) };
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
-                subscribed = self.origin.subscribe(&host.server, self.request(false), Some(position)) => subscribed,
+                subscribed = self.origin.subscribe(&host.server, request, Some(position)) => subscribed,
                 () = self.leader_changed.notified() => continue,
             };
             let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
@@ -174,14 +175,13 @@ impl Follower {
     }
 }
 
-/// What the standby has, and what its seed can give. `None` once it is promoted.
-fn position(replicas: &Replicas, replica: &Replica) -> Option<StandbyPosition> {
-    let position = replica.read(|machine, view| {
+/// What the standby has and what its seed can give, and its [last term](standby::last_term). `None` once it is promoted.
+fn position(replicas: &Replicas, replica: &Replica) -> Option<(StandbyPosition, i64)> {
+    let (position, term) = replica.read(|machine, view| {
         standby::confirmed_seq(machine)?;
-        Some(StandbyPosition {
-            newest: standby::newest(machine, view),
-            ..standby::position(machine, Runs::default())
-        })
+        let newest = standby::newest(machine, view);
+        let position = StandbyPosition { newest, ..standby::position(machine, Runs::default()) };
+        Some((position, standby::last_term(machine)))
     })?;
     let seeded = replica.assignment().seed.and_then(|seed| {
         let stream = replicas.get(seed.group)?;
@@ -189,5 +189,5 @@ fn position(replicas: &Replicas, replica: &Replica) -> Option<StandbyPosition> {
             stream.read(|machine, _| seed::available(machine, position.last_seq, seed.through))
         }))
     });
-    Some(StandbyPosition { seeded: seeded.unwrap_or_default(), ..position })
+    Some((StandbyPosition { seeded: seeded.unwrap_or_default(), ..position }, term))
 }

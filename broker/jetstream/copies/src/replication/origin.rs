@@ -21,7 +21,7 @@ use levee_replica::stream::ingest::StandbySeqs;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 
-use crate::mirror::origin::{accept_reader, track_reader};
+use crate::mirror::origin::{accept_reader, respond_with_terms, track_reader};
 use crate::replication::{Replicator, fencing, tunnel};
 
 /// A reader sends its first frame with the channel.
@@ -135,6 +135,12 @@ fn redirect(server: &Server, group: Option<GroupId>) -> Update {
 }
 
 async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subscribe, ends: &Ends) -> Ended {
+    if let Some(answer) = respond_with_terms(&replicator.host.server, led, &subscribe.request).await {
+        // The reader closes the feed.
+        let _ = ends.updates.send(Update { answer, ..Update::default() }.encode_to_vec().into()).await;
+        let _ = tokio::time::timeout(SUBSCRIBE_TIMEOUT, ends.updates.closed()).await;
+        return Ended::Closed;
+    }
     let reader = subscribe.request.reader.clone().unwrap_or_default();
     let standby = RemoteStream { site: reader.site, stream: reader.stream };
     let position = subscribe.standby.as_ref().map(|position| Progress {
@@ -188,7 +194,7 @@ async fn register(
     server.nodes.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
     let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
     if let Some(position) = &subscribe.standby {
-        fencing::check_history(server, replica, position, &standby.site).await?;
+        fencing::check_history(server, replica, (position, subscribe.request.witness), &standby.site).await?;
     }
     let command = replica.read(|machine, _| {
         if machine.level() < FeatureLevel::V2 {

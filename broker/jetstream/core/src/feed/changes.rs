@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::api::site::Role;
+use levee_protocol::api::site::terms::Term;
 use levee_protocol::api::{ApiError, StreamSource};
 use levee_protocol::feed::{Changes, ConsumerNames, OriginState, SourcePosition, StandbyPosition, Update};
 use levee_protocol::history::History;
@@ -33,6 +34,8 @@ pub(super) struct ChangeTracker {
     maybe_drained_seq: Option<u64>,
     /// Of a mirror: the history of its origin that was sent.
     mirrored: Option<History>,
+    /// The last term that was sent.
+    term: Option<Term>,
     pub(super) cuts: Cuts,
     /// Whether the standby is sent the batches of removed records.
     pub(super) takes_batches: bool,
@@ -61,6 +64,7 @@ impl ChangeTracker {
             state: None,
             maybe_drained_seq: has_lineage.then_some(position.last_seq),
             mirrored: None,
+            term: None,
             cuts: Cuts::new(machine, position),
             takes_batches: position.takes_state,
             schedules: None,
@@ -115,6 +119,11 @@ impl ChangeTracker {
         if let Some(position) = machine.mirror_position().filter(is_unsent) {
             self.mirrored.clone_from(&position.history);
             changes.sources.push(position);
+        }
+        // Likewise before the messages of a term.
+        let term = machine.terms().as_slice().last().copied();
+        if std::mem::replace(&mut self.term, term) != term || changes.origin.is_some() {
+            changes.sources.extend(machine.terms().to_position());
         }
         update.changes = (changes != Changes::default()).then_some(changes);
         Ok(())

@@ -74,7 +74,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
 }
 
 /// The sequences and times of the live messages around a sequence. They show whether a former origin has stored other messages
-/// below a fork, as it does after a start from an older disk. Field names are sent between sites.
+/// below a fork, as it does after a start from an older disk, where no terms show that. Field names are sent between sites.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]

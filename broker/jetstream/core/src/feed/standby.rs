@@ -79,6 +79,23 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
             || standby.newest.is_some_and(is_another))
 }
 
+/// When the term of a standby's last sequence began, or 0 if that is unknown.
+#[doc(hidden)]
+#[must_use]
+pub fn last_term(machine: &StreamMachine) -> i64 {
+    machine.terms().of(machine.last_seq().0).map_or(0, |term| term.at)
+}
+
+/// Whether a standby that this origin would accept has its last sequence from [another term](last_term). Unlike
+/// [`is_rolled_back`], this does not depend on the messages that either still has.
+#[doc(hidden)]
+#[must_use]
+pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
+    last_term != 0
+        && origin.terms().of(standby.last_seq).is_some_and(|term| term.at != last_term)
+        && check_position(origin, standby).is_ok()
+}
+
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message
 /// that is no later than the standby's newest. All that it has stored since it went back is later.
 #[must_use]

@@ -15,6 +15,8 @@ mod puller;
 pub mod pushed;
 pub mod readers;
 pub mod server;
+#[doc(hidden)]
+pub mod terms;
 pub mod witness;
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use levee_protocol::feature_level::FeatureLevel;
 
 use super::StreamMachine;
 use super::mirror::{Origin, Sources};
+use crate::mirror::terms;
 
 /// How many a source keeps. It repeats the messages of a history that it has left before those.
 const EARLIER_MAX: usize = 8;
@@ -52,15 +53,18 @@ impl StreamMachine {
         self.sources.add_earlier(&claim.source, vec![left]);
     }
 
-    /// Whether a key is that of an earlier position of one of the sources.
+    /// Whether a key is that of an earlier position of one of the sources, or of its recorded terms.
     pub(super) fn is_earlier_position(&self, key: &str, is_source: impl Fn(&str) -> bool) -> bool {
         let source = source_of(key);
-        self.level >= FeatureLevel::V5 && is_source(source) && keys(source).any(|earlier| earlier == key)
+        self.level >= FeatureLevel::V5
+            && is_source(source)
+            && keys(source).chain(terms::keys(source)).any(|earlier| earlier == key)
     }
 
-    /// A source's key, and those under which it has earlier positions.
+    /// A source's key, and those under which it has earlier positions or recorded terms.
     pub(super) fn position_keys(&self, source: String) -> Vec<String> {
-        let mut known: Vec<String> = keys(&source).filter(|key| self.sources.get(key).is_some()).collect();
+        let mut known: Vec<String> =
+            keys(&source).chain(terms::keys(&source)).filter(|key| self.sources.get(key).is_some()).collect();
         known.insert(0, source);
         known
     }

@@ -29,7 +29,7 @@ use super::publish::Admitted;
 use super::reads::Reads;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
-use crate::mirror::Ancestry;
+use crate::mirror::{Ancestry, terms};
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::publish::counter;
 use crate::stream::publish::dedup::MsgId;
@@ -133,10 +133,15 @@ impl Sources {
 
     /// Sets the position of a source. Without a history, it is for whichever incarnation of its origin answers first.
     pub(super) fn set_position(&mut self, position: &SourcePosition, level: FeatureLevel) {
+        let bytes_max = if terms::is_key(&position.key) && level >= FeatureLevel::V5 {
+            terms::RECORD_BYTES_MAX
+        } else {
+            IDENTITY_BYTES_MAX
+        };
         let is_kept = |history: &&History| {
             level >= FeatureLevel::V4
                 && history.forks.len() <= FORKS_MAX
-                && history.identity.len() <= IDENTITY_BYTES_MAX
+                && history.identity.len() <= bytes_max
         };
         let history = position.history.as_ref().filter(is_kept);
         let label = history.map(|history| Ancestry::of(history, level).label(&history.identity));
@@ -213,6 +218,11 @@ impl Sources {
             // It may return to an unrelated stream that it has read before.
             let is_other = self.origins.get(&key).is_some_and(|known| known.identity != position.identity);
             if !position.identity.is_empty() && !is_other {
+                for (from, to) in terms::keys(former).into_iter().zip(terms::keys(&key)) {
+                    if let Some(record) = self.origins.get(&from).cloned() {
+                        self.put(to, record);
+                    }
+                }
                 self.origins.insert(key.clone(), position);
                 self.dirty.insert(key);
             }
@@ -455,6 +465,13 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let claim = OriginClaim::decode(block.record(0).payload).ok();
+        if let Some(claim) = claim.as_ref().filter(|claim| terms::is_key(&claim.source))
+            && self.level >= FeatureLevel::V5
+            && !settings.is_frozen
+        {
+            // No source has that key, so nothing else happens. A backup would leave out a position of 0.
+            self.sources.advance(claim, 1);
+        }
         let Some(claim) = claim.filter(|claim| self.is_next(settings, claim, block)) else {
             let outdated = vec![PublishReply::Outdated; block.count() as usize];
             return Ok(Outcome::reply(Reply::Publish(outdated)));

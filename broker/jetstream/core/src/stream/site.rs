@@ -24,6 +24,7 @@
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
+//! | `terms` | which leader assigned which sequences |
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
@@ -45,11 +46,13 @@ mod point;
 mod role;
 mod rows;
 mod survey;
+mod terms;
 mod transactions;
 mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::site::RemoteStream;
@@ -99,6 +102,9 @@ struct SiteState {
     aborted: Option<TransactionSummary>,
     /// The point of a promotion that may have lost writes, and the time of the last message that had arrived by then.
     inherited: Option<(u64, i64)>,
+    terms: Terms,
+    /// The Raft term of the last of them, if this group began it.
+    raft_term: Option<u64>,
 }
 
 impl Site {

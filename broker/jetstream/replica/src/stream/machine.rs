@@ -170,19 +170,23 @@ fn write_lock(replica: &Replica) -> RwLockWriteGuard<'_, StreamMachine> {
 }
 
 /// Applies a command to the state machine, then to the message store. Also returns whether it erased messages.
-fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<(Reply, bool), Error> {
+fn apply(
+    replica: &Replica,
+    (log_index, raft_term): (u64, u64),
+    command: &StreamCommand,
+) -> Result<(Reply, bool), Error> {
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
     }
     let mut machine = write_lock(replica);
-    let outcome = machine.apply(log_index, command, &BlockingScanView(&RepairedMessages(replica))).map_err(
-        |error| {
+    let outcome = machine
+        .apply_in_term((log_index, raft_term), command, &BlockingScanView(&RepairedMessages(replica)))
+        .map_err(|error| {
             if let ReadFailed::Lost(..) | ReadFailed::Repairing(..) = error {
                 replica.storage.set_stopped_at(replica.group_id, Some(log_index));
             }
             Error::Engine(error.to_string())
-        },
-    )?;
+        })?;
     let readings = replica.archive_cursors();
     for reading in &readings {
         reading.follow_manifest(&machine);
@@ -248,14 +252,14 @@ impl ReplicatedMachine for Machine {
         })?;
         if let Some(skip) = replica.skips.before(entry.index) {
             self.routine_since_bytes = None;
-            run_blocking(|| apply(replica, entry.index, &skip))?;
+            run_blocking(|| apply(replica, (entry.index, entry.raft_term), &skip))?;
         }
         // These are frequent and fast. Others may scan the whole stream.
         let is_routine = matches!(
             command,
             StreamCommand::Publish(_) | StreamCommand::Progress(_) | StreamCommand::Tick { .. }
         );
-        let applying = || apply(replica, entry.index, &command);
+        let applying = || apply(replica, (entry.index, entry.raft_term), &command);
         let (reply, has_erased) = if is_routine { applying() } else { run_blocking(applying) }?;
         if has_erased || !is_routine {
             self.routine_since_bytes = None;

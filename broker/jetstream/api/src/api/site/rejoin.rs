@@ -3,6 +3,7 @@
 use levee_broker_core::feed::rejoin::{Rejoin, Witnesses, plan};
 use levee_meta::remote_request::request_at;
 use levee_protocol::api::response::MessageFound;
+use levee_protocol::api::site::terms::{TermReport, TermRequest};
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, diverged_name,
     refreshed_config,
@@ -94,6 +95,9 @@ pub(super) async fn compare(
     from: &str,
 ) -> Result<(Rejoin, Rejoined), ApiError> {
     let (mut rejoin, mut common_seq) = plan(local, origin, from)?;
+    if let Some(seq) = divergence(cx, &local.stream, from, common_seq).await? {
+        (rejoin, common_seq) = (Rejoin::Rebuild, seq);
+    }
     if local.role != Role::Standby && has_reused_sequences(cx, local, (origin, from), common_seq).await? {
         (rejoin, common_seq) = (Rejoin::Rebuild, 0);
     }
@@ -134,8 +138,20 @@ pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> R
     }
 }
 
-/// Whether a former origin has a message up to `common_seq` that its successor never had. No fork records a start from an older
-/// disk.
+/// The last sequence that the two sites share, if their terms diverge before `common_seq`. No fork records a start from an older disk.
+async fn divergence(
+    cx: &Context<'_>,
+    name: &str,
+    site: &str,
+    common_seq: u64,
+) -> Result<Option<u64>, ApiError> {
+    let (info, request) = ((Endpoint::SiteInfo, name), TermRequest { terms: true });
+    let own: TermReport = cx.jetstream.local_api.request(cx.account, info, &request).await?;
+    let theirs: TermReport = request_at(&cx.jetstream.server, (site, cx.account), info, &request).await?;
+    Ok(own.terms.divergence(&theirs.terms, common_seq.min(theirs.last_seq)))
+}
+
+/// Whether a former origin has a message up to `common_seq` that its successor never had. This serves where terms are unknown.
 async fn has_reused_sequences(
     cx: &Context<'_>,
     local: &Replication,

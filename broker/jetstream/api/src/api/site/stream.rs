@@ -3,6 +3,7 @@
 use levee_broker_core::feed::rejoin::Witnesses;
 use levee_copies::replication::{self, RoleTasks, fencing, import};
 use levee_protocol::api::site::inventory::InventoryRequest;
+use levee_protocol::api::site::terms::TermRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::StreamCommand;
@@ -21,6 +22,11 @@ pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
     if let InventoryRequest { inventory: Some(ends), after_seq } = body(cx)? {
         return inventory::respond(cx, &led.replica, ends, after_seq).await;
+    }
+    if let Ok(TermRequest { terms: true }) = serde_json::from_slice(cx.body) {
+        let raft_term = led.replica.group().leadership().borrow().raft_term;
+        let report = led.replica.read(|machine, _| machine.term_report(raft_term));
+        return Ok(cx.request.endpoint.success(&report));
     }
     if let Ok(WitnessRequest { witnesses_around }) = serde_json::from_slice(cx.body) {
         let witnesses = led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));

@@ -47,7 +47,7 @@ impl StreamMachine {
         let (lineage, config) = (self.lineage(), self.origin_config());
         let origin_site = self.fenced_by().or_else(|| self.config().and_then(StreamConfig::standby_of));
         let keys = config.into_iter().flat_map(|config| &config.sources).map(StreamSource::key);
-        let keys = keys.flat_map(|source| self.position_keys(source));
+        let keys = keys.flat_map(|source| self.position_keys(source)).chain(crate::mirror::terms::keys(""));
         // A standby's positions are those of its last cut. Without them, a restore finds later ones in the messages.
         let are_current = self.promotion_point() == self.messages.last;
         let positions =
@@ -59,7 +59,10 @@ impl StreamMachine {
             last_seq: self.messages.last,
             messages: self.messages.count,
             bytes: self.bytes(),
-            sources: positions.filter(|position| position.seq > 0).collect(),
+            sources: positions
+                .filter(|position| position.seq > 0)
+                .chain(self.terms().to_position())
+                .collect(),
             schedules: self.schedule_mark(),
             last_msg_id: Some(self.carried().last_msg_id.to_owned()),
             uncommitted: Some(self.uncommitted()).filter(|runs| !runs.is_empty()),

@@ -107,6 +107,8 @@ impl StreamMachine {
         let SiteState {
             // Sent in `OriginState` and `CutHead`.
             lineage: _,
+            // Sent among the positions of the sources.
+            terms: _,
             // Sent to a standby. A backup drops an erased message like any removed one.
             erasures: _,
             // Sent to a standby. A restored stream has its own, or that of the stream which it replaces.
@@ -116,6 +118,7 @@ impl StreamMachine {
             standbys: _,
             aborted: _,
             inherited: _,
+            raft_term: _,
             late: _,
         } = state;
         Carried { window, producers, sources, last_msg_id }

@@ -77,6 +77,7 @@ impl StreamMachine {
             outcome = self.reconfigure(log_index, view)?;
         }
         self.follow_sources(&changes.sources);
+        self.follow_terms(changes);
         if let Some(id) = changes.last_msg_id.as_ref().filter(|_| self.level >= FeatureLevel::V4) {
             self.last_msg_id.clone_from(id);
         }

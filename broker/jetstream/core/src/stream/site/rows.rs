@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::StreamConfig;
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::{ConsumerState, Home, Lineage, TransactionSummary};
@@ -49,6 +50,10 @@ struct SiteRow {
     // Feature level 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     inherited: Option<(u64, i64)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    raft_term: Option<u64>,
+    #[serde(skip_serializing_if = "Terms::is_empty")]
+    terms: Terms,
 }
 
 impl Site {
@@ -75,7 +80,7 @@ impl Site {
         }));
     }
 
-    /// None for a stream that other sites do not concern, so that its rows stay those of feature level 1.
+    /// None for a stream without terms that other sites do not concern, so that its rows stay those of feature level 1.
     fn state_row(&self) -> Option<StateRow> {
         let of_role = match &self.role {
             RoleState::Origin => SiteRow::default(),
@@ -91,10 +96,31 @@ impl Site {
                 ..SiteRow::default()
             },
         };
-        let SiteState { lineage, unfenced, standbys, erasures, home, late, aborted, inherited } =
-            self.state.clone();
-        let row =
-            SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, inherited, ..of_role };
+        let SiteState {
+            lineage,
+            unfenced,
+            standbys,
+            erasures,
+            home,
+            late,
+            aborted,
+            inherited,
+            terms,
+            raft_term,
+        } = self.state.clone();
+        let row = SiteRow {
+            lineage,
+            unfenced,
+            standbys,
+            erasures,
+            home,
+            late,
+            aborted,
+            inherited,
+            terms,
+            raft_term,
+            ..of_role
+        };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
         (row != SiteRow::default()).then(|| StateRow::put(RowKind::Site, &[], json()))
     }
@@ -103,8 +129,31 @@ impl Site {
     pub(in crate::stream) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let row: SiteRow =
             serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
-        let SiteRow { lineage, unfenced, standbys, erasures, home, late, aborted, inherited, .. } = row;
-        self.state = SiteState { lineage, unfenced, standbys, erasures, home, late, aborted, inherited };
+        let SiteRow {
+            lineage,
+            unfenced,
+            standbys,
+            erasures,
+            home,
+            late,
+            aborted,
+            inherited,
+            terms,
+            raft_term,
+            ..
+        } = row;
+        self.state = SiteState {
+            lineage,
+            unfenced,
+            standbys,
+            erasures,
+            home,
+            late,
+            aborted,
+            inherited,
+            terms,
+            raft_term,
+        };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),
             None => RoleState::Standby(Standby {

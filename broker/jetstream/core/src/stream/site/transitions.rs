@@ -1,6 +1,7 @@
 //! How a stream changes its role: promotion, fencing, and rejoining as a standby.
 
 use levee_protocol::api::StreamConfig;
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::site::{Fence, RemoteStream, Rollback, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
@@ -121,7 +122,11 @@ impl StreamMachine {
     pub(in crate::stream) fn adopt_role(&mut self, config: &StreamConfig) -> Option<UnreachedCut> {
         let follows = self.level >= FeatureLevel::V2 && config.standby_of().is_some();
         match self.site.role {
-            RoleState::Origin if follows => self.site.enter(RoleState::Standby(Standby::default())),
+            RoleState::Origin if follows => {
+                // The terms of an ordinary mirror are not those of its origin.
+                (self.site.state.terms, self.site.state.raft_term) = (Terms::default(), None);
+                self.site.enter(RoleState::Standby(Standby::default()))
+            }
             RoleState::Standby(_) if !follows => self.site.enter(RoleState::Origin),
             RoleState::Origin | RoleState::Standby(_) | RoleState::Fenced(_) => None,
         }
@@ -152,6 +157,7 @@ impl StreamMachine {
                     lineage,
                     erasures,
                     home: self.site.state.home.clone(),
+                    terms: self.terms().clone(),
                     ..SiteState::default()
                 };
                 let standby = Standby { origin_config: Some(Box::new(old)), ..Standby::default() };

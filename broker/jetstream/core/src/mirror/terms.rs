@@ -1,0 +1,159 @@
+//! Notices that an origin has returned from an older copy of its store to the messages that it had lost, through a restore or on its
+//! former disk (broker/design/mirrors.md). Feature level 5.
+//!
+//! Those messages are earlier than the reader's [witness](super::witness). So a reader asks for the origin's terms when it attaches,
+//! and records each before it stores a message of it. It goes back if the origin has an earlier term in the place of one of them.
+
+use levee_protocol::api::site::IMPORT_SITE;
+use levee_protocol::api::site::terms::{Term, TermReport};
+use levee_protocol::command::OriginClaim;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::history::Fork;
+use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_protocol::record::{Block, BlockBuilder};
+use levee_protocol::time::Timestamp;
+
+use super::Ancestry;
+use super::server::empty_response;
+use crate::stream::StreamMachine;
+use crate::stream::mirror::{ORIGIN_CLAIM, Origin};
+
+/// The [`FetchRequest::until`] that asks for the terms. An origin that has none to offer takes it for no bound, and sends messages.
+pub const REQUEST: u64 = u64::MAX;
+
+/// A reader stores the terms like the positions of further sources, under its key with one of these prefixes. The second serves
+/// when the origin is created again, because a restore may bring the former stream back.
+const PREFIXES: [&str; 2] = [" t ", " u "];
+
+/// How many terms a stream records of all its origins, unless that leaves fewer than [`RECORDED_MIN`] for each.
+const RECORDED_MAX: usize = 4096;
+const RECORDED_MIN: usize = 16;
+/// The size limit of a record: an identity, and as many terms as an origin has.
+pub(crate) const RECORD_BYTES_MAX: usize = 17 << 10;
+
+/// The keys of a reader's recorded terms.
+pub(crate) fn keys(source: &str) -> [String; 2] {
+    PREFIXES.map(|prefix| format!("{prefix}{source}"))
+}
+
+/// The terms that a reader has recorded of one stream. A position has no room for so many forks, so they follow its identity.
+struct Record {
+    key: String,
+    identity: String,
+    /// The `epoch` of each is the reader's position when it learned of the term. Up to there it has the messages that the term
+    /// replaced.
+    terms: Vec<Fork>,
+    /// The nonce of the origin's history. The terms say nothing of a position in another one.
+    history: i64,
+}
+
+impl Record {
+    fn read(reader: &StreamMachine, key: String) -> Self {
+        let stored = reader.source(&key);
+        let mut words = stored.identity.split(' ');
+        let identity = words.next().unwrap_or_default().to_owned();
+        let terms = words.filter_map(|word| word.parse::<Fork>().ok()).collect();
+        Self { key, identity, terms, history: stored.witness }
+    }
+
+    fn into_block(self, now: Timestamp) -> Block {
+        let words: Vec<String> =
+            std::iter::once(self.identity).chain(self.terms.iter().map(Fork::to_string)).collect();
+        let identity = Ancestry::Whole(Vec::new()).label(&words.join(" "));
+        let claim =
+            OriginClaim { source: self.key, identity, witness: self.history, ..OriginClaim::default() };
+        let mut block = BlockBuilder::default();
+        block.push_flagged(ORIGIN_CLAIM, b"", b"", &claim.encode());
+        block.finish(now)
+    }
+}
+
+/// Whether a key is that of recorded terms.
+pub(crate) fn is_key(key: &str) -> bool {
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// On the origin: the response to a request for its terms. A mirror offers none, because on any store it gives a sequence to the
+/// same message.
+#[must_use]
+pub fn respond(origin: &StreamMachine, request: &FetchRequest, raft_term: u64) -> Option<FetchAnswer> {
+    if origin.level() < FeatureLevel::V5 || origin.origin_config()?.mirror.is_some() {
+        return None;
+    }
+    // A restore may yet bring the sequences in question.
+    let elsewhere = origin.config()?.standby_of() == Some(IMPORT_SITE)
+        && origin.lineage().promotions.last().is_some_and(|mark| mark.is_rollback);
+    if elsewhere {
+        return Some(FetchAnswer { elsewhere, ..FetchAnswer::default() });
+    }
+    let block = serde_json::to_vec(&origin.term_report(raft_term)).ok()?.into();
+    Some(FetchAnswer {
+        block,
+        through: request.from.saturating_sub(1),
+        ..empty_response(origin, request.from)
+    })
+}
+
+/// On the reader: the report, if that is what the origin has responded with.
+#[must_use]
+pub fn report_in(answer: &FetchAnswer) -> Option<TermReport> {
+    let is_report = answer.seqs.is_empty() && !answer.block.is_empty();
+    is_report.then(|| serde_json::from_slice(&answer.block).ok()).flatten()
+}
+
+/// What a reader does about a report, in this order.
+#[derive(Debug, Default)]
+pub struct Comparison {
+    /// If its position is void: the arguments for [`Copier::reposition`](super::Copier::reposition).
+    pub reposition: Option<(Origin, u64)>,
+    /// The block that records the terms, if they have changed.
+    pub record: Option<Block>,
+}
+
+/// On the reader: compares the report of the origin that has this key with the recorded terms.
+#[must_use]
+pub fn compare(reader: &StreamMachine, key: &str, report: &TermReport, now: Timestamp) -> Comparison {
+    let Some(lineage) = &report.lineage else { return Comparison::default() };
+    let has = reader.source(key);
+    let [first, second] = keys(key).map(|key| Record::read(reader, key));
+    let is_of_origin = |known: &Origin| known.identity == lineage.identity;
+    let is_first_in_use = !has.identity.is_empty() && first.identity == has.identity && !is_of_origin(&has);
+    let recorded = if second.identity == lineage.identity || is_first_in_use { second } else { first };
+    let seen: &[Fork] = if recorded.identity == lineage.identity { recorded.terms.as_slice() } else { &[] };
+
+    let known = std::iter::once(has.clone()).chain(reader.earlier_positions(key)).find(is_of_origin);
+    let (mut seq, mut reposition) = (0, None);
+    if let Some(known) = known
+        && let Some(history) = known.ancestry.history_in(lineage)
+    {
+        let is_comparable = history.last_fork().nonce == recorded.history;
+        seq = lineage.locate(&history.at(known.seq)).resume_after(known.seq);
+        if let Some(lost) = replaced(seen, report, seq).filter(|_| is_comparable) {
+            seq = lost.after_seq.max(lost.epoch).min(report.last_seq);
+            let known = Origin { witness: lost.nonce.saturating_sub(1), ..known };
+            // A claim for another stream takes over nothing of the present position.
+            let entered = Origin { seq: 0, created: has.created.saturating_add(1), ..known.clone() };
+            reposition = Some((if is_of_origin(&has) { known } else { entered }, seq));
+        }
+    }
+
+    let terms = report.terms.as_slice();
+    let terms = &terms[..terms.partition_point(|term| term.after_seq < report.last_seq)];
+    let origins = reader.config().map_or(1, |config| config.sources.len().max(1));
+    let count = (RECORDED_MAX / origins).max(RECORDED_MIN);
+    let forks = terms[terms.len().saturating_sub(count)..].iter().map(|&Term { after_seq, at }| {
+        let earlier = seen.iter().find(|one| (one.after_seq, one.nonce) == (after_seq, at));
+        Fork { epoch: earlier.map_or(seq, |one| one.epoch), nonce: at, after_seq, removed: 0 }
+    });
+    let (terms, history): (Vec<Fork>, i64) = (forks.collect(), lineage.history().last_fork().nonce);
+    let has_changed = terms != seen || (history != recorded.history && !terms.is_empty());
+    let next = Record { key: recorded.key, identity: lineage.identity.clone(), terms, history };
+    let record = has_changed.then(|| next.into_block(now));
+    Comparison { reposition, record }
+}
+
+/// The first term before `seq` in whose place the origin has an earlier one. The witness deals with a later one.
+fn replaced(seen: &[Fork], report: &TermReport, seq: u64) -> Option<Fork> {
+    let mut read = seen.iter().copied().filter(|term| term.after_seq < seq.min(report.last_seq));
+    read.find(|term| report.terms.of(term.after_seq + 1).is_some_and(|other| other.at < term.nonce))
+}
