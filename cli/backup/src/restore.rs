@@ -15,6 +15,7 @@ mod held;
 mod histories;
 mod import;
 mod partitions;
+mod passed;
 mod plan;
 mod point;
 mod readers;
@@ -119,8 +120,10 @@ pub async fn run(
         return Ok(planned);
     }
     progress.show(&planned);
-    // In a script, `--overwrite` itself accepts the loss of live messages.
-    let confirms_loss = progress.can_ask() && planned.plan.iter().any(|stream| stream.discarded > 0);
+    // In a script, `--overwrite` itself accepts the loss of live messages, and that sources keep their positions.
+    let confirms_loss = progress.can_ask()
+        && (planned.plan.iter().any(|stream| stream.discarded > 0)
+            || accounts.iter().any(|account| account.plan.affects_sources));
     let needs_consent = confirms_loss || !planned.questions.is_empty();
     if needs_consent && !(options.yes || progress.ask()) {
         return Ok(planned.declined());
@@ -207,6 +210,9 @@ impl Run<'_> {
             plan.questions.push((String::new(), text.to_owned()));
         }
         let discarded = discards::count((&api, self.repository), &target, &mut plan).await?;
+        let passed = passed::notices(&target, &plan, &discarded);
+        plan.affects_sources = !passed.is_empty();
+        plan.notices.extend(passed);
         Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 

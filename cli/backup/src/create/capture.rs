@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::{Base, BaseRange, Messages, Page, RANGES_MAX, ReadRequest, ShrunkRange};
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::{ConsumerConfig, call};
 use levee_protocol::feed::{ConsumerState, Runs};
 use levee_protocol::record::Block;
@@ -115,6 +116,10 @@ impl Capture<'_> {
         let mut page = cut.next_page().await?;
         let head = page.head.take().ok_or_else(|| Error::malformed("the cut has no head"))?;
         let earlier = std::mem::take(&mut self.state.index);
+        let (terms, earlier_terms) = (Terms::among(&head.sources), Terms::among(&earlier.head.sources));
+        if page.continues_base && terms.divergence(&earlier_terms, earlier.through).is_some() {
+            return Ok(false);
+        }
         let (through, segments) =
             if page.continues_base { (earlier.through, earlier.segments) } else { (0, Vec::new()) };
         self.state.index = StreamIndex { head, through, segments, ..StreamIndex::default() };

@@ -18,16 +18,12 @@ use crate::format::{self, Segment, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository};
 
-const OTHER_MESSAGES: &str = "it has other messages than the backup under the same sequences, as after a start from an older \
-    disk; a standby, mirror or source that is not restored with it would miss restored messages, so save what you need of those \
-    and create them again, or restore a copy with --as";
-
 /// What a restore deletes of one stream or partition.
 #[derive(Default)]
 struct Discarded {
     messages: u64,
-    /// Its messages contradict its lineage.
-    are_others: bool,
+    /// How many of its sequences have other messages in the backup, at most, although its lineage says otherwise.
+    reused: u64,
 }
 
 /// The count for each stream that is replaced. Adds a question to the plan if a stream's lineage proves wrong.
@@ -36,18 +32,23 @@ pub(super) async fn count(
     target: &Target,
     plan: &mut Plan,
 ) -> Result<BTreeMap<String, u64>, Error> {
-    let (planned, mut sums, mut questions) = (&*plan, BTreeMap::new(), BTreeSet::new());
+    let (planned, mut sums, mut reused) = (&*plan, BTreeMap::new(), BTreeMap::<String, u64>::new());
     let replaced =
         planned.replaced().into_iter().flat_map(|unit| target.named(unit).map(move |old| (unit, old)));
     let counts = futures::stream::iter(replaced)
         .map(async |(unit, old)| of_stream((api, repository), old, planned).await.map(|count| (unit, count)));
     for (unit, count) in counts.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
         *sums.entry(unit.to_owned()).or_default() += count.messages;
-        if count.are_others {
-            questions.insert((unit.to_owned(), OTHER_MESSAGES.to_owned()));
-        }
+        *reused.entry(unit.to_owned()).or_default() += count.reused;
     }
-    plan.questions.extend(questions);
+    for (unit, count) in reused.into_iter().filter(|(_, count)| *count > 0) {
+        let text = format!(
+            "it has other messages than the backup under up to {count} of its sequences, as after a start from an older disk; \
+             a mirror or source that is not restored with it may miss or repeat those, so check it afterwards, or restore a \
+             copy with --as"
+        );
+        plan.questions.push((unit, text));
+    }
     Ok(sums)
 }
 
@@ -57,7 +58,7 @@ async fn of_stream(
     plan: &Plan,
 ) -> Result<Discarded, Error> {
     let (name, Ok(state)) = (old.config.name.as_str(), &old.state) else { return Ok(Discarded::default()) };
-    let all = Discarded { messages: state.messages, are_others: false };
+    let all = Discarded { messages: state.messages, reused: 0 };
     // A stream that gets partitions continues as the first of them.
     let step =
         [name, family_name(name), &partition_name(name, 0)].into_iter().find_map(|name| plan.steps.get(name));
@@ -67,10 +68,15 @@ async fn of_stream(
         return Ok(all);
     };
     let restored = CutHead { last_seq: saved.last_seq, ..saved.cut.head.clone() };
-    let shared = histories::shared_seq(&restored, lineage);
-    // Only another history can have brought back what was removed before the backup.
+    let Ok(report) = keep(name, api.call(call::site_terms(name)).await)?.1 else { return Ok(all) };
+    let by_lineage = histories::shared_seq(&restored, lineage);
+    let in_both = by_lineage.min(report.last_seq);
+    let divergence = saved.terms.divergence(&report.terms, in_both);
+    let shared = divergence.unwrap_or(by_lineage);
+    let all = Discarded { reused: in_both.saturating_sub(shared), ..all };
+    // Only another history or store can have brought back what was removed before the backup.
     let mut gaps = Runs::default();
-    if shared > 0 && lineage.history().id() != restored.lineage.history().id() {
+    if shared > 0 && (divergence.is_some() || lineage.history().id() != restored.lineage.history().id()) {
         let Ok(found) = keep(name, gaps_of(repository, saved, shared).await)?.1 else { return Ok(all) };
         gaps = found;
     }
@@ -84,7 +90,7 @@ async fn of_stream(
         return Ok(all);
     };
     if sample.is_some_and(|segment| contradicts(&live, segment)) {
-        return Ok(Discarded { are_others: true, ..all });
+        return Ok(Discarded { reused: in_both, ..all });
     }
     // It ends before a backup of its own history, so it may be another copy of the store, with earlier messages of its own.
     if live.last_seq < shared {

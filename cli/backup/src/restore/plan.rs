@@ -59,6 +59,8 @@ pub(super) struct Plan {
     pub(super) unforked_sources: BTreeSet<(String, String)>,
     /// What the operator should know of a stream, or with an empty name of the account.
     pub(super) notices: Vec<(String, String)>,
+    /// One of the notices says that sources may not copy restored messages.
+    pub(super) affects_sources: bool,
     /// What the operator must accept.
     pub(super) questions: Vec<(String, String)>,
 }

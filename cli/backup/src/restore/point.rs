@@ -5,6 +5,7 @@
 //! repeat the purge or the overwrite that the operator wants to undo.
 
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::feed::{Lineage, Runs};
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
@@ -123,6 +124,7 @@ impl Point {
         let (shown_in, last) = (cuts[shown].id.clone(), cuts.last().map_or(0, |cut| cut.backup));
         let replacing = (shown > 0).then_some(cuts[shown].backup);
         cuts.retain(|cut| histories::is_of(&cut.index.head, &lineage));
+        keep_one_store(&mut cuts, &lineage, until);
 
         let shows_time = cuts.iter().any(|cut| {
             after_time.contains(&cut.id) && histories::lasts_until(&cut.index.head.lineage, &lineage, until)
@@ -191,7 +193,9 @@ impl Point {
                 continue;
             };
             let cut = Cut::read(repository, entry, 0, manifest).await?;
-            if !histories::is_of(&cut.index.head, lineage) {
+            if !histories::is_of(&cut.index.head, lineage)
+                || cuts.iter().chain(&found).any(|later| cut.replaced_at(later, lineage).is_some())
+            {
                 continue;
             }
             let is_base = cut.is_base_of(lineage);
@@ -218,6 +222,25 @@ impl Cut {
 
     fn is_base_of(&self, lineage: &Lineage) -> bool {
         histories::continues_from(&self.index.head, self.finished, lineage)
+    }
+
+    /// If a later cut has other messages under its sequences, as after a start from an older disk: when those began.
+    fn replaced_at(&self, later: &Self, lineage: &Lineage) -> Option<i64> {
+        let (own, other) = (&self.index.head, &later.index.head);
+        let last_seq = histories::shared_seq(own, lineage).min(histories::shared_seq(other, lineage));
+        let terms = Terms::among(&other.sources);
+        let shared = Terms::among(&own.sources).divergence(&terms, last_seq)?;
+        Some(terms.of(shared + 1).map_or(0, |term| term.at).max(self.finished.saturating_add(1)))
+    }
+}
+
+/// Keeps the cuts of the store that was in use at `until`. Those of two stores would add up to a stream that never existed.
+fn keep_one_store(cuts: &mut Vec<Cut>, lineage: &Lineage, until: i64) {
+    for cut in std::mem::take(cuts) {
+        if cuts.iter().filter_map(|earlier| earlier.replaced_at(&cut, lineage)).all(|time| time <= until) {
+            cuts.retain(|earlier| earlier.replaced_at(&cut, lineage).is_none());
+            cuts.push(cut);
+        }
     }
 }
 
@@ -251,7 +274,7 @@ fn combine(
     (lineage, uncommitted): (&Lineage, &Runs),
     backups: &Backups,
 ) -> Result<Saved, Error> {
-    let (mut pieces, mut last_seq) = (Vec::new(), 0);
+    let (mut pieces, mut last_seq, mut terms) = (Vec::new(), 0, Terms::default());
     for Cut { index, .. } in cuts {
         let (from, to) = (last_seq + 1, histories::shared_seq(&index.head, lineage));
         let added = index.segments.iter().filter(|segment| segment.first.max(from) <= segment.last.min(to));
@@ -259,7 +282,9 @@ fn combine(
             let uncommitted = format::within(uncommitted, segment.first, segment.last);
             Piece { segment: segment.clone(), from, to, uncommitted }
         }));
-        last_seq = to.max(last_seq);
+        if to > last_seq {
+            (last_seq, terms) = (to, Terms::among(&index.head.sources));
+        }
     }
     let mut cut = StreamIndex { segments: Vec::new(), ..state.index.clone() };
     cut.head.lineage = lineage.clone();
@@ -272,5 +297,14 @@ fn combine(
     config.metadata.remove(RESTORING_KEY);
     let fullest = cuts.iter().map(|cut| &cut.index.head).max_by_key(|head| head.messages);
     let message_bytes = fullest.map_or(0, |head| head.bytes / head.messages.max(1));
-    Ok(Saved { cut, config, pieces, last_seq, message_bytes, backups: backups.clone(), ..Saved::default() })
+    Ok(Saved {
+        cut,
+        config,
+        pieces,
+        last_seq,
+        terms,
+        message_bytes,
+        backups: backups.clone(),
+        ..Saved::default()
+    })
 }

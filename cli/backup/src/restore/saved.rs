@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::publish::Ttl;
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{SYNC_SITE_KEY, localized};
 use levee_protocol::api::{PublishIntent, RetentionPolicy, StreamConfig};
 use levee_protocol::feed::{Lineage, Runs, SourcePosition};
@@ -30,6 +31,8 @@ pub(super) struct Saved {
     /// By ascending sequence.
     pub(super) pieces: Vec<Piece>,
     pub(super) last_seq: u64,
+    /// Those of the cut that has its last sequence.
+    pub(super) terms: Terms,
     pub(super) messages: u64,
     /// Their average size in the cluster.
     pub(super) message_bytes: u64,

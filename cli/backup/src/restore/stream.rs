@@ -105,7 +105,12 @@ impl Run<'_> {
         });
         let changes = Changes {
             origin: Some(origin_state(step, &saved.config)),
-            sources: sources.chain(mirrored).chain(earlier.cloned()).chain(bounded).collect(),
+            sources: sources
+                .chain(mirrored)
+                .chain(earlier.cloned())
+                .chain(bounded)
+                .chain(saved.terms.to_position())
+                .collect(),
             schedules: head.schedules,
             last_msg_id: head.last_msg_id.clone().filter(|_| saved.last_seq == head.last_seq),
             ..Changes::default()
