@@ -44,7 +44,10 @@ impl<'a> Plan<'a> {
             here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
         let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
         let selected = selection.among(fenced.chain(origins), &[here, there]);
-        let work_of = |name: &str| work(here.streams.get(name), there.streams.get(name), (here.name(), from));
+        let work_of = |name: &str| match partitioning_clash(name, here, there) {
+            Some(reason) => Work::Impossible(reason),
+            None => work(here.streams.get(name), there.streams.get(name), (here.name(), from)),
+        };
         // If one partition rejoins, the server decides about all, including those that only one site has.
         let rejoining =
             selected.iter().filter(|name| here.shares_roles() && work_of(name) == Work::Do(Step::Rejoin));
@@ -53,6 +56,13 @@ impl<'a> Plan<'a> {
         let mut steps: Vec<_> = wholes.into_iter().map(|whole| (whole, Step::Rejoin)).collect();
         let mut left_out = Vec::new();
         for &name in selected.difference(&covered) {
+            // The stream without partitions reports the clash.
+            let whole = here.partition_of(name).or_else(|| there.partition_of(name));
+            if whole.is_some_and(|whole| selected.contains(whole))
+                && partitioning_clash(name, here, there).is_some()
+            {
+                continue;
+            }
             match work_of(name) {
                 Work::Do(step) => steps.push((name, step)),
                 Work::NotApplicable(reason) => {
@@ -63,6 +73,19 @@ impl<'a> Plan<'a> {
         }
         Self { selected, steps, left_out }
     }
+}
+
+/// Why a stream cannot rejoin, if it has partitions in only one of the sites.
+fn partitioning_clash(name: &str, here: &SiteView, there: &SiteView) -> Option<String> {
+    let whole = here.partition_of(name).or_else(|| there.partition_of(name)).unwrap_or(name);
+    let (plain, split) = [(here, there), (there, here)].into_iter().find(|(plain, split)| {
+        plain.streams.contains_key(whole) && split.partitions(whole).next().is_some()
+    })?;
+    Some(format!(
+        "it has partitions in {} and none in {}; save what you need of it and delete it here, then rejoin again",
+        split.name(),
+        plain.name()
+    ))
 }
 
 fn work(local: Option<&Replication>, remote: Option<&Replication>, (here, from): (&str, &str)) -> Work {
