@@ -5,6 +5,7 @@
 //! backups lack it. No other rollback is without a `last_time`, except the recovery of a stream that never had a message.
 
 use levee_protocol::api::backup::CutHead;
+use levee_protocol::api::site::terms::Terms;
 use levee_protocol::feed::{Lineage, Promotion};
 use levee_protocol::history::{History, Position, Verdict};
 
@@ -69,6 +70,18 @@ pub(super) fn find_mark(lineage: &Lineage, saved: &Saved, at: i64) -> Option<(Pr
 pub(super) fn is_cut_short(lineage: &Lineage, mark: &Promotion) -> bool {
     let next = lineage.promotions.iter().find(|one| one.epoch > mark.epoch);
     next.is_some_and(|next| next.after_seq < mark.after_seq)
+}
+
+/// Removes the forks that were recorded after `time` for messages from before it. A start from an older disk is noticed only when
+/// a standby connects. Until then, its messages belonged to the earlier history, and only their terms set them apart.
+pub(super) fn drop_late_forks(cut: &mut CutHead, time: i64) {
+    let terms = Terms::among(&cut.sources);
+    let Some(term) = terms.as_slice().iter().rfind(|term| term.at <= time) else { return };
+    let late: Vec<Promotion> = operations(&cut.lineage)
+        .filter_map(|one| one.mark.is_none().then_some(*one.promotion))
+        .filter(|fork| fork.is_rollback && fork.at > time && fork.after_seq <= term.after_seq)
+        .collect();
+    cut.lineage.promotions.retain(|fork| !late.contains(fork));
 }
 
 /// The lineage that a stream had at `time`, and the first of `lineages` that shows it. `None` if it did not exist.

@@ -109,7 +109,8 @@ impl Point {
         let mut after_time = Vec::new();
         for entry in entries {
             let backup = entry.backup.min(self.manifests.len() - 1);
-            let cut = Cut::read(repository, entry.stream, backup, entry.manifest).await?;
+            let mut cut = Cut::read(repository, entry.stream, backup, entry.manifest).await?;
+            histories::drop_late_forks(&mut cut.index.head, until);
             // A stream that was created again since says nothing of the backup that this one stands in for.
             if backup == entry.backup || cut.index.head.lineage.born <= until {
                 after_time.extend(self.is_after_time(account, entry).then(|| cut.id.clone()));
