@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::CutHead;
 use levee_protocol::api::call;
+use levee_protocol::api::site::Role;
 use levee_protocol::api::site::inventory::{Inventory, RANGES_MAX, RangeDigest};
 use levee_protocol::feed::Runs;
 use levee_protocol::topic::partition_name;
@@ -71,12 +72,17 @@ async fn of_stream(
     let Ok(report) = keep(name, api.call(call::site_terms(name)).await)?.1 else { return Ok(all) };
     let by_lineage = histories::shared_seq(&restored, lineage);
     let in_both = by_lineage.min(report.last_seq);
-    let divergence = saved.terms.divergence(&report.terms, in_both);
+    let is_same_history = lineage.history().id() == restored.lineage.history().id();
+    let predates_terms = is_same_history
+        && state.role == Role::Origin
+        && saved.terms.of(in_both).is_some()
+        && report.terms.never_had(in_both);
+    let divergence = if predates_terms { Some(0) } else { saved.terms.divergence(&report.terms, in_both) };
     let shared = divergence.unwrap_or(by_lineage);
     let all = Discarded { reused: in_both.saturating_sub(shared), ..all };
     // Only another history or store can have brought back what was removed before the backup.
     let mut gaps = Runs::default();
-    if shared > 0 && (divergence.is_some() || lineage.history().id() != restored.lineage.history().id()) {
+    if shared > 0 && (divergence.is_some() || !is_same_history) {
         let Ok(found) = keep(name, gaps_of(repository, saved, shared).await)?.1 else { return Ok(all) };
         gaps = found;
     }

@@ -56,6 +56,13 @@ impl Terms {
         self.0.iter().rfind(|term| term.after_seq < seq).copied()
     }
 
+    /// Whether no term was recorded for a sequence. If a copy of an origin's present history has one, the origin runs on a store
+    /// from before feature level 5.
+    #[must_use]
+    pub fn never_had(&self, seq: u64) -> bool {
+        self.of(seq).is_none() && self.0.len() < TERMS_MAX
+    }
+
     /// For two copies that have both reached `last_seq`: the last sequence that they certainly share, if they diverge before that.
     #[must_use]
     pub fn divergence(&self, other: &Self, last_seq: u64) -> Option<u64> {

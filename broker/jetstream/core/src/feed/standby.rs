@@ -91,9 +91,15 @@ pub fn last_term(machine: &StreamMachine) -> i64 {
 #[doc(hidden)]
 #[must_use]
 pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
-    last_term != 0
-        && origin.terms().of(standby.last_seq).is_some_and(|term| term.at != last_term)
-        && check_position(origin, standby).is_ok()
+    let differs = match origin.terms().of(standby.last_seq) {
+        Some(term) => term.at != last_term,
+        None => {
+            origin.role() == Role::Origin
+                && origin.terms().never_had(standby.last_seq)
+                && standby.lineage == Some(origin.lineage())
+        }
+    };
+    last_term != 0 && differs && check_position(origin, standby).is_ok()
 }
 
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message
