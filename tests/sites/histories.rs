@@ -150,7 +150,8 @@ async fn copies_notice_that_a_recovery_has_committed_the_log_of_a_deposed_leader
     assert_eq!(standby.equals(&origin).await?, [1, 2, 3]);
     assert_eq!(sequences(&intact.holds(3).await?), [1, 2, 3]);
     diverged.info_until("it stops", |info| says(&info["mirror"]["error"], "would skip new messages")).await?;
-    Stream::named(&standby.client, "O_DIVERGED_1").holds(4).await.map(drop)
+    assert_eq!(sequences(&Stream::named(&standby.client, "O_DIVERGED_1").holds(2).await?), [3, 4]);
+    Ok(())
 }
 
 #[tokio::test]

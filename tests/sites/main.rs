@@ -12,6 +12,7 @@ mod histories;
 mod links;
 mod mirrors;
 mod names;
+mod older_disks;
 mod promotion;
 mod proxy;
 mod removals;

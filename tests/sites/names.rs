@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::stream::{Stream, remote, says, sequences};
 
 /// A stream of east with two messages, and its standby.
-async fn protected(sites: &Sites, name: &str) -> Result<(Stream, Stream)> {
+pub(crate) async fn protected(sites: &Sites, name: &str) -> Result<(Stream, Stream)> {
     let east = Stream::origin(&sites.east.client().await?, name, json!({})).await?;
     let west = Stream::standby(&sites.west.client().await?, "east", name, 1).await?;
     east.fill("a", 1..=2).await?;
@@ -18,12 +18,12 @@ async fn protected(sites: &Sites, name: &str) -> Result<(Stream, Stream)> {
     Ok((east, west))
 }
 
-async fn run(site: &Site, words: &str) -> Result<String> {
+pub(crate) async fn run(site: &Site, words: &str) -> Result<String> {
     site.levee(&words.split(' ').collect::<Vec<_>>()).await?.success()
 }
 
 /// Runs `levee backup` in a site. Both use the same directory, which follows the last word.
-async fn backup(sites: &Sites, site: &Site, words: &str) -> Result<String> {
+pub(crate) async fn backup(sites: &Sites, site: &Site, words: &str) -> Result<String> {
     let [key, url] = ["key", "backups"].map(|name| sites.east.cluster.dir().join(name).display().to_string());
     std::fs::write(&key, "the key of this test, which is long enough")?;
     let words =
@@ -188,8 +188,8 @@ async fn a_rejoin_keeps_what_an_older_disk_has_stored_below_the_fork() -> Result
 
     for (east, west) in &pairs {
         east.equals(west).await?;
-        let diverged = Stream::named(&east.client, &format!("{}_DIVERGED_1", east.name)).holds(3).await?;
-        assert_eq!(&diverged[2].payload[..], b"13");
+        let diverged = Stream::named(&east.client, &format!("{}_DIVERGED_1", east.name)).holds(1).await?;
+        assert_eq!(&diverged[0].payload[..], b"13");
     }
     Ok(())
 }
@@ -258,5 +258,38 @@ async fn a_full_standby_follows_a_purge() -> Result<()> {
     west.holds(1).await?;
     east.fill("a", [4]).await?;
     assert_eq!(west.equals(&east).await?.len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restore_counts_the_messages_that_a_source_may_have_passed() -> Result<()> {
+    let sites = Sites::linked(1, 1).await?;
+    for (name, retention, count) in [("LOG", "limits", 2), ("QUEUE", "workqueue", 3)] {
+        let origin =
+            Stream::origin(&sites.east.client().await?, name, json!({ "retention": retention })).await?;
+        origin.fill("a", 1..=3).await?;
+        backup(&sites, &sites.east, "create --to").await?;
+        origin.api("STREAM.PURGE", json!({ "seq": count + 1 })).await?;
+
+        let plan =
+            backup(&sites, &sites.east, &format!("restore --stream {name} --overwrite --from")).await?;
+
+        ensure!(plan.contains(&format!("it gets {count} of its messages back")), "{plan}");
+        assert_eq!(plan.contains("they may stay"), name == "QUEUE", "{plan}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_rejoin_says_that_only_one_sites_stream_has_partitions() -> Result<()> {
+    let sites = Sites::linked(1, 1).await?;
+    let partitioned = json!({ "metadata": { "levee.partitions": "2" } });
+    Stream::origin(&sites.east.client().await?, "O", partitioned).await?;
+    Stream::origin(&sites.west.client().await?, "O", json!({})).await?;
+
+    for (site, from) in [(&sites.east, "west"), (&sites.west, "east")] {
+        let rejoin = ["site", "rejoin", "--from", from, "--all", "--yes"];
+        assert_eq!(prints(site, &rejoin, "it has partitions in east and none in west").await?, Some(1));
+    }
     Ok(())
 }
