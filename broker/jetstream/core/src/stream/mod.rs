@@ -160,6 +160,7 @@ impl StreamMachine {
         if stable.0 < last && self.stable_seq() > stable {
             outcome.events.push(Event::Released);
         }
+        self.note_overfull();
         self.note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
         self.record_in_journal(command, &outcome, view);

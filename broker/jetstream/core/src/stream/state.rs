@@ -190,6 +190,9 @@ struct StateValue {
     /// Feature level 5.
     #[prost(uint64, tag = "35")]
     released_to: u64,
+    /// Feature level 5.
+    #[prost(sint64, optional, tag = "36")]
+    overfull_since: Option<i64>,
 }
 
 impl StreamMachine {
@@ -280,6 +283,7 @@ impl StreamMachine {
         messages.transactions.holds.brief = state.brief_holds;
         messages.transactions.holds.released_at = Timestamp(state.released_at);
         messages.transactions.holds.released_to = state.released_to;
+        messages.transactions.holds.overfull_since = state.overfull_since.map(Timestamp);
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -343,6 +347,7 @@ impl StreamMachine {
             brief_holds: self.messages.transactions.holds.brief.clone(),
             released_at: self.messages.transactions.holds.released_at.0,
             released_to: self.messages.transactions.holds.released_to,
+            overfull_since: self.messages.transactions.holds.overfull_since.map(|since| since.0),
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
             log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self

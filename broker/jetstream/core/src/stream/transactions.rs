@@ -8,6 +8,7 @@
 //! index include them, but readers skip them.
 
 mod holds;
+mod overfull;
 mod table;
 
 use levee_protocol::api::{ApiError, StreamConfig};
@@ -38,8 +39,6 @@ const RANGES_MAX_V4: usize = 1 << 18;
 const ABORT_STEP: u64 = 256;
 /// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
 const ABORT_SUBJECTS_MAX: usize = 1024;
-/// An open transaction may hold back this much, however low the size limits are.
-const HELD_BYTES_MIN: u64 = 64 << 20;
 
 impl StreamMachine {
     /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
@@ -109,18 +108,6 @@ impl StreamMachine {
     #[must_use]
     pub fn open_transaction(&self, id: TransactionId) -> Option<&OpenTransaction> {
         self.messages.transactions.get(id)
-    }
-
-    /// The transaction that keeps the size limits from evicting, if the stream cannot afford to wait for it any longer.
-    #[doc(hidden)]
-    pub fn overfilling_transaction(&self, is_storage_full: impl FnOnce() -> bool) -> Option<TransactionId> {
-        let (messages, limits) = (&self.messages, self.settings.as_ref()?.limits);
-        let is_blocking =
-            messages.transactions.first_held_open()? <= messages.first && limits.are_exceeded(messages);
-        let held_bytes = messages.bytes.saturating_sub(messages.transactions.totals().bytes);
-        let is_overfull = held_bytes > HELD_BYTES_MIN && limits.doubled().are_exceeded(messages);
-        let oldest = self.open_transactions().next()?;
-        (is_blocking && (is_overfull || is_storage_full())).then_some(oldest.id)
     }
 
     /// The ticket of a producer's latest transaction, if that takes batches of this epoch.

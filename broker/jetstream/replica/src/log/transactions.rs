@@ -46,14 +46,14 @@ impl Log {
         self.replica.read(|machine, _| machine.open_transactions().map(OpenTransaction::summary).collect())
     }
 
-    /// The transaction that must be aborted, because it holds back too many messages beyond the size limits.
+    /// The transactions that must be aborted, because they hold back too many messages beyond the size limits.
     #[doc(hidden)]
     #[must_use]
-    pub fn overfilling_transaction(&self) -> Option<TransactionId> {
+    pub fn overfilling_transactions(&self) -> Vec<TransactionId> {
         let (stream, quota) = (self.replica.assignment(), self.host.quota());
         let storage = stream.config.storage;
         let is_full = || !quota.has_room(storage) || quota.full_accounts(storage).contains(&stream.account);
-        self.replica.read(|machine, _| machine.overfilling_transaction(is_full))
+        self.replica.read(|machine, _| machine.overfilling_transactions(is_full))
     }
 
     /// The idempotent producers that the stream knows.

@@ -204,12 +204,12 @@ fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
             continue;
         }
         let of_account = found.entry(stream.account.clone()).or_default();
-        let overfilling = log.overfilling_transaction();
+        let overfilling = log.overfilling_transactions();
         for OpenTransaction { id, name, .. } in open {
             let (request, groups) =
                 of_account.entry(id).or_insert_with(|| (Resolve { name, id, aborts: false }, Vec::new()));
             groups.push(stream.group);
-            if overfilling == Some(id) {
+            if overfilling.contains(&id) {
                 request.aborts = true;
                 tracing::warn!(
                     "aborting transaction {:?} unless it is decided: it holds back too many messages beyond the size limits of stream '{} > {}'",

@@ -120,7 +120,8 @@ impl Limits {
 
     fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
         if self.discard == DiscardPolicy::Old {
-            return None;
+            let reason = "the stream is full of messages that an open transaction holds back, and no coordinator has ended it";
+            return messages.is_abort_overdue().then_some(Shortage { reason, replaces: None });
         }
         let CapacityRequest { record, bytes, rolls_up, batch_effects: ahead } = *wanted;
         let full = |reason| Some(Shortage { reason, replaces: None });

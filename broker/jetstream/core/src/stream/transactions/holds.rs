@@ -26,6 +26,8 @@ pub(crate) struct Holds {
     /// The time of the latest release, and the stream's last sequence then. No hold covers a later one.
     pub(crate) released_at: Timestamp,
     pub(crate) released_to: u64,
+    /// Since when open transactions have held back more than the stream can afford.
+    pub(crate) overfull_since: Option<Timestamp>,
 }
 
 /// The removals that a hold suspends.

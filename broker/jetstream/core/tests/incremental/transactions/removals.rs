@@ -162,3 +162,34 @@ fn a_purge_removes_everything_but_open_records() {
         assert!(stream.machine.log_start() <= Seq(2));
     }
 }
+
+#[test]
+fn an_overfull_stream_names_its_blocking_transactions_and_refuses_writes_only_if_they_stay_open() {
+    let mut stream = limited(10);
+    let is_stored = |stream: &mut Stream, bytes| {
+        let (mut block, last) = (BlockBuilder::default(), stream.machine.last_seq());
+        block.push(b"s.b", b"", &vec![0; bytes]);
+        stream.apply(&StreamCommand::Publish(block.finish(stream.now)));
+        stream.machine.last_seq() > last
+    };
+    let blocking = [id(1, 0, 0), id(2, 0, 0)];
+    for transaction in blocking {
+        stream.append(transaction, &["s.a"]).unwrap();
+        stream.publish("s.b");
+    }
+    assert!((0..70).all(|_| is_stored(&mut stream, 1_000_000)));
+    stream.append(id(3, 0, 0), &["s.a"]).unwrap();
+    assert_eq!(stream.machine.overfilling_transactions(|| false), blocking);
+
+    stream.wait(21);
+    stream.publish("s.b");
+    stream.restart();
+
+    assert!(!is_stored(&mut stream, 1));
+    for transaction in blocking {
+        stream.end(transaction, Verdict::Abort);
+    }
+    assert!(is_stored(&mut stream, 1) && stream.machine.has_released_excess());
+    stream.apply(&StreamCommand::Tick { now: stream.now.plus(Nanos::from_secs(10)) });
+    assert!(!stream.machine.has_released_excess());
+}
