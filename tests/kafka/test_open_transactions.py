@@ -236,6 +236,7 @@ def test_a_restore_raises_a_limit_only_for_messages_that_were_held_back(servers,
     backup(node, "create")
     for transaction in transactions:
         transaction.abort()
+    assert node.refusal("STREAM.SNAPSHOT.held~1", deliver_subject="chunks")["err_code"] == 60124
 
     backup(node, "restore", "--stream", "full", "--as", "same")
     backup(node, "restore", "--stream", "held", "--as", "copy", expect=3)
@@ -245,7 +246,8 @@ def test_a_restore_raises_a_limit_only_for_messages_that_were_held_back(servers,
 
     assert node.info("same")["config"][key] == limit[key]
     for topic in ("copy", "held"):
-        assert node.count(topic) == 20
+        kafka.produce(topic, records[:1])
+        assert node.count(topic) == 21
         assert node.info(f"{topic}~0")["config"][key] == node.info(f"{topic}~1")["config"][key] > limit[key]
 
 

@@ -1,5 +1,5 @@
 //! A stream exceeds its size limits while a Kafka transaction holds messages back. No reader has got those, so a restore raises the
-//! limits instead of evicting them.
+//! limits instead of evicting them. It adds them to the limits, so that new messages have as much room as with readers that are caught up.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +41,10 @@ impl Saved {
         }
         let open = head.uncommitted.clone().unwrap_or_default();
         let exceeds = |size: u64, limit: i64| (1..size.cast_signed()).contains(&limit);
-        if exceeds(head.messages.saturating_sub(open.count()), config.max_msgs) {
-            needed.max_msgs = needed.max_msgs.max(head.messages.min(self.messages).cast_signed());
+        if exceeds(head.messages.saturating_sub(open.count()).min(self.messages), config.max_msgs) {
+            needed.max_msgs = needed
+                .max_msgs
+                .max(config.max_msgs.saturating_add_unsigned(head.messages.min(self.messages)));
         }
         let mut bytes = head.bytes;
         for segment in &cut.segments {
@@ -67,7 +69,7 @@ impl Saved {
             }
         }
         if exceeds(bytes, config.max_bytes) {
-            needed.max_bytes = needed.max_bytes.max(head.bytes.cast_signed());
+            needed.max_bytes = needed.max_bytes.max(config.max_bytes.saturating_add_unsigned(head.bytes));
         }
         Ok(())
     }

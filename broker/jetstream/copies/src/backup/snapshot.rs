@@ -74,7 +74,8 @@ impl Snapshot {
         let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
         replica.read(|machine, _| {
             // The format cannot mark open records, and the client would not report that they are left out.
-            if machine.has_unstable() {
+            // The restore of an archive would evict the excess before any reader got it.
+            if machine.has_unstable() || machine.has_released_excess() {
                 return Err(ApiError::transactions_open("a snapshot, unlike `levee backup create`,"));
             }
             let mut state = machine.state();
