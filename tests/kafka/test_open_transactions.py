@@ -248,7 +248,8 @@ def test_a_restore_raises_a_limit_only_for_messages_that_were_held_back(servers,
     for topic in ("copy", "held"):
         kafka.produce(topic, records[:1])
         assert node.count(topic) == 21
-        assert node.info(f"{topic}~0")["config"][key] == node.info(f"{topic}~1")["config"][key] > limit[key]
+        limits = {node.info(f"{topic}~{index}")["config"][key] for index in range(2)}
+        assert limits == {25 if key == "max_msgs" else -1}
 
 
 @pytest.mark.slow

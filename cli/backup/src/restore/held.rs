@@ -75,19 +75,30 @@ impl Saved {
     }
 }
 
-/// Gives the streams the limits that they need. The partitions of a stream get the same ones.
-pub(super) fn raise_limits(streams: &mut BTreeMap<String, Saved>) {
+/// Gives the streams the limits that they need. The partitions of a stream get the same ones. Each would reserve a higher
+/// `max_bytes` in its account, so that limit is removed instead, unless the account requires one.
+pub(super) fn raise_limits(
+    streams: &mut BTreeMap<String, Saved>,
+    requires_max_bytes: impl Fn(&Saved) -> bool,
+) {
     let mut by_stream = BTreeMap::<String, NeededLimits>::new();
     for Saved { config, needed, .. } in streams.values() {
         let all = by_stream.entry(config.whole_name().to_owned()).or_default();
         all.max_msgs = all.max_msgs.max(needed.max_msgs);
         all.max_bytes = all.max_bytes.max(needed.max_bytes);
     }
-    for Saved { config, raised_for_held, .. } in streams.values_mut() {
-        let all = by_stream[config.whole_name()];
-        *raised_for_held = all.unmet_by(config);
+    for saved in streams.values_mut() {
+        let (all, is_required) = (by_stream[saved.config.whole_name()], requires_max_bytes(saved));
+        let config = &mut saved.config;
+        let mut changes = Vec::new();
+        if !is_required && (1..all.max_bytes).contains(&config.max_bytes) {
+            changes.push(format!("removes its max_bytes of {}", config.max_bytes));
+            config.max_bytes = -1;
+        }
+        changes.extend(all.unmet_by(config).map(|limits| format!("raises its {limits}")));
         let raised = |limit: i64, needed: i64| if limit > 0 { limit.max(needed) } else { limit };
         config.max_msgs = raised(config.max_msgs, all.max_msgs);
         config.max_bytes = raised(config.max_bytes, all.max_bytes);
+        saved.raised_for_held = (!changes.is_empty()).then(|| changes.join(" and "));
     }
 }

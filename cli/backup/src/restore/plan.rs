@@ -121,7 +121,9 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     let nodes = saved.iter().map(|(name, one)| (name.clone(), node(one))).collect();
     planner.plan.flow = Flow::of(&target.domain, &nodes, planner.request.resources);
 
-    super::held::raise_limits(&mut saved);
+    super::held::raise_limits(&mut saved, |one| {
+        room::limits(target, one, planner.request.options).is_some_and(|limits| limits.max_bytes_required)
+    });
     let mut units: BTreeMap<String, Vec<Saved>> = BTreeMap::new();
     for one in saved.into_values() {
         units.entry(one.unit().to_owned()).or_default().push(one);

@@ -81,9 +81,9 @@ impl Planner<'_> {
                 let list = if *replaces { &mut questions } else { &mut notices };
                 list.insert((saved.unit().to_owned(), text));
             }
-            if let Some(limits) = &saved.raised_for_held {
+            if let Some(changes) = &saved.raised_for_held {
                 let text = format!(
-                    "a Kafka transaction had held back more messages than its limits allow, so the restore raises its {limits}; \
+                    "a Kafka transaction had held back more messages than its limits allow, so the restore {changes}; \
                      undo that when they have been read"
                 );
                 questions.insert((saved.unit().to_owned(), text));
