@@ -208,16 +208,18 @@ def test_a_transaction_that_holds_back_too_much_is_aborted_in_all_its_topics(nod
 
 
 @pytest.mark.slow
-def test_a_transaction_is_aborted_if_what_it_holds_back_fills_the_account(servers):
+@pytest.mark.parametrize("limit", [{"max_bytes": 2_000_000}, {"max_age": 10**9}, {"allow_msg_ttl": True}])
+def test_a_transaction_is_aborted_if_what_it_holds_back_fills_the_account(servers, limit):
     (node,) = servers.start(
         top="no_auth_user: a, accounts { A { jetstream { max_store: 5MB }, users [{ user: a, password: pw }] } }"
     )
-    node.create("t", subjects=["t"], max_bytes=2_000_000)
+    node.create("t", subjects=["t"], **limit)
+    headers = {"Nats-TTL": "1s"} if "allow_msg_ttl" in limit else None
     transaction = opened(writer(Kafka([node]), "job"), "t", [("k", "open")])
 
-    until(lambda: "error" in node.request("t", bytes(500_000)))
+    until(lambda: "error" in node.request("t", bytes(500_000), headers))
 
-    until(lambda: "error" not in node.request("t", bytes(500_000)), timeout=30)
+    until(lambda: "error" not in node.request("t", bytes(500_000), headers), timeout=30)
     with pytest.raises(KafkaException):
         transaction.commit()
 

@@ -46,14 +46,15 @@ impl Log {
         self.replica.read(|machine, _| machine.open_transactions().map(OpenTransaction::summary).collect())
     }
 
-    /// The transactions that must be aborted, because they hold back too many messages beyond the size limits.
+    /// The transactions that must be aborted, because they hold back too many messages beyond the limits.
     #[doc(hidden)]
     #[must_use]
     pub fn overfilling_transactions(&self) -> Vec<TransactionId> {
         let (stream, quota) = (self.replica.assignment(), self.host.quota());
         let storage = stream.config.storage;
-        let is_full = || !quota.has_room(storage) || quota.full_accounts(storage).contains(&stream.account);
-        self.replica.read(|machine, _| machine.overfilling_transactions(is_full))
+        let now = self.host.server.clock().now();
+        let is_full = !quota.has_room(storage) || quota.full_accounts(storage).contains(&stream.account);
+        self.replica.read(|machine, _| machine.overfilling_transactions(is_full, now))
     }
 
     /// The idempotent producers that the stream knows.

@@ -212,7 +212,7 @@ fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
             if overfilling.contains(&id) {
                 request.aborts = true;
                 tracing::warn!(
-                    "aborting transaction {:?} unless it is decided: it holds back too many messages beyond the size limits of stream '{} > {}'",
+                    "aborting transaction {:?} unless it is decided: it holds back too many messages beyond the limits of stream '{} > {}'",
                     request.name,
                     stream.account,
                     stream.config.name

@@ -82,6 +82,11 @@ impl Expiries {
         self.due(now)
     }
 
+    /// The newest message of the slot to which a tick at that time has moved the held ones.
+    pub(crate) fn last_postponed(&self, ticked: Timestamp) -> Option<u64> {
+        self.listed(Hold::next_end(ticked)).last().copied()
+    }
+
     /// The entries of a slot, all of whose rows the next checkpoint replaces.
     fn rewrite(&mut self, number: i64) -> &mut Vec<u64> {
         let slot = self.slots.entry(number).or_default();

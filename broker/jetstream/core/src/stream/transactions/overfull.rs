@@ -1,4 +1,4 @@
-//! Bounds how far open transactions take a stream beyond its size limits. The leader has them aborted. Only if that fails, because
+//! Bounds how far open transactions take a stream beyond its limits. The leader has them aborted. Only if that fails, because
 //! no coordinator runs, does the stream refuse writes: it can neither end a transaction by itself nor evict a part of one.
 
 use levee_protocol::time::{Nanos, Timestamp};
@@ -14,12 +14,30 @@ const HELD_BYTES_MIN: u64 = 64 << 20;
 const ABORT_TIMEOUT: Nanos = Nanos::from_secs(20);
 
 impl StreamMachine {
-    /// The transactions that keep the size limits from evicting, if the stream cannot afford to wait for them any longer.
+    /// The transactions that keep retention from freeing space, if the stream cannot afford to wait for them any longer.
     #[doc(hidden)]
-    pub fn overfilling_transactions(&self, is_storage_full: impl FnOnce() -> bool) -> Vec<TransactionId> {
-        let Some(limits) = self.blocked_limits().filter(|_| self.is_overfull() || is_storage_full()) else {
-            return Vec::new();
+    #[must_use]
+    pub fn overfilling_transactions(&self, is_storage_full: bool, now: Timestamp) -> Vec<TransactionId> {
+        let by_size = if is_storage_full || self.is_overfull() { self.count_blocking_size() } else { 0 };
+        let by_time = if is_storage_full { self.count_blocking_expiry(now) } else { 0 };
+        self.open_transactions().take(by_size.max(by_time)).map(|open| open.id).collect()
+    }
+
+    /// How many of the oldest transactions hold messages that are past `max_age` or their TTL.
+    fn count_blocking_expiry(&self, now: Timestamp) -> usize {
+        let is_enabled = self.messages.transactions.holds.is_enabled;
+        let Some(settings) = self.settings.as_ref().filter(|_| is_enabled) else { return 0 };
+        let postponed = self.expiries.last_postponed(self.ticked);
+        let blocks = |open: &&OpenTransaction| {
+            postponed.is_some_and(|seq| seq >= open.first_seq().0)
+                || settings.limits.max_age.is_some_and(|age| Timestamp(open.opened_at).plus(age) <= now)
         };
+        self.open_transactions().take_while(blocks).count()
+    }
+
+    /// How many of them hold back more than the size limits allow. It is an estimate for all but the first.
+    fn count_blocking_size(&self) -> usize {
+        let Some(limits) = self.blocked_limits() else { return 0 };
         let (messages, open) = (&self.messages, self.messages.transactions.totals());
         let average_bytes =
             messages.bytes.saturating_sub(open.bytes) / messages.count.saturating_sub(open.count).max(1);
@@ -27,8 +45,7 @@ impl StreamMachine {
             let behind = messages.count_from(later.first_seq().0).saturating_sub(open.count);
             limits.exceeded_by(behind, || behind.saturating_mul(average_bytes)).is_some()
         };
-        let later = self.open_transactions().skip(1).take_while(would_block);
-        self.open_transactions().take(1).chain(later).map(|open| open.id).collect()
+        1 + self.open_transactions().skip(1).take_while(would_block).count()
     }
 
     /// Whether the stream exceeds its size limits by messages that a transaction has just released.

@@ -179,7 +179,7 @@ fn an_overfull_stream_names_its_blocking_transactions_and_refuses_writes_only_if
     }
     assert!((0..70).all(|_| is_stored(&mut stream, 1_000_000)));
     stream.append(id(3, 0, 0), &["s.a"]).unwrap();
-    assert_eq!(stream.machine.overfilling_transactions(|| false), blocking);
+    assert_eq!(stream.machine.overfilling_transactions(false, stream.now), blocking);
 
     stream.wait(21);
     stream.publish("s.b");
