@@ -204,6 +204,9 @@ class Operator:
         restored = {row["stream"] for row in report.get("streams", []) if row["outcome"] == "restored"}
         if not restored:
             self.refusals.append("restore")
+        # The restore fails for a stream whose state at that time no backup has. It must still count what it discards.
+        left_out = {row["stream"] for row in report.get("left_out", [])}
+        wanted = {name: copy for name, copy in wanted.items() if name not in left_out}
 
         def has_asked(name, topic):
             return any(name in question and re.search(topic, question) for question in questions)
