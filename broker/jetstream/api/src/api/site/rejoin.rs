@@ -95,7 +95,7 @@ pub(super) async fn compare(
     from: &str,
 ) -> Result<(Rejoin, Rejoined), ApiError> {
     let (mut rejoin, mut common_seq) = plan(local, origin, from)?;
-    if let Some(seq) = divergence(cx, &local.stream, from, common_seq).await? {
+    if let Some(seq) = divergence(cx, local, from, common_seq).await? {
         (rejoin, common_seq) = (Rejoin::Rebuild, seq);
     }
     if local.role != Role::Standby && has_reused_sequences(cx, local, (origin, from), common_seq).await? {
@@ -141,14 +141,21 @@ pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> R
 /// The last sequence that the two sites share, if their terms diverge before `common_seq`. No fork records a start from an older disk.
 async fn divergence(
     cx: &Context<'_>,
-    name: &str,
+    local: &Replication,
     site: &str,
     common_seq: u64,
 ) -> Result<Option<u64>, ApiError> {
-    let (info, request) = ((Endpoint::SiteInfo, name), TermRequest { terms: true });
+    let (info, request) = ((Endpoint::SiteInfo, local.stream.as_str()), TermRequest { terms: true });
     let own: TermReport = cx.jetstream.local_api.request(cx.account, info, &request).await?;
     let theirs: TermReport = request_at(&cx.jetstream.server, (site, cx.account), info, &request).await?;
-    Ok(own.terms.divergence(&theirs.terms, common_seq.min(theirs.last_seq)))
+    let seq = common_seq.min(theirs.last_seq);
+    // A former origin has recorded every term of its own history that the other site knows.
+    let fork = local.lineage.as_ref().and_then(|lineage| lineage.promotions.last());
+    let began_after = fork.map_or(0, |fork| fork.after_seq);
+    let predates_terms = local.role != Role::Standby
+        && own.terms.never_had(seq)
+        && theirs.terms.of(seq).is_some_and(|term| term.after_seq >= began_after);
+    Ok(if predates_terms { Some(0) } else { own.terms.divergence(&theirs.terms, seq) })
 }
 
 /// Whether a former origin has a message up to `common_seq` that its successor never had. This serves where terms are unknown.
