@@ -6,6 +6,7 @@ use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, PromoteRequest, Replication, standby_config};
 use levee_protocol::api::{Placement, StreamConfig, call, leader_tags};
 use levee_protocol::feed::{Changes, ConsumerState, OriginState, SourcePosition};
+use levee_protocol::history::Fork;
 use levee_protocol::ids::GroupId;
 
 use super::import::Import;
@@ -103,12 +104,18 @@ impl Run<'_> {
             witness: self.point.time(),
             ..one
         });
+        // A later position replaces an earlier one of the same key.
+        let is_at_cut = saved.last_seq == head.last_seq;
+        let of_all_cuts = head.sources.iter().chain(&saved.later_sources).filter(|_| !is_at_cut);
+        let recorded: Vec<SourcePosition> =
+            of_all_cuts.filter_map(|one| terms_until(one, self.point.time())).collect();
         let changes = Changes {
             origin: Some(origin_state(step, &saved.config)),
             sources: sources
                 .chain(mirrored)
                 .chain(earlier.cloned())
                 .chain(bounded)
+                .chain(recorded)
                 .chain(saved.terms.to_position())
                 .collect(),
             schedules: head.schedules,
@@ -148,6 +155,18 @@ impl Run<'_> {
         }
         config
     }
+}
+
+/// If this is a reader's record of its origin's terms, which are the words after its identity: those that had begun by `time`.
+fn terms_until(position: &SourcePosition, time: i64) -> Option<SourcePosition> {
+    if !position.key.starts_with(" t ") && !position.key.starts_with(" u ") {
+        return None;
+    }
+    let mut history = position.history.clone()?;
+    let is_later = |word: &str| word.parse::<Fork>().is_ok_and(|term| term.nonce > time);
+    let words: Vec<&str> = history.identity.split(' ').filter(|word| !is_later(word)).collect();
+    history.identity = words.join(" ");
+    Some(SourcePosition { history: Some(history), ..position.clone() })
 }
 
 fn origin_state(step: &Step, config: &StreamConfig) -> OriginState {
