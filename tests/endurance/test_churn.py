@@ -18,6 +18,8 @@ PATIENCE = 20
 MESSAGES = 4
 # A server keeps this many closed connections for `/connz`.
 CLOSED_CONNECTIONS = 10_000
+# More than the smallest cache of summaries holds: it has 1.2 MiB, and each takes over 128 bytes.
+CACHED_BLOCKS = 10_000
 # A busy machine fails some rounds, but a run in which many fail proves nothing.
 FAILED_SHARE_MAX = 0.05
 FAILURES = (nats.errors.Error, OSError, TimeoutError)
@@ -47,6 +49,14 @@ async def fill_closed_connections(node):
     """Otherwise their list would grow throughout the run, and hide a leak of its size."""
     for _ in range(CLOSED_CONNECTIONS // 50):
         await asyncio.gather(*(vanish(node, 0) for _ in range(50)))
+
+
+async def fill_block_caches(node):
+    """The rounds store so few blocks that they would need the whole run for this."""
+    await reset(node)
+    async with jetstream(node) as js:
+        for _ in range(CACHED_BLOCKS):
+            await js.publish("LASTING.0", os.urandom(4096))
 
 
 async def publish_and_consume(js, stream, number):
@@ -95,6 +105,7 @@ async def test_memory_and_descriptors_level_off(start, tmp_path):
     samples, failures = {node.name: [] for node in nodes}, Counter()
     print(f"\nthe samples and the logs are in {tmp_path}")
     await asyncio.gather(*map(fill_closed_connections, nodes))
+    await fill_block_caches(nodes[0])
 
     begun, rounds, next_sample, is_clean = time.monotonic(), 0, 0, False
     while (elapsed := time.monotonic() - begun) < SECONDS:
