@@ -107,6 +107,8 @@ pub(crate) struct RocksEngine {
     inline: InlineBlocks,
     /// Rises with large synced writes, and falls with others.
     pipelining_score: AtomicU32,
+    /// Whether any synced commit was [quick](Options::quick_write).
+    has_quick_disk: AtomicBool,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
     suspect_segments: Mutex<BTreeSet<u64>>,
@@ -144,6 +146,7 @@ impl RocksEngine {
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
             pipelining_score: AtomicU32::new(0),
+            has_quick_disk: AtomicBool::new(false),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
@@ -318,7 +321,7 @@ impl Engine for RocksEngine {
         }
         let removed = self.with_database(|db| {
             let (batch, removed) = self.rocks_batch(db, &set, places.clone())?;
-            db.commit(batch, &set, durability).map(|()| removed)
+            self.time_commit(durability, || db.commit(batch, &set, durability)).map(|()| removed)
         })?;
         self.inline.record(removed.inline);
         drop(placing);

@@ -168,7 +168,7 @@ fn default_options(options: &Options) -> RocksOptions {
     family.get_options_from_string(UNCACHE_DELETED_FILES).expect("RocksDB has this option")
 }
 
-/// Options common to the column families that every append writes to. They suffice for RocksDB's mandatory default
+/// Options common to the column families that appends write to. They suffice for RocksDB's mandatory default
 /// family, which holds only the redundant rows.
 ///
 /// A group's next row belongs beside its last one. By default a memtable remembers only the position of the very last
@@ -197,7 +197,7 @@ fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOption
 
 /// Options for value pointers, which are small and sequential like log entries.
 fn places_options(options: &Options, cache: &Cache) -> RocksOptions {
-    let mut family = default_options(options);
+    let mut family = append_options(options);
     let mut blocks = table_options(cache);
     log_table(&mut family, &mut blocks);
     blocks.set_bloom_filter(10.0, false);
@@ -292,7 +292,7 @@ mod tests {
         let newest = names.filter(|name| name.to_string_lossy().starts_with("OPTIONS-")).max().unwrap();
         let in_effect = std::fs::read_to_string(dir.path().join(newest)).unwrap();
         let count = |option: &str| in_effect.lines().filter(|line| line.trim() == option).count();
-        assert_eq!(count(INSERT_HINTS), 4);
+        assert_eq!(count(INSERT_HINTS), 5);
         let memtable_size = format!("write_buffer_size={}", options.write_buffer_bytes / 3 * 2);
         assert_eq!(count(UNCACHE_DELETED_FILES), family_names().count());
         assert_eq!(count(&memtable_size), family_names().count());
