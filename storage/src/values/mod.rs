@@ -32,7 +32,7 @@ use self::segment::Appender;
 use self::spares::Spares;
 use self::wipe::{Pins, SegmentMap};
 use crate::blocks::buffer_pool::BufferPool;
-use crate::checksummed::{append_checksum, strip_checksum};
+use crate::checksummed::{checksum, strip_checksum};
 use crate::failpoints::{self, Failpoint};
 use crate::write::space::now;
 
@@ -59,12 +59,14 @@ pub(crate) struct ValuePointer {
 }
 
 impl ValuePointer {
-    pub(crate) fn encode(self) -> Bytes {
-        let mut row = Vec::with_capacity(24);
-        row.extend_from_slice(&self.segment.to_le_bytes());
-        row.extend_from_slice(&self.offset.to_le_bytes());
-        row.extend_from_slice(&self.len.to_le_bytes());
-        append_checksum(row)
+    pub(crate) fn encode(self) -> [u8; 24] {
+        let mut row = [0; 24];
+        let (fields, end) = row.split_at_mut(20);
+        fields[..8].copy_from_slice(&self.segment.to_le_bytes());
+        fields[8..16].copy_from_slice(&self.offset.to_le_bytes());
+        fields[16..].copy_from_slice(&self.len.to_le_bytes());
+        end.copy_from_slice(&checksum(fields));
+        row
     }
 
     /// A pointer to a part of the value. `None` if the range is out of bounds.

@@ -93,6 +93,11 @@ impl BulkPointers {
         self.durable.len() + self.volatile.len() == 0
     }
 
+    /// The size of the values that were appended.
+    pub(super) fn value_bytes(&self) -> usize {
+        self.durable.as_slice().iter().chain(self.volatile.as_slice()).map(|place| place.len as usize).sum()
+    }
+
     /// The pointer for the set's next operation, if its value was appended.
     pub(super) fn next(&mut self, operation: &Operation) -> Option<ValuePointer> {
         match large_value(operation, self.takes_small)?.0 {

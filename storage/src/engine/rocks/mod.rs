@@ -83,6 +83,8 @@ const DEAD_ROW_BYTES_MIN_IDLE: u64 = 4 << 20;
 const DEAD_ROWS_MAX: usize = 4096;
 /// The number of attempts a reader makes when cleaning moves a value concurrently.
 const MOVES_MAX: usize = 8;
+/// The room in a batch for an operation's pointer or redundant row. A batch that grows is copied.
+const ADDED_ROW_BYTES: usize = 48;
 
 /// Visitor that receives a key of `blocks` and its value pointer.
 type PointerVisitor<'a> = dyn FnMut(&[u8], ValuePointer) -> Result<(), Error> + 'a;
@@ -195,8 +197,8 @@ impl RocksEngine {
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
         let pointers = LazyCell::new(|| db.pointers());
         let (mut removed, mut moved) = (Removed::default(), Vec::new());
-        let mut batch =
-            WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
+        let row_bytes = set.bytes.saturating_sub(places.value_bytes());
+        let mut batch = WriteBatch::with_capacity_bytes(row_bytes + set.operations.len() * ADDED_ROW_BYTES);
         for operation in &set.operations {
             match operation {
                 Operation::Put { table, key, value, .. } => match places.next(operation) {
