@@ -24,8 +24,8 @@ thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
     /// The tasks that this thread has woken during its run.
     static WOKEN: RefCell<VecDeque<Arc<dyn Runnable>>> = const { RefCell::new(VecDeque::new()) };
-    /// The address of the task that this thread is polling, until that task wakes itself. Otherwise zero.
-    static POLLED: Cell<usize> = const { Cell::new(0) };
+    /// The address of the task whose first poll this thread is in, or zero, and whether that task has woken itself.
+    static POLLED: Cell<(usize, bool)> = const { Cell::new((0, false)) };
 }
 
 /// While this exists, the [`Hosted`] futures that this thread wakes wait for [`poll_woken`](Self::poll_woken).
@@ -88,13 +88,13 @@ where
 {
     /// Polls the future if it is running. Returns whether it has finished.
     ///
-    /// openraft's state machine worker wakes itself for every entry, because its stages are one task. tokio would
+    /// openraft's state machine worker wakes itself twice for every entry, because its stages are one task. tokio would
     /// queue it behind all other tasks and wake another worker. So a task that wakes itself is polled again at once,
-    /// while its data is in the cache. If it does so again, it is scheduled as usual.
+    /// while its data is in the cache. If that poll wakes it too, it is scheduled as usual.
     fn poll(self: &Arc<Self>, stage: &mut Stage<F>) -> bool {
-        let outer = POLLED.replace(Arc::as_ptr(self).addr());
+        let outer = POLLED.replace((Arc::as_ptr(self).addr(), false));
         self.poll_future(stage);
-        if POLLED.replace(outer) == 0 {
+        if let (_, true) = POLLED.replace(outer) {
             self.poll_future(stage);
         }
         matches!(stage, Stage::Finished(_))
@@ -140,8 +140,9 @@ where
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if POLLED.get() == Arc::as_ptr(self).addr() {
-            return POLLED.set(0);
+        let (polled, _) = POLLED.get();
+        if polled == Arc::as_ptr(self).addr() {
+            return POLLED.set((polled, true));
         }
         if !IS_RUNNING.get() {
             return self.host.wake();
@@ -259,6 +260,7 @@ mod tests {
             let counted = Arc::clone(&polls);
             let mut task = Hosted::new(std::future::poll_fn(move |context| {
                 if counted.fetch_add(1, Ordering::Relaxed) < waking_polls {
+                    context.waker().wake_by_ref();
                     context.waker().wake_by_ref();
                 }
                 Poll::<()>::Pending
