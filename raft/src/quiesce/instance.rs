@@ -233,6 +233,8 @@ impl GroupCore {
         let raft = Raft::build(self.node, config, links, store, MachineGuard(machine.lock_owned().await));
         let raft = Arc::new(raft.await.map_err(|fatal| stopped(fatal.to_string()))?);
         instance.network.watch_members(raft.server_metrics());
+        // openraft would copy these three times for each entry, and `metrics` has the same values.
+        raft.data_metrics().freeze();
         self.applied.running.store(true, Ordering::Release);
         raft.run();
         if opening == Opening::Resumed {

@@ -175,9 +175,9 @@ impl Group {
     pub(crate) async fn request_purge(&self, index: u64) -> Option<()> {
         let raft = self.0.raft().await.ok()?;
         // openraft only purges entries that it knows to be in a snapshot, so report the checkpoint first.
-        let mut known = raft.data_metrics();
+        let mut known = raft.metrics();
         raft.trigger().snapshot().await.ok()?;
-        known.wait_until(|data| data.snapshot.as_ref().is_some_and(|id| id.index >= index)).await.ok()?;
+        known.wait_for(move |now| now.snapshot.as_ref().is_some_and(|id| id.index >= index)).await.ok()?;
         raft.trigger().purge_log(index).await.ok()?;
         self.0.instance.network.sent_from.fetch_max(index + 1, Ordering::Relaxed);
         Some(())

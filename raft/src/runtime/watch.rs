@@ -6,7 +6,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
@@ -37,6 +37,7 @@ struct Channel<T> {
     waiters: Mutex<Waiters<T>>,
     senders: AtomicUsize,
     receivers: AtomicUsize,
+    is_frozen: AtomicBool,
 }
 
 /// At most one for each receiver. A cancelled wait stays in the list, since it is usually repeated.
@@ -65,6 +66,7 @@ impl Watch for Watches {
             waiters: Mutex::new(Waiters { list: Vec::new(), last_id: 0 }),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(0),
+            is_frozen: AtomicBool::new(false),
         });
         let receiver = Receiver::new(&channel, 0);
         (Sender(channel), receiver)
@@ -106,6 +108,9 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watches, T> for Sender<T> {
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
+        if self.0.is_frozen.load(Ordering::Relaxed) {
+            return false;
+        }
         let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
@@ -145,6 +150,11 @@ impl<T> Receiver<T> {
     fn new(channel: &Arc<Channel<T>>, seen_version: u64) -> Self {
         channel.receivers.fetch_add(1, Ordering::Relaxed);
         Self { channel: Arc::clone(channel), seen_version, waiter_id: None }
+    }
+
+    /// Makes the channel ignore all updates, which saves their cost if nobody reads it.
+    pub(crate) fn freeze(self) {
+        self.channel.is_frozen.store(true, Ordering::Relaxed);
     }
 }
 
@@ -264,6 +274,15 @@ mod tests {
 
         assert!(sender.0.waiters.lock().list.is_empty());
         assert_eq!(sender.send(1), Err(SendError(1)));
+    }
+
+    #[test]
+    fn a_frozen_channel_keeps_its_value() {
+        let (sender, receiver) = Watches::channel(0);
+        receiver.clone().freeze();
+
+        assert!(!sender.send_if_different(1));
+        assert_eq!(*receiver.borrow_watched(), 0);
     }
 
     #[test]
