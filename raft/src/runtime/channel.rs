@@ -14,9 +14,12 @@ use openraft::OptionalSend;
 use openraft::async_runtime::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
+use tokio::task::coop::consume_budget;
 
 /// Maximum capacity that an empty channel retains, in messages.
 const KEPT_MESSAGES_MAX: usize = 4;
+/// Returning permits takes a lock, so the receiver collects up to one for this many slots. A channel has as many extra ones.
+const SLOTS_PER_HELD_PERMIT: usize = 32;
 
 /// The channel factory for openraft.
 #[derive(Debug)]
@@ -43,7 +46,11 @@ pub(crate) struct Sender<T>(Arc<Channel<T>>);
 pub(crate) struct WeakSender<T>(Arc<Channel<T>>);
 
 /// The receiving half. Yields messages in the order in which they were sent.
-pub(crate) struct Receiver<T>(Arc<Channel<T>>);
+pub(crate) struct Receiver<T> {
+    channel: Arc<Channel<T>>,
+    held_permits: usize,
+    held_permits_max: usize,
+}
 
 impl Mpsc for Channels {
     type Sender<T: OptionalSend> = Sender<T>;
@@ -51,18 +58,26 @@ impl Mpsc for Channels {
     type WeakSender<T: OptionalSend> = WeakSender<T>;
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
+        let slots = buffer.clamp(1, Semaphore::MAX_PERMITS / 2);
+        let held_permits_max = slots / SLOTS_PER_HELD_PERMIT;
         let channel = Arc::new(Channel {
             queue: Mutex::new(Queue { messages: VecDeque::new(), receiver: None }),
-            free_slots: Semaphore::new(buffer.clamp(1, Semaphore::MAX_PERMITS)),
+            free_slots: Semaphore::new(slots + held_permits_max),
             senders: AtomicUsize::new(1),
         });
-        (Sender(Arc::clone(&channel)), Receiver(channel))
+        (Sender(Arc::clone(&channel)), Receiver { channel, held_permits: 0, held_permits_max })
     }
 }
 
 impl<T: OptionalSend> MpscSender<Channels, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        if let Ok(permit) = self.0.free_slots.acquire().await {
+        consume_budget().await;
+        // This overtakes nobody, because returned permits go to waiting senders first.
+        let permit = match self.0.free_slots.try_acquire() {
+            Ok(permit) => Ok(permit),
+            Err(_) => self.0.free_slots.acquire().await,
+        };
+        if let Ok(permit) = permit {
             let mut queue = self.0.queue.lock();
             // The receiver drains the channel when it is dropped, so a later message would never be freed.
             if !self.0.free_slots.is_closed() {
@@ -134,11 +149,11 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
 
 impl<T> Receiver<T> {
     /// Takes the next message. If there is none yet, `waker` is woken when that changes.
-    fn take(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
-        let mut queue = self.0.queue.lock();
+    fn take(&mut self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
+        let mut queue = self.channel.queue.lock();
         let Some(message) = queue.messages.pop_front() else {
             // The last sender takes the lock after it is counted out, so it finds the waker if it is not seen here.
-            if self.0.senders.load(Ordering::Acquire) == 0 {
+            if self.channel.senders.load(Ordering::Acquire) == 0 {
                 return Err(TryRecvError::Disconnected);
             }
             if let Some(waker) = waker {
@@ -150,17 +165,20 @@ impl<T> Receiver<T> {
             queue.messages = VecDeque::new();
         }
         drop(queue);
-        self.0.free_slots.add_permits(1);
+        self.held_permits += 1;
+        if self.held_permits > self.held_permits_max {
+            self.channel.free_slots.add_permits(std::mem::take(&mut self.held_permits));
+        }
         Ok(message)
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.free_slots.close();
+        self.channel.free_slots.close();
         // Drop outside the lock, because a message may hold a sender.
         let left = {
-            let mut queue = self.0.queue.lock();
+            let mut queue = self.channel.queue.lock();
             (std::mem::take(&mut queue.messages), queue.receiver.take())
         };
         drop(left);
@@ -174,6 +192,7 @@ mod tests {
     use futures::future::BoxFuture;
 
     use super::*;
+    use crate::runtime::tasks::poll_once;
 
     fn channel(buffer: usize) -> (Sender<u32>, Receiver<u32>) {
         Channels::channel(buffer)
@@ -207,6 +226,16 @@ mod tests {
         assert_eq!(receiver.recv().await, Some(1));
         third.await.unwrap();
         assert_eq!((receiver.recv().await, receiver.recv().await), (Some(2), Some(3)));
+    }
+
+    #[test]
+    fn a_channel_always_takes_as_many_messages_as_it_has_slots() {
+        let (sender, mut receiver) = channel(100);
+        for _ in 0..10 {
+            while poll_once(sender.send(0)).is_some() {}
+            assert!((100..=103).contains(&receiver.channel.queue.lock().messages.len()));
+            receiver.try_recv().unwrap();
+        }
     }
 
     #[tokio::test]
@@ -255,13 +284,13 @@ mod tests {
     #[tokio::test]
     async fn an_empty_channel_keeps_no_memory_of_a_burst() {
         let (sender, mut receiver) = channel(1000);
-        assert_eq!(receiver.0.queue.lock().messages.capacity(), 0);
+        assert_eq!(receiver.channel.queue.lock().messages.capacity(), 0);
         for number in 0..1000 {
             sender.send(number).await.unwrap();
         }
         while receiver.try_recv().is_ok() {}
 
-        assert!(receiver.0.queue.lock().messages.capacity() <= KEPT_MESSAGES_MAX);
+        assert!(receiver.channel.queue.lock().messages.capacity() <= KEPT_MESSAGES_MAX);
     }
 
     #[test]
