@@ -568,6 +568,7 @@ impl Dispatch {
     fn configure(&mut self, ledger: &Ledger, now: Timestamp) {
         if self.incarnation != ledger.incarnation {
             self.restart(ledger);
+            self.push.iter_mut().for_each(|push| push.announces_leader = false);
         }
         self.take_returned(ledger);
         let released = self.priority.configure(&ledger.config);

@@ -6,6 +6,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::notice::Notice;
 use crate::consumer::settle::Position;
+use crate::mirror::pushed::NEW_LEADER_HEADER;
 
 /// The flow control window starts at a sixteenth of its maximum and doubles with every reply.
 const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
@@ -35,6 +36,8 @@ pub(crate) struct Push {
     /// Whether deliveries and heartbeats report consumer sequences. Clients take a difference between the two for a lost
     /// message, so the parts of a spanning consumer, which count separately, report 0 in both.
     pub(crate) is_numbered: bool,
+    /// Whether heartbeats carry [`NEW_LEADER_HEADER`]. One then precedes the deliveries.
+    pub(crate) announces_leader: bool,
     heartbeat: Nanos,
     heartbeat_at: Timestamp,
     flow: Option<Flow>,
@@ -48,6 +51,7 @@ impl Push {
             bound: false,
             has_capacity: true,
             is_numbered: config.span().is_none() || config.idle_heartbeat.is_zero(),
+            announces_leader: false,
             heartbeat: config.idle_heartbeat,
             heartbeat_at: now.plus(config.idle_heartbeat),
             flow: config.flow_control.then(|| Flow::new(reply_prefix, now)),
@@ -59,7 +63,7 @@ impl Push {
     /// request.
     pub(crate) fn bind(&mut self, bound: bool, now: Timestamp) {
         if bound && !self.bound {
-            self.heartbeat_at = now.plus(self.heartbeat);
+            self.heartbeat_at = if self.announces_leader { now } else { now.plus(self.heartbeat) };
             self.reset_flow();
         }
         self.bound = bound;
@@ -115,7 +119,12 @@ impl Push {
         self.heartbeat_at = now.plus(self.heartbeat);
         let stalled = self.flow.as_ref().and_then(|flow| flow.request.as_ref()).map(|asked| &asked.reply[..]);
         let last = if self.is_numbered { last } else { Position::default() };
-        Some(Notice::heartbeat(self.subject.clone(), last, stalled))
+        let mut notice = Notice::heartbeat(self.subject.clone(), last, stalled);
+        if self.announces_leader {
+            notice.header.truncate(notice.header.len() - "\r\n".len());
+            notice.header.extend_from_slice(format!("{NEW_LEADER_HEADER}: true\r\n\r\n").as_bytes());
+        }
+        Some(notice)
     }
 
     pub(crate) fn next_timer(&self) -> Option<Timestamp> {

@@ -14,6 +14,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::position::stored_of_delivered;
+use super::pushed::NEW_LEADER_HEADER;
 use super::server::{BYTES_MAX, MESSAGES_MAX};
 
 /// How long deliveries from before the reset may still arrive.
@@ -149,6 +150,9 @@ impl Attachment {
             return Ok(());
         }
         let header = HeaderBlock(status.header);
+        if header.get(NEW_LEADER_HEADER).is_some() {
+            return Err(AttachmentBroken);
+        }
         let sent = header.get_str("Nats-Last-Consumer").and_then(|text| text.parse::<u64>().ok());
         if sent.is_some_and(|sent| sent > 0 && sent != self.consumer_seq) {
             return self.unexpected(now);

@@ -1,9 +1,13 @@
-//! The consumers that deliver to a mirror or source. Their reader learns the origin's lineage only when it attaches.
+//! The consumers that deliver to a mirror or source. Their reader learns the origin's lineage and terms only when it attaches.
 
 use levee_protocol::api::{AckPolicy, ConsumerConfig};
 
 /// The metadata key of a sourcing consumer whose reader uses the client protocol.
 pub const PUSHED_KEY: &str = "_levee.reader.pushed";
+
+/// Marks the heartbeats of a reader's consumer until the reader has attached to the present leader. That leader may run on another
+/// copy of the store, where the consumer's sequences fit by chance.
+pub(crate) const NEW_LEADER_HEADER: &str = "Levee-New-Leader";
 
 /// Whether a consumer delivers to a mirror or source that reads through the client protocol.
 #[must_use]

@@ -11,8 +11,17 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 use super::{Dispatch, Step};
 use crate::consumer::push::AckCapacity;
+use crate::mirror::pushed::delivers_to_reader;
 
 impl Dispatch {
+    /// For a consumer that an earlier leader created or last reset: asks a mirror or source to attach again.
+    #[doc(hidden)]
+    pub fn announce_leader(&mut self) {
+        if let Some(push) = &mut self.push {
+            push.announces_leader = delivers_to_reader(&self.config);
+        }
+    }
+
     /// Handles a flow control reply that was published to `subject`.
     pub fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         self.used_at = now;

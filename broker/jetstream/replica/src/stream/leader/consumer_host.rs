@@ -64,7 +64,13 @@ impl Host for ConsumerHost {
     }
 
     fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> ProbedDispatcher {
-        ProbedDispatcher::new(self.probe.as_deref(), ledger, machine, now)
+        let mut dispatcher = ProbedDispatcher::new(self.probe.as_deref(), ledger, machine, now);
+        if let ProbedDispatcher::Plain(plain) = &mut dispatcher
+            && self.leader.upgrade().is_some_and(|leader| leader.predates_leadership(ledger.incarnation()))
+        {
+            plain.0.announce_leader();
+        }
+        dispatcher
     }
 
     fn on_acks_applied(&self, replies: &[bytes::Bytes]) {
