@@ -15,7 +15,7 @@ use levee_protocol::api::{
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
-use levee_replica::consumer::sourcing::show_lineage;
+use levee_replica::consumer::sourcing::show_origin;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
 use levee_runtime::blocking::run_blocking;
@@ -40,6 +40,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
+    sourcing::allow_going_back(cx, &led, &mut request.config, given.as_ref()).await?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;
     // Only a request that names the whole stream makes a consumer span its partitions.
     request.config.set_span(None);
@@ -61,6 +62,7 @@ pub(super) async fn create(
     (name, given): (&ConsumerName, Option<&ConsumerName>),
 ) -> Result<ConsumerInfo, ApiError> {
     let action = request.action;
+    let term_count = sourcing::take_term_count(&mut request.config);
     let options = OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
     let (mut config, tier) = validated(cx, led, name, request)?;
     let guard = options.lock(cx).await?;
@@ -117,7 +119,7 @@ pub(super) async fn create(
     })?;
     info.config = info.config.map(|config| config.shown());
     if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
-        led.replica.read(|machine, _| show_lineage(config, machine));
+        show_origin(config, &led.replica, term_count);
     }
     Ok(info)
 }

@@ -1,5 +1,6 @@
 //! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor. Another form returns one message.
 
+use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::consumer_return::{Original, ReturnRequest, Returned};
 use levee_protocol::api::envelope::{self, Strictness};
@@ -8,7 +9,7 @@ use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest, MessageSele
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
-use levee_replica::consumer::sourcing::show_lineage;
+use levee_replica::consumer::sourcing::show_origin;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{consumer_info, message};
@@ -33,7 +34,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         .ok_or_else(|| non_retryable("the consumer was reset, but its state is not available now"))?;
     info.config = info.config.map(|config| config.shown());
     if let Some(config) = info.config.as_mut().filter(|config| config.ack_policy == AckPolicy::FlowControl) {
-        led.replica.read(|machine, _| show_lineage(config, machine));
+        let body: serde_json::Value = serde_json::from_slice(cx.body).unwrap_or_default();
+        let term_count = body[terms::COUNT_KEY].as_u64().and_then(|count| usize::try_from(count).ok());
+        show_origin(config, &led.replica, term_count);
     }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }

@@ -2,7 +2,7 @@
 //! and leaf links. Its create request has `direct` or `sourcing` set, and becomes a push consumer.
 
 use levee_broker_core::mirror::pushed::{PUSHED_KEY, is_pushed};
-use levee_broker_core::mirror::{readers, witness};
+use levee_broker_core::mirror::{readers, terms, witness};
 use levee_broker_core::stream::Reply;
 use levee_meta::resources;
 use levee_protocol::api::endpoint::Endpoint;
@@ -23,6 +23,42 @@ const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
 const SUFFIX_CHARS: usize = 8;
 /// nats-server's value.
 const MAX_ACK_PENDING: i64 = 1000;
+
+/// How many of the stream's terms a reader asks for.
+pub(super) fn take_term_count(config: &mut ConsumerConfig) -> Option<usize> {
+    if config.sourcing { config.metadata.remove(terms::COUNT_KEY)?.parse().ok() } else { None }
+}
+
+/// The response that creates a source's durable may send the source back before its start. A work queue then deletes the durable.
+/// An interest stream would lose messages that way, so there a source that has a position gets one from the beginning.
+pub(super) async fn allow_going_back(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    config: &mut ConsumerConfig,
+    name: Option<&ConsumerName>,
+) -> Result<(), ApiError> {
+    let Some(name) = name.filter(|_| config.sourcing) else { return Ok(()) };
+    let next = config.metadata.remove(terms::NEXT_KEY).and_then(|seq| seq.parse::<u64>().ok());
+    let Some(next) = next else { return Ok(()) };
+    let retention = led.replica.read(|machine, _| machine.config().map(|stream| stream.retention));
+    if retention == Some(RetentionPolicy::Interest) {
+        config.opt_start_seq = config.opt_start_seq.min(1);
+    }
+    let incarnation = led.replica.read(|machine, _| {
+        let ledger = machine.consumer(name)?;
+        let starts_too_late = ledger.config().opt_start_seq > next.max(1)
+            && retention == Some(RetentionPolicy::WorkQueue)
+            && is_pushed(ledger.config())
+            && readers::epoch_of(ledger.config()) <= readers::epoch_of(config);
+        starts_too_late.then(|| ledger.incarnation())
+    });
+    if incarnation.is_none() {
+        return Ok(());
+    }
+    let now = cx.jetstream.server.clock().now();
+    let command = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation };
+    led.replica.propose(&command).await.map(drop).map_err(|error| cx.failed(&error))
+}
 
 /// Rewrites a reader's request, and returns the consumer's name. Other requests are left alone.
 ///

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use levee_broker_core::mirror::{Attachment, FlowReply};
+use levee_broker_core::mirror::{Attachment, FlowReply, terms};
 use levee_meta::server::Server;
-use levee_protocol::api::SourceConsumer;
+use levee_protocol::api::{ApiError, SourceConsumer};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::subject;
 use levee_router::local_client::LocalClient;
@@ -33,6 +33,14 @@ struct State {
     attached_at: Option<Instant>,
 }
 
+impl State {
+    async fn pause(&mut self) {
+        if let Some(before) = self.attached_at.take() {
+            tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
+        }
+    }
+}
+
 impl Attached {
     pub(super) fn new(cluster: Cluster, consumer: SourceConsumer) -> Self {
         Self { cluster, consumer, state: Mutex::default() }
@@ -44,6 +52,11 @@ impl Link for Attached {
         Box::pin(async move {
             let Some(host) = self.cluster.host.upgrade() else { return unreachable() };
             let mut state = self.state.lock().await;
+            if request.until == terms::REQUEST
+                && let Some(answer) = self.terms(request.from, &mut state).await
+            {
+                return answer;
+            }
             let attachment =
                 state.attachment.take().filter(|known| request.witness == 0 && known.continues(request.from));
             let (Some(mut attachment), Some(inbox)) = (attachment, &mut state.inbox) else {
@@ -58,11 +71,22 @@ impl Link for Attached {
 }
 
 impl Attached {
+    /// Detaches, and asks the origin's leader for its terms. `None` if it has none to offer.
+    async fn terms(&self, from: u64, state: &mut State) -> Option<FetchAnswer> {
+        if state.attachment.take().is_some() {
+            // No other reader has disturbed the consumer, so the first messages of a term need not wait.
+            state.attached_at = None;
+        }
+        state.pause().await;
+        let answer =
+            self.cluster.fetch(FetchRequest { from, until: terms::REQUEST, ..FetchRequest::default() }).await;
+        let is_missing = answer.refusal() == Some(ApiError::stream_not_found());
+        (answer.elsewhere || is_missing || terms::report_in(&answer).is_some()).then_some(answer)
+    }
+
     /// Subscribes, then resets the consumer to its ack floor.
     async fn attach(&self, server: &Server, request: &FetchRequest, state: &mut State) -> FetchAnswer {
-        if let Some(before) = state.attached_at {
-            tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
-        }
+        state.pause().await;
         state.attached_at = Some(clock::monotonic());
         let SourceConsumer { name, deliver_subject } = &self.consumer;
         let Cluster { account, stream, .. } = &self.cluster;

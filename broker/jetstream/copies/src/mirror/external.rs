@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 use levee_broker_core::mirror::server::check_floor;
-use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, witness};
+use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, terms, witness};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::stream_source::short_hash;
@@ -26,7 +26,9 @@ use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_replica::consumer::sourcing::{incarnation_id, shown_extent, shown_lineage};
+use levee_replica::consumer::sourcing::{
+    incarnation_id, shown_extent, shown_lineage, shown_terms, terms_within,
+};
 use levee_router::Router;
 use levee_router::local_client::{LocalClient, RequestError};
 use levee_runtime::{clock, nuid};
@@ -76,6 +78,8 @@ struct Consumer {
     inbox: LocalClient,
     /// `None` after a delivery was lost.
     attachment: Option<Attachment>,
+    /// The first response, while the reader compares the terms that came with it.
+    first: Option<FetchAnswer>,
 }
 
 impl External {
@@ -95,14 +99,21 @@ impl External {
         if reader.leaves {
             return Some(self.leave(&server, reader, &mut state).await);
         }
-        if let Some(Consumer { name, api, inbox, attachment: slot, .. }) = &mut state.consumer
-            && let Some(mut attachment) =
-                slot.take().filter(|known| request.witness == 0 && known.continues(request.from))
+        if let Some(Consumer { name, api, inbox, attachment: slot, first, .. }) = &mut state.consumer
+            && let Some(mut attachment) = slot.take()
         {
-            let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
-            let answer = next_response(&server, request, inbox, &mut attachment, &mut reply).await?;
-            *slot = Some(attachment);
-            return Some(answer);
+            if request.until == terms::REQUEST {
+                // No other reader has disturbed the consumer, so the first messages of a term need not wait.
+                state.attached_at = None;
+            } else if first.is_some() {
+                *slot = Some(attachment);
+                return first.take();
+            } else if request.witness == 0 && attachment.continues(request.from) {
+                let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
+                let answer = next_response(&server, request, inbox, &mut attachment, &mut reply).await?;
+                *slot = Some(attachment);
+                return Some(answer);
+            }
         }
         if let Some(before) = state.attached_at {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
@@ -112,7 +123,8 @@ impl External {
         Some(attached.unwrap_or_else(|failure| FetchAnswer::refused(&self.error(reader, failure))))
     }
 
-    /// Subscribes, then creates or resets the consumer. The first response is empty and names its start.
+    /// Subscribes, then creates or resets the consumer. The first response is empty and names its start. The origin's terms
+    /// precede it on request, so the reader acknowledges nothing before it has compared them.
     async fn attach(
         &self,
         server: &Server,
@@ -130,16 +142,16 @@ impl External {
         let known = identity_of(&reader.identity);
         let presented =
             state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
+        let term_count = terms_within(server.accounts().max_payload(&self.account));
+        let term_count = (request.until == terms::REQUEST && term_count > 0).then_some(term_count);
         let Response { info, identity: current } = match &self.source.consumer {
-            Some(consumer) => reset(&mut api, &self.source.name, consumer, reader).await?,
+            Some(consumer) => reset(&mut api, &self.source.name, consumer, reader, term_count).await?,
             None => {
-                self.create(
-                    &mut api,
-                    self.config(&server.nodes, request, reader, subject),
-                    reader,
-                    &presented,
-                )
-                .await?
+                let mut config = self.config(&server.nodes, request, reader, subject);
+                if let Some(count) = term_count {
+                    config.metadata.insert(terms::COUNT_KEY.to_owned(), count.to_string());
+                }
+                self.create(&mut api, config, reader, &presented).await?
             }
         };
         if self.rewind(&mut api, &info, reader, state).await {
@@ -162,6 +174,12 @@ impl External {
         state.alias = Some((identity.clone(), current));
         let now = server.clock().now();
         let lineage = lineage.map(|lineage| Lineage { identity: identity.clone(), ..lineage });
+        let wants_terms = term_count.is_some() && !starts_too_early;
+        let report = info
+            .config
+            .as_ref()
+            .filter(|_| wants_terms)
+            .and_then(|config| shown_terms(config, lineage.clone()));
         let (restored_to, first_seq) = extent.map_or((0, 0), |extent| (extent.restored_to, extent.first_seq));
         let origin = FetchAnswer { lineage, restored_to, first_seq, ..start_of(&info, identity, now) };
         if self.source.consumer.is_some() && !origin.identity.is_empty() {
@@ -176,8 +194,12 @@ impl External {
         let is_ephemeral =
             info.config.is_some_and(|config| !config.is_durable()) && self.source.consumer.is_none();
         let attachment = (!starts_too_early).then_some(attachment);
-        state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment });
-        Ok(first)
+        let (answer, first) = match report {
+            Some(report) => (report, Some(first)),
+            None => (first, None),
+        };
+        state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment, first });
+        Ok(answer)
     }
 
     /// Moves an inherited consumer back to what this stream has. The stream that it took over from may have acknowledged more,
@@ -276,6 +298,7 @@ impl External {
         let metadata =
             [("acc", self.account.as_str()), ("domain", nodes.domain()), ("stream", &reader.stream)];
         let metadata = metadata.into_iter().filter(|(_, value)| !value.is_empty());
+        let next = (request.witness != 0 && !reader.mirrors).then(|| request.from.max(request.start_seq));
         ConsumerConfig {
             name: self.consumer_name(reader),
             deliver_policy: match (start_seq, start_time) {
@@ -299,6 +322,7 @@ impl External {
             metadata: metadata
                 .map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned()))
                 .chain((request.witness != 0).then(|| (witness::KEY.to_owned(), request.witness.to_string())))
+                .chain(next.map(|seq| (terms::NEXT_KEY.to_owned(), seq.to_string())))
                 .chain(readers::epoch_metadata(reader))
                 .collect(),
             ..ConsumerConfig::default()
@@ -400,8 +424,14 @@ async fn reset(
     stream: &str,
     consumer: &SourceConsumer,
     reader: &Reader,
+    term_count: Option<u64>,
 ) -> Result<Response, Error> {
-    let response = api.provide(&call::consumer_reset(stream, &consumer.name, 0), b"").await?;
+    let mut request = call::consumer_reset(stream, &consumer.name, 0);
+    if let Some(count) = term_count {
+        // nats-server and earlier releases ignore the field.
+        request.body = format!(r#"{{"{}":{count}}}"#, terms::COUNT_KEY).into_bytes();
+    }
+    let response = api.provide(&request, b"").await?;
     if response.info.config.as_ref().is_some_and(|config| config.ack_policy == AckPolicy::FlowControl) {
         return Ok(response);
     }

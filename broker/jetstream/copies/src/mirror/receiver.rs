@@ -62,6 +62,8 @@ pub(super) struct Receiver {
     /// Of a mirror that its witness has stopped: the last sequence that it shares with the origin.
     stopped_after: Mutex<Option<u64>>,
     terms: Mutex<TermCheck>,
+    /// The same as `stopped_after`, if the terms have stopped it.
+    replaced_after: Mutex<Option<u64>>,
     link: Box<dyn Link>,
     /// See [`Reader::home`].
     home: Option<Home>,
@@ -125,6 +127,7 @@ impl Receiver {
             confirmed: Mutex::default(),
             stopped_after: Mutex::default(),
             terms: Mutex::default(),
+            replaced_after: Mutex::default(),
             link,
             home,
             tenure_epoch: tenure_epoch(host, replica),
@@ -250,6 +253,7 @@ impl Receiver {
                 // No delay: the receiver has already waited, and capacity may appear at any moment.
                 Ok(Stored::Part(error)) => {
                     (ahead, is_attached) = (None, false);
+                    *self.terms.lock() = TermCheck::Due;
                     if self.failed(Some(error)).is_none() {
                         return;
                     }
@@ -625,6 +629,7 @@ impl Receiver {
         }
         let Some(replica) = self.replica.upgrade() else { return };
         let has = stored_position(&replica, &self.copier);
+        let has = Origin { seq: self.replaced_after.lock().unwrap_or(has.seq), ..has };
         let request = FetchRequest {
             reader: Some(Reader { leaves: true, ..self.reader(&replica, &has) }),
             follows_epochs: follows_epochs(&replica),

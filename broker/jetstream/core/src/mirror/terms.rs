@@ -21,6 +21,13 @@ use crate::stream::mirror::{ORIGIN_CLAIM, Origin};
 /// The [`FetchRequest::until`] that asks for the terms. An origin that has none to offer takes it for no bound, and sends messages.
 pub const REQUEST: u64 = u64::MAX;
 
+/// The consumer metadata in which a source says which sequence it needs next, so that the origin lets it go back before the start of
+/// its consumer. Levee does not store it.
+pub const NEXT_KEY: &str = "_levee.reader.next";
+
+/// The consumer metadata, or the field of a reset, in which a reader asks for the latest so many terms. Levee does not store it.
+pub const COUNT_KEY: &str = "_levee.reader.terms";
+
 /// A reader stores the terms like the positions of further sources, under its key with one of these prefixes. The second serves
 /// when the origin is created again, because a restore may bring the former stream back.
 const PREFIXES: [&str; 2] = [" t ", " u "];

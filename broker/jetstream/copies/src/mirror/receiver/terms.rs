@@ -20,7 +20,7 @@ pub(super) enum TermCheck {
     Due,
     /// They are recorded for this stream, up to a sequence. Later leaders do not matter, because they continue the same store.
     Done { identity: String, through: u64 },
-    /// The origin or the transport has none.
+    /// The origin has none.
     Unavailable,
 }
 
@@ -61,6 +61,8 @@ impl Receiver {
         let now = replica.now(host.server.clock());
         let Comparison { reposition, record } =
             replica.read(|machine, _| terms::compare(machine, self.key(), &report, now));
+        *self.replaced_after.lock() =
+            reposition.as_ref().filter(|_| self.mirrors()).map(|(has, seq)| has.seq.min(*seq));
         if let Some((has, seq)) = &reposition {
             if !self.mirrors() {
                 *self.confirmed.lock() = ConfirmedPosition::default();
