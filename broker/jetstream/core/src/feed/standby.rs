@@ -70,6 +70,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
         }
         // Timestamps ascend, so in the same history no message before it is later.
         origin.first_since(Timestamp(at.saturating_add(1)), view).is_ok_and(|later| later.0 < seq)
+            || origin.never_stored(MessageStamp { seq, at })
     };
     origin.role() == Role::Origin
         && is_valid

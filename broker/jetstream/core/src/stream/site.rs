@@ -25,6 +25,7 @@
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `terms` | which leader assigned which sequences |
+//! | `pauses` | when an origin stored nothing |
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
@@ -42,6 +43,7 @@ mod invariants;
 pub(crate) mod journal;
 mod late;
 mod older_levels;
+mod pauses;
 mod point;
 mod role;
 mod rows;
@@ -66,6 +68,7 @@ use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 pub use self::late::LateArrivals;
 use self::late::LateSeqs;
+use self::pauses::Pauses;
 use self::role::{FencedBy, RoleState};
 use super::state::Settings;
 use super::{MessageView, StreamMachine};
@@ -83,6 +86,7 @@ pub(crate) struct Site {
     unused_deferred: Deferred,
     late: LateSeqs,
     journal: Journal,
+    pauses: Pauses,
 }
 
 /// What a stream has in any role.

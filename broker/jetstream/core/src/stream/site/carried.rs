@@ -101,6 +101,7 @@ impl StreamMachine {
             late: _,
             // Not replicated.
             journal: _,
+            pauses: _,
             is_dirty: _,
             dirty_parked: _,
         } = site;

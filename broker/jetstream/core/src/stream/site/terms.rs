@@ -18,9 +18,13 @@ impl StreamMachine {
         command: &StreamCommand,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let after_seq = self.messages.last;
+        let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
         let outcome = self.apply(log_index, command, view);
-        if self.is_between_terms(raft_term) && self.messages.last > after_seq {
+        if self.messages.last <= after_seq {
+            return outcome;
+        }
+        self.note_write((after_seq, last_time), command, raft_term);
+        if self.is_between_terms(raft_term) {
             let state = self.site.edit();
             state.terms.begin(Term { after_seq, at: self.clock.0 });
             state.raft_term = Some(raft_term);
