@@ -134,16 +134,16 @@ fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
 async fn rejoin(here: &Snapshot, there: &Snapshot, name: &str, dry_run: bool) -> Row {
     let request = RejoinRequest { from: there.name().to_owned(), dry_run };
     match here.api.call(call::site_rejoin(name, &request)).await {
-        Ok(rejoined) if rejoined.partitions.is_empty() => row(name, &rejoined, there, dry_run),
+        Ok(rejoined) if rejoined.partitions.is_empty() => row(name, &rejoined, (here, there), dry_run),
         Ok(Rejoined { partitions, .. }) => {
-            let rows = partitions.iter().map(|(name, rejoined)| row(name, rejoined, there, dry_run));
+            let rows = partitions.iter().map(|(name, rejoined)| row(name, rejoined, (here, there), dry_run));
             Row::of_partitions(name, rows.collect())
         }
         Err(error) => Row::failed(name, &error),
     }
 }
 
-fn row(name: &str, rejoined: &Rejoined, there: &Snapshot, dry_run: bool) -> Row {
+fn row(name: &str, rejoined: &Rejoined, (here, there): (&Snapshot, &Snapshot), dry_run: bool) -> Row {
     let from = there.name();
     if !rejoined.changed {
         return Row::new(name, Outcome::Unchanged, format!("standby of {from}"));
@@ -153,10 +153,21 @@ fn row(name: &str, rejoined: &Rejoined, there: &Snapshot, dry_run: bool) -> Row 
     } else {
         format!("{from} lacks it")
     };
+    // What is set aside although the lineages share it may merely be unproven.
+    let shared = here.streams.get(name).zip(there.streams.get(name)).and_then(|(local, origin)| {
+        Some(origin.lineage.as_ref()?.locate(&local.position()?).resume_after(local.last_seq))
+    });
+    let doubt = shared.filter(|seq| *seq > rejoined.common_seq).map_or_else(String::new, |seq| {
+        format!("; {from} may have had and removed those up to {seq}, so check before you publish them again")
+    });
     let diverged = match rejoined.diverged_messages {
         0 => "nothing diverged".to_owned(),
         messages => {
-            format!("{} diverged after sequence {}", table::count(messages, "message"), rejoined.common_seq)
+            format!(
+                "{} diverged after sequence {}{doubt}",
+                table::count(messages, "message"),
+                rejoined.common_seq
+            )
         }
     };
     let outcome = if dry_run { Outcome::Planned } else { Outcome::Done };

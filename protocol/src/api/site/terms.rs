@@ -63,6 +63,12 @@ impl Terms {
         self.of(seq).is_none() && self.0.len() < TERMS_MAX
     }
 
+    /// Whether a sequence may be of a term that has made room for later ones.
+    #[must_use]
+    pub fn has_forgotten(&self, seq: u64) -> bool {
+        self.of(seq).is_none() && self.0.len() >= TERMS_MAX
+    }
+
     /// For two copies that have both reached `last_seq`: the last sequence that they certainly share, if they diverge before that.
     #[must_use]
     pub fn divergence(&self, other: &Self, last_seq: u64) -> Option<u64> {

@@ -48,6 +48,13 @@ pub(super) async fn check_history(
             (machine.level(), machine.lineage().epoch(), standby::shared_seq(machine, view, standby))
         })
     });
+    if rolled_back.is_none()
+        && replica.read(|machine, _| standby::is_unverifiable(machine, standby, last_term))
+    {
+        return Err(ApiError::replication_refused(
+            "this standby may have diverged from its origin, which has changed its leader too often since to tell; run `levee site rejoin`",
+        ));
+    }
     let Some((level, epoch, shared_seq)) = rolled_back else { return Ok(()) };
     if level < FeatureLevel::V3 {
         return Err(ApiError::replication_refused(

@@ -103,6 +103,17 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
     last_term != 0 && differs && check_position(origin, standby).is_ok()
 }
 
+/// Whether an origin has neither the [term](last_term) nor the newest message of a standby any more. The standby would remove
+/// messages that the origin may never have had.
+#[doc(hidden)]
+#[must_use]
+pub fn is_unverifiable(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
+    last_term != 0
+        && origin.terms().has_forgotten(standby.last_seq)
+        && standby.newest.as_ref().is_some_and(|newest| !origin.is_live(Seq(newest.seq)))
+        && check_position(origin, standby).is_ok()
+}
+
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message
 /// that is no later than the standby's newest. All that it has stored since it went back is later.
 #[must_use]

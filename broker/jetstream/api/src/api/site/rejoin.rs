@@ -95,7 +95,7 @@ pub(super) async fn compare(
     from: &str,
 ) -> Result<(Rejoin, Rejoined), ApiError> {
     let (mut rejoin, mut common_seq) = plan(local, origin, from)?;
-    if let Some(seq) = divergence(cx, local, from, common_seq).await? {
+    if let Some(seq) = divergence(cx, local, (origin, from), (rejoin, common_seq)).await? {
         (rejoin, common_seq) = (Rejoin::Rebuild, seq);
     }
     if local.role != Role::Standby && has_reused_sequences(cx, local, (origin, from), common_seq).await? {
@@ -138,27 +138,79 @@ pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> R
     }
 }
 
-/// The last sequence that the two sites share, if their terms diverge before `common_seq`. No fork records a start from an older disk.
+/// The last sequence that the two sites certainly share, if they may diverge before `common_seq`. No fork records a start from an older
+/// disk.
 async fn divergence(
     cx: &Context<'_>,
     local: &Replication,
-    site: &str,
-    common_seq: u64,
+    (origin, site): (&Replication, &str),
+    (rejoin, common_seq): (Rejoin, u64),
 ) -> Result<Option<u64>, ApiError> {
     let (info, request) = ((Endpoint::SiteInfo, local.stream.as_str()), TermRequest { terms: true });
     let own: TermReport = cx.jetstream.local_api.request(cx.account, info, &request).await?;
     let theirs: TermReport = request_at(&cx.jetstream.server, (site, cx.account), info, &request).await?;
     let seq = common_seq.min(theirs.last_seq);
-    // A former origin has recorded every term of its own history that the other site knows.
-    let fork = local.lineage.as_ref().and_then(|lineage| lineage.promotions.last());
-    let began_after = fork.map_or(0, |fork| fork.after_seq);
-    let predates_terms = local.role != Role::Standby
-        && own.terms.never_had(seq)
-        && theirs.terms.of(seq).is_some_and(|term| term.after_seq >= began_after);
-    Ok(if predates_terms { Some(0) } else { own.terms.divergence(&theirs.terms, seq) })
+    let (has_own, has_theirs) = (own.terms.of(seq).is_some(), theirs.terms.of(seq).is_some());
+    if has_own && has_theirs {
+        return Ok(own.terms.divergence(&theirs.terms, seq));
+    }
+    let is_verified = match rejoin {
+        // The origin checks a standby whenever it subscribes.
+        Rejoin::Done => !(has_own && theirs.terms.has_forgotten(seq)),
+        // A switchover has compared the contents. Below feature level 4, no fork says that it was one.
+        Rejoin::InPlace => {
+            let mut forks = origin.lineage.iter().flat_map(|lineage| &lineage.promotions);
+            let is_planned = forks.find(|fork| fork.epoch > local.epoch).is_some_and(|fork| fork.is_lossless)
+                || cx.jetstream.nodes.meta().read(|meta| meta.level() < FeatureLevel::V4);
+            is_planned && !has_theirs
+        }
+        Rejoin::Rebuild => false,
+    };
+    if is_verified {
+        return Ok(None);
+    }
+    Box::pin(unproven_after(cx, &local.stream, site, common_seq)).await
 }
 
-/// Whether a former origin has a message up to `common_seq` that its successor never had. This serves where terms are unknown.
+/// Without terms, only a message that both sites have proves that they agree up to it. Returns the last of those, or 0, if this site
+/// has later ones up to `common_seq`.
+async fn unproven_after(
+    cx: &Context<'_>,
+    name: &str,
+    site: &str,
+    common_seq: u64,
+) -> Result<Option<u64>, ApiError> {
+    let mut last = common_seq;
+    for _ in 0..COMPARED_MAX {
+        let (request, has_unproven) = (WitnessRequest { witnesses_around: last }, last < common_seq);
+        let own: Witnesses =
+            cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, name), &request).await?;
+        let Some((seq, time)) = own.at_or_before else { return Ok(has_unproven.then_some(0)) };
+        let (at, around) = ((site, cx.account), WitnessRequest { witnesses_around: seq });
+        // A promoted stream remembers the time of its last inherited message after removing it.
+        let theirs: Witnesses =
+            request_at(&cx.jetstream.server, at, (Endpoint::SiteInfo, name), &around).await?;
+        let (get, request) = ((Endpoint::MessageGet, name), GetRequest { seq, ..GetRequest::default() });
+        if theirs.latest == Some(time)
+            || time_of(request_at(&cx.jetstream.server, at, get, &request).await)? == Some(time)
+        {
+            return Ok(has_unproven.then_some(seq));
+        }
+        last = seq.saturating_sub(1);
+    }
+    Ok(Some(0))
+}
+
+fn time_of(response: Result<MessageFound, ApiError>) -> Result<Option<i64>, ApiError> {
+    match response {
+        Ok(response) => Ok(Some(response.message.time.0)),
+        Err(error) if error.err_code == code::NO_MESSAGE_FOUND => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a former origin has a message up to `common_seq` that its successor never had. No term shows that after a snapshot
+/// of a server's memory.
 async fn has_reused_sequences(
     cx: &Context<'_>,
     local: &Replication,
@@ -183,11 +235,6 @@ async fn has_reused_sequences(
 /// may be a deposed leader whose last entries the lost servers had replaced. The new epoch then begins too late.
 async fn differs_by(cx: &Context<'_>, name: &str, site: &str, common_seq: u64) -> Result<bool, ApiError> {
     let get = (Endpoint::MessageGet, name);
-    let time_of = |response: Result<MessageFound, ApiError>| match response {
-        Ok(response) => Ok(Some(response.message.time)),
-        Err(error) if error.err_code == code::NO_MESSAGE_FOUND => Ok(None),
-        Err(error) => Err(error),
-    };
     for seq in (1..=common_seq).rev().take(COMPARED_MAX) {
         let request = GetRequest { seq, ..GetRequest::default() };
         if let Some(ours) = time_of(cx.jetstream.local_api.request(cx.account, get, &request).await)?
