@@ -120,7 +120,7 @@ async fn a_restore_counts_the_messages_whose_sequences_its_backup_has_purged() -
 
     let plan = backup(&sites, &sites.east, "restore --overwrite --dry-run --from").await?;
 
-    ensure!(plan.contains("2 live messages") && plan.contains("up to 2 of its sequences"), "{plan}");
+    ensure!(plan.contains("2 live messages") && plan.contains("some of its sequences"), "{plan}");
     Ok(())
 }
 

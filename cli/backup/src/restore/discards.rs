@@ -15,7 +15,7 @@ use super::saved::Saved;
 use super::target::{Existing, Target};
 use super::{histories, keep};
 use crate::cluster::Api;
-use crate::format::{self, Segment, family_name};
+use crate::format::{self, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository};
 
@@ -23,8 +23,8 @@ use crate::{Error, Repository};
 #[derive(Default)]
 struct Discarded {
     messages: u64,
-    /// How many of its sequences have other messages in the backup, at most, although its lineage says otherwise.
-    reused: u64,
+    /// Its lineage does not explain why the backup has other messages. Readers without terms, such as nats-server, miss that.
+    is_unexplained: bool,
 }
 
 /// The count for each stream that is replaced. Adds a question to the plan if a stream's lineage proves wrong.
@@ -33,22 +33,20 @@ pub(super) async fn count(
     target: &Target,
     plan: &mut Plan,
 ) -> Result<BTreeMap<String, u64>, Error> {
-    let (planned, mut sums, mut reused) = (&*plan, BTreeMap::new(), BTreeMap::<String, u64>::new());
+    let (planned, mut sums, mut unexplained) = (&*plan, BTreeMap::new(), BTreeSet::<String>::new());
     let replaced =
         planned.replaced().into_iter().flat_map(|unit| target.named(unit).map(move |old| (unit, old)));
     let counts = futures::stream::iter(replaced)
         .map(async |(unit, old)| of_stream((api, repository), old, planned).await.map(|count| (unit, count)));
     for (unit, count) in counts.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
         *sums.entry(unit.to_owned()).or_default() += count.messages;
-        *reused.entry(unit.to_owned()).or_default() += count.reused;
+        unexplained.extend(count.is_unexplained.then(|| unit.to_owned()));
     }
-    for (unit, count) in reused.into_iter().filter(|(_, count)| *count > 0) {
-        let text = format!(
-            "it has other messages than the backup under up to {count} of its sequences, as after a start from an older disk; \
+    for unit in unexplained {
+        let text = "it has other messages than the backup under some of its sequences, as after a start from an older disk; \
              a mirror or source that is not restored with it may miss or repeat those, so check it afterwards, or restore a \
-             copy with --as"
-        );
-        plan.questions.push((unit, text));
+             copy with --as";
+        plan.questions.push((unit, text.to_owned()));
     }
     Ok(sums)
 }
@@ -59,7 +57,7 @@ async fn of_stream(
     plan: &Plan,
 ) -> Result<Discarded, Error> {
     let (name, Ok(state)) = (old.config.name.as_str(), &old.state) else { return Ok(Discarded::default()) };
-    let all = Discarded { messages: state.messages, reused: 0 };
+    let all = Discarded { messages: state.messages, is_unexplained: false };
     // A stream that gets partitions continues as the first of them.
     let step =
         [name, family_name(name), &partition_name(name, 0)].into_iter().find_map(|name| plan.steps.get(name));
@@ -73,30 +71,35 @@ async fn of_stream(
     let by_lineage = histories::shared_seq(&restored, lineage);
     let in_both = by_lineage.min(report.last_seq);
     let is_same_history = lineage.history().id() == restored.lineage.history().id();
-    let predates_terms = is_same_history
-        && state.role == Role::Origin
-        && saved.terms.of(in_both).is_some()
-        && report.terms.never_had(in_both);
-    let divergence = if predates_terms { Some(0) } else { saved.terms.divergence(&report.terms, in_both) };
+    let divergence = saved.terms.divergence(&report.terms, in_both);
     let shared = divergence.unwrap_or(by_lineage);
-    let all = Discarded { reused: in_both.saturating_sub(shared), ..all };
-    // Only another history or store can have brought back what was removed before the backup.
+    let all = Discarded { is_unexplained: shared < in_both, ..all };
+    // Only another history or store can have brought back what was removed before the backup. A standby may still have it.
     let mut gaps = Runs::default();
-    if shared > 0 && (divergence.is_some() || !is_same_history) {
+    if shared > 0 && (divergence.is_some() || !is_same_history || state.role == Role::Standby) {
         let Ok(found) = keep(name, gaps_of(repository, saved, shared).await)?.1 else { return Ok(all) };
         gaps = found;
     }
-    let sample = segment_near(saved, shared.min(state.last_seq));
-    let spans = sample.map(|segment| (segment.last, segment.last)).into_iter().chain(gaps.iter());
-    let edges = spans.flat_map(|(first, last)| [first.saturating_sub(1), last]).take(RANGES_MAX - 1);
+    let edges = gaps.iter().flat_map(|(first, last)| [first.saturating_sub(1), last]).take(RANGES_MAX - 1);
     let ends: BTreeSet<u64> = edges.filter(|end| (1..shared).contains(end)).chain([shared]).collect();
     let ranges = ends.into_iter().map(|last| RangeDigest { last, ..RangeDigest::default() }).collect();
     let like = Inventory { last_seq: shared, ranges, ..Inventory::default() };
     let Ok(live) = keep(name, api.call(call::site_inventory(name, Some(&like))).await)?.1 else {
         return Ok(all);
     };
-    if sample.is_some_and(|segment| contradicts(&live, segment)) {
-        return Ok(Discarded { reused: in_both, ..all });
+    // A message that both have proves that they agree up to it, with or without terms.
+    if let Some(at) = live.ranges.iter().rposition(|range| range.messages > 0)
+        && let Some(time) = live.ranges[at].newest
+    {
+        let Ok(is_saved) = keep(name, has_message_of(repository, saved, time).await)?.1 else {
+            return Ok(all);
+        };
+        let first = live.ranges[..at].last().map_or(1, |before| before.last.saturating_add(1));
+        let is_unexplained = format::within(&gaps, first, live.ranges[at].last).count() == 0;
+        let has_terms = saved.terms.of(in_both).is_some() && report.terms.of(in_both).is_some();
+        if !is_saved && (is_unexplained || !has_terms) {
+            return Ok(Discarded { is_unexplained: is_unexplained || all.is_unexplained, ..all });
+        }
     }
     // It ends before a backup of its own history, so it may be another copy of the store, with earlier messages of its own.
     if live.last_seq < shared {
@@ -120,18 +123,20 @@ async fn gaps_of(repository: &Repository, saved: &Saved, last: u64) -> Result<Ru
     Ok(std::iter::once((1, last)).collect::<Runs>().without(&live.into_iter().collect::<Runs>()))
 }
 
-/// Of the segments that are restored to their end: the first that reaches `seq`, or else the last.
-fn segment_near(saved: &Saved, seq: u64) -> Option<&Segment> {
-    let whole =
-        || saved.pieces.iter().filter(|piece| piece.segment.last <= piece.to).map(|piece| &piece.segment);
-    whole().find(|segment| segment.last >= seq).or_else(|| whole().next_back())
-}
-
-/// Whether the stream has a message of another time at the segment's end, or a later one before it. Times ascend in a history.
-fn contradicts(live: &Inventory, segment: &Segment) -> bool {
-    live.ranges.iter().filter(|range| range.last <= segment.last).any(|range| {
-        range.newest.is_some_and(|time| {
-            time > segment.newest || (time < segment.newest && range.last == segment.last)
-        })
-    })
+/// Whether the backup has a message that was stored in this nanosecond.
+async fn has_message_of(repository: &Repository, saved: &Saved, time: i64) -> Result<bool, Error> {
+    // The first of these has it, unless a clock has gone back or the copies differ.
+    for piece in saved.pieces.iter().filter(|piece| piece.segment.newest >= time) {
+        if piece.segment.newest == time {
+            return Ok(true);
+        }
+        let (batches, _) = repository.segment(&piece.segment).await?;
+        if batches
+            .iter()
+            .any(|batch| (0..batch.block.count()).any(|at| batch.block.record(at).timestamp.0 == time))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
