@@ -96,29 +96,18 @@ impl Site {
                 ..SiteRow::default()
             },
         };
-        let SiteState {
-            lineage,
-            unfenced,
-            standbys,
-            erasures,
-            home,
-            late,
-            aborted,
-            inherited,
-            terms,
-            raft_term,
-        } = self.state.clone();
+        let state = self.state.clone();
         let row = SiteRow {
-            lineage,
-            unfenced,
-            standbys,
-            erasures,
-            home,
-            late,
-            aborted,
-            inherited,
-            terms,
-            raft_term,
+            lineage: state.lineage,
+            unfenced: state.unfenced,
+            standbys: state.standbys,
+            erasures: state.erasures,
+            home: state.home,
+            late: state.late,
+            aborted: state.aborted,
+            inherited: state.inherited,
+            terms: state.terms,
+            raft_term: state.raft_term,
             ..of_role
         };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
@@ -129,30 +118,17 @@ impl Site {
     pub(in crate::stream) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let row: SiteRow =
             serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
-        let SiteRow {
-            lineage,
-            unfenced,
-            standbys,
-            erasures,
-            home,
-            late,
-            aborted,
-            inherited,
-            terms,
-            raft_term,
-            ..
-        } = row;
         self.state = SiteState {
-            lineage,
-            unfenced,
-            standbys,
-            erasures,
-            home,
-            late,
-            aborted,
-            inherited,
-            terms,
-            raft_term,
+            lineage: row.lineage,
+            unfenced: row.unfenced,
+            standbys: row.standbys,
+            erasures: row.erasures,
+            home: row.home,
+            late: row.late,
+            aborted: row.aborted,
+            inherited: row.inherited,
+            terms: row.terms,
+            raft_term: row.raft_term,
         };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),
