@@ -7,6 +7,7 @@ mod compression;
 mod gateway;
 mod load;
 mod metadata;
+mod older_disks;
 mod options;
 mod partitions;
 mod sites;

@@ -105,6 +105,39 @@ impl Site {
         self.cluster.ready().await
     }
 
+    /// Restarts a site of one server, and copies its store while it is down.
+    ///
+    /// # Errors
+    /// When the store can not be copied.
+    pub async fn copy_store(&mut self) -> Result<()> {
+        let store = self.cluster.node(0).store().to_owned();
+        self.kill()?;
+        ensure!(
+            Command::new("cp")
+                .arg("-a")
+                .arg(&store)
+                .arg(store.with_extension("other"))
+                .status()
+                .await?
+                .success()
+        );
+        self.restart().await
+    }
+
+    /// Restarts a site of one server on the [other copy](Self::copy_store) of its store.
+    ///
+    /// # Errors
+    /// When it has no copy.
+    pub async fn swap_stores(&mut self) -> Result<()> {
+        let store = self.cluster.node(0).store().to_owned();
+        let [other, moved] = ["other", "moved"].map(|name| store.with_extension(name));
+        self.kill()?;
+        for (from, to) in [(&store, &moved), (&other, &store), (&moved, &other)] {
+            std::fs::rename(from, to)?;
+        }
+        self.restart().await
+    }
+
     /// Changes the configuration of all servers and reloads those that run. Without a change, this only
     /// reloads.
     ///
