@@ -323,12 +323,12 @@ impl Writer {
     fn trim_tails(&mut self) {
         const EXCESS_BYTES_MAX: usize = 64 << 20;
         let excess_max = self.tail_bytes_max.saturating_mul(2).min(EXCESS_BYTES_MAX);
-        let is_applied = |(group, through, _): &(Arc<Group>, u64, usize)| {
-            *through < group.unapplied_from.load(Ordering::Relaxed)
+        // A removed group applies nothing more, and its last entry would hold back those of all other groups.
+        let is_done = |(group, through, _): &(Arc<Group>, u64, usize)| {
+            *through < group.unapplied_from.load(Ordering::Relaxed) || group.is_removed()
         };
         while self.tail_bytes > self.tail_bytes_max
-            && (self.tail_bytes - self.tail_bytes_max > excess_max
-                || self.tails.front().is_some_and(is_applied))
+            && (self.tail_bytes - self.tail_bytes_max > excess_max || self.tails.front().is_some_and(is_done))
             && let Some((group, through, bytes)) = self.tails.pop_front()
         {
             self.tail_bytes -= bytes;

@@ -107,6 +107,21 @@ fn the_tail_keeps_unapplied_entries_up_to_three_times_its_size() {
 }
 
 #[test]
+fn an_unapplied_entry_of_a_removed_group_does_not_enlarge_the_tails() {
+    let options = Options { tail_bytes: 2500, ..Options::default() };
+    let storage = Storage::open_memory(MemoryDisk::new(), options).unwrap();
+    let other = GroupId(GROUP.0 + 1);
+    let [log, removed] = [GROUP, other].map(|group| storage.entry_log(group, Sync::Always).unwrap());
+    removed.set_unapplied_from(0);
+    append(&removed, vec![inline(0, &[0; 10])]).unwrap();
+    storage.remove_group(other).unwrap();
+
+    (0..6).for_each(|index| append(&log, vec![inline(index, &[0; 1000])]).unwrap());
+
+    assert!(log.tail_bytes() <= 2500);
+}
+
+#[test]
 fn a_gap_or_an_older_term_is_refused_and_changes_nothing() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
