@@ -49,6 +49,8 @@ const TOO_OLD: [u16; 2] = [code::API_LEVEL_REQUIRED, code::INVALID_JSON];
 const ACK_WAIT: Nanos = Nanos::from_secs(22 * 60 * 60);
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
 const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(10);
+/// The `max_payload` that is assumed of a server on the way which may have refused a response.
+const SMALL_PAYLOAD: u64 = 4096;
 
 /// The link to an origin that is read through the client protocol.
 pub(super) struct External {
@@ -65,6 +67,8 @@ struct State {
     consumer: Option<Consumer>,
     attached_at: Option<Instant>,
     has_rewound: bool,
+    /// Whether the terms must fit into [`SMALL_PAYLOAD`]. Each timeout changes that, because its cause is unknown.
+    asks_for_few_terms: bool,
     /// The identity under which the origin's messages are stored, and the one that the origin expects in a request.
     alias: Option<(String, String)>,
 }
@@ -120,6 +124,7 @@ impl External {
         }
         state.attached_at = Some(clock::monotonic());
         let attached = self.attach(&server, request, reader, &mut state).await;
+        state.asks_for_few_terms ^= matches!(attached, Err(Error::Timeout));
         Some(attached.unwrap_or_else(|failure| FetchAnswer::refused(&self.error(reader, failure))))
     }
 
@@ -142,7 +147,8 @@ impl External {
         let known = identity_of(&reader.identity);
         let presented =
             state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
-        let term_count = terms_within(server.accounts().max_payload(&self.account));
+        let on_the_way = if state.asks_for_few_terms { SMALL_PAYLOAD } else { u64::MAX };
+        let term_count = terms_within(server.accounts().max_payload(&self.account).min(on_the_way));
         let term_count = (request.until == terms::REQUEST && term_count > 0).then_some(term_count);
         let Response { info, identity: current } = match &self.source.consumer {
             Some(consumer) => reset(&mut api, &self.source.name, consumer, reader, term_count).await?,
