@@ -458,18 +458,33 @@ async fn a_standby_whose_term_is_forgotten_sets_aside_what_its_origin_lacks() ->
 }
 
 #[tokio::test]
-async fn many_terms_fit_into_a_leafs_max_payload() -> Result<()> {
+async fn the_former_disk_is_noticed_after_more_terms_than_fit_into_a_leafs_max_payload() -> Result<()> {
     let port = Port::take()?;
     let mut sites = hub_and_leaf(&port).await?;
-    sites.west.reload(|west| west.extra.push_str("\nmax_payload: 3000")).await?;
-    let origin = with_entry(&sites, "O", &json!({ "api": "$JS.east.API" })).await?;
+    sites.west.reload(|west| west.extra.push_str("\nmax_payload: 2048")).await?;
+    let external = json!({ "api": "$JS.east.API" });
+    let origins = [with_entry(&sites, "O", &external).await?, with_entry(&sites, "NAMED", &external).await?];
+    sites.east.copy_store().await?;
     for number in 1..=45 {
-        origin.0.fill("a", [number]).await?;
+        for (origin, _) in &origins {
+            origin.fill("lost", [number]).await?;
+        }
         sites.east.kill()?;
         sites.east.restart().await?;
     }
+    sites.east.swap_stores().await?;
+    let mut sources = Vec::new();
+    for origin in &origins {
+        let source = source_of(&sites.west.client().await?, origin).await?;
+        origin.0.fill("new", 101..=102).await?;
+        source.holds(2).await?;
+        sources.push(source);
+    }
 
-    let source = source_of(&sites.west.client().await?, &origin).await?;
+    sites.east.swap_stores().await?;
 
-    source.holds(45).await.map(drop)
+    for source in &sources {
+        has(source, &(101..=102).chain(1..=45).collect::<Vec<_>>()).await?;
+    }
+    Ok(())
 }

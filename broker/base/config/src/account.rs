@@ -23,9 +23,6 @@ pub struct Accounts {
     name_tags: BTreeMap<AccountName, String>,
     /// Whether all clients share one account, which then also operates the cluster.
     is_shared: bool,
-    /// The server's `max_payload`, and those of the accounts that have their own.
-    max_payload: u64,
-    own_max_payloads: BTreeMap<AccountName, u64>,
 }
 
 impl Accounts {
@@ -44,27 +41,7 @@ impl Accounts {
             .filter_map(|account| Some((account.name.clone(), account.jwt.as_ref()?.token.name.clone())))
             .collect();
         let is_shared = config.accounts.is_empty() && config.operator.is_none();
-        let own_max_payloads = config
-            .accounts
-            .iter()
-            .filter_map(|account| Some((account.name.clone(), account.limits.max_payload?)))
-            .collect();
-        Self {
-            system,
-            known,
-            tiers,
-            name_tags,
-            is_shared,
-            max_payload: u64::from(config.max_payload),
-            own_max_payloads,
-        }
-    }
-
-    /// The size of the largest message that this server accepts for an account.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn max_payload(&self, account: &AccountName) -> u64 {
-        self.own_max_payloads.get(account).map_or(self.max_payload, |own| self.max_payload.min(*own))
+        Self { system, known, tiers, name_tags, is_shared }
     }
 
     /// The name in an account's JWT, or empty.

@@ -9,7 +9,7 @@ use crate::feed::{Lineage, SourcePosition};
 use crate::history::{Fork, History};
 
 /// How many terms a stream remembers.
-const TERMS_MAX: usize = 256;
+pub const TERMS_MAX: usize = 256;
 
 /// Standbys and backups get the terms as the position of a source with this key, which earlier releases ignore. No stream's name
 /// contains a dot.
@@ -96,9 +96,16 @@ impl Terms {
     pub fn among(positions: &[SourcePosition]) -> Self {
         let history =
             positions.iter().find(|one| one.key == POSITION_KEY).and_then(|one| one.history.as_ref());
+        let forks = history.into_iter().flat_map(|history| &history.forks);
+        forks.map(|fork| Term { after_seq: fork.after_seq, at: fork.nonce }).collect()
+    }
+}
+
+impl FromIterator<Term> for Terms {
+    fn from_iter<I: IntoIterator<Item = Term>>(list: I) -> Self {
         let mut terms = Self::default();
-        for fork in history.into_iter().flat_map(|history| &history.forks) {
-            terms.begin(Term { after_seq: fork.after_seq, at: fork.nonce });
+        for term in list {
+            terms.begin(term);
         }
         terms
     }
@@ -130,9 +137,7 @@ mod tests {
     use super::*;
 
     fn terms(list: &[(u64, i64)]) -> Terms {
-        let mut terms = Terms::default();
-        list.iter().for_each(|&(after_seq, at)| terms.begin(Term { after_seq, at }));
-        terms
+        list.iter().map(|&(after_seq, at)| Term { after_seq, at }).collect()
     }
 
     #[test]

@@ -15,7 +15,6 @@ use levee_protocol::api::{
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
-use levee_replica::consumer::sourcing::show_origin;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
 use levee_runtime::blocking::run_blocking;
@@ -40,12 +39,19 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
+    let page = sourcing::take_page(&mut request.config);
+    if let Some(info) = sourcing::earlier_terms(&led, page) {
+        return Ok(cx.request.endpoint.success(&info));
+    }
     sourcing::allow_going_back(cx, &led, &mut request.config, given.as_ref()).await?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;
     // Only a request that names the whole stream makes a consumer span its partitions.
     request.config.set_span(None);
     let name = given.clone().unwrap_or_else(generate_name);
-    let info = create(cx, &led, request, (&name, given.as_ref())).await?;
+    let mut info = create(cx, &led, request, (&name, given.as_ref())).await?;
+    if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
+        sourcing::show_origin(config, &led, page);
+    }
     Ok(cx.request.endpoint.success(&info))
 }
 
@@ -62,7 +68,6 @@ pub(super) async fn create(
     (name, given): (&ConsumerName, Option<&ConsumerName>),
 ) -> Result<ConsumerInfo, ApiError> {
     let action = request.action;
-    let term_count = sourcing::take_term_count(&mut request.config);
     let options = OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
     let (mut config, tier) = validated(cx, led, name, request)?;
     let guard = options.lock(cx).await?;
@@ -118,9 +123,6 @@ pub(super) async fn create(
         None => non_retryable(&format!("consumer '{name}' was created, but its state is not available now")),
     })?;
     info.config = info.config.map(|config| config.shown());
-    if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
-        show_origin(config, &led.replica, term_count);
-    }
     Ok(info)
 }
 

@@ -9,10 +9,9 @@ use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest, MessageSele
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
-use levee_replica::consumer::sourcing::show_origin;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
-use crate::api::{consumer_info, message};
+use crate::api::{consumer_info, message, sourcing};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Ok(ReturnRequest { seq }) = serde_json::from_slice(cx.body) {
@@ -21,6 +20,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
+    let body: serde_json::Value = serde_json::from_slice(cx.body).unwrap_or_default();
+    let page = body[terms::PAGE_KEY].as_u64();
+    if let Some(info) = sourcing::earlier_terms(&led, page) {
+        return Ok(cx.request.endpoint.success(&info));
+    }
     let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
     let reset_seq = match led.replica.propose(&command).await {
@@ -34,9 +38,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         .ok_or_else(|| non_retryable("the consumer was reset, but its state is not available now"))?;
     info.config = info.config.map(|config| config.shown());
     if let Some(config) = info.config.as_mut().filter(|config| config.ack_policy == AckPolicy::FlowControl) {
-        let body: serde_json::Value = serde_json::from_slice(cx.body).unwrap_or_default();
-        let term_count = body[terms::COUNT_KEY].as_u64().and_then(|count| usize::try_from(count).ok());
-        show_origin(config, &led.replica, term_count);
+        sourcing::show_origin(config, &led, page);
     }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }

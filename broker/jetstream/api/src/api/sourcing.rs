@@ -6,12 +6,12 @@ use levee_broker_core::mirror::{readers, terms, witness};
 use levee_broker_core::stream::Reply;
 use levee_meta::resources;
 use levee_protocol::api::endpoint::Endpoint;
-use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, RetentionPolicy};
+use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, RetentionPolicy};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_replica::consumer::sourcing::incarnation_id;
+use levee_replica::consumer::sourcing::{incarnation_id, show_lineage, show_terms};
 use levee_replica::stream::LeaderHandle;
 use levee_runtime::nuid;
 
@@ -24,9 +24,29 @@ const SUFFIX_CHARS: usize = 8;
 /// nats-server's value.
 const MAX_ACK_PENDING: i64 = 1000;
 
-/// How many of the stream's terms a reader asks for.
-pub(super) fn take_term_count(config: &mut ConsumerConfig) -> Option<usize> {
-    if config.sourcing { config.metadata.remove(terms::COUNT_KEY)?.parse().ok() } else { None }
+/// The end of the page of terms that a reader asks for.
+pub(super) fn take_page(config: &mut ConsumerConfig) -> Option<u64> {
+    if config.sourcing { config.metadata.remove(terms::PAGE_KEY)?.parse().ok() } else { None }
+}
+
+/// The response to a request that only asks for earlier terms.
+pub(super) fn earlier_terms(led: &LeaderHandle, page: Option<u64>) -> Option<ConsumerInfo> {
+    let end = page.filter(|end| *end != terms::LATEST)?;
+    let raft_term = led.replica.group().leadership().borrow().raft_term;
+    let mut config = ConsumerConfig { ack_policy: AckPolicy::FlowControl, ..ConsumerConfig::default() };
+    led.replica.read(|machine, _| show_terms(&mut config, machine, raft_term, end));
+    Some(ConsumerInfo { config: Some(config), ..ConsumerInfo::default() })
+}
+
+/// Adds what a reader must know of the stream to the response that creates or resets its consumer.
+pub(super) fn show_origin(config: &mut ConsumerConfig, led: &LeaderHandle, page: Option<u64>) {
+    let raft_term = led.replica.group().leadership().borrow().raft_term;
+    led.replica.read(|machine, _| {
+        show_lineage(config, machine);
+        if let Some(end) = page {
+            show_terms(config, machine, raft_term, end);
+        }
+    });
 }
 
 /// The response that creates a source's durable may send the source back before its start. A work queue then deletes the durable.

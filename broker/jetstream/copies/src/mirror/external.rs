@@ -6,6 +6,7 @@
 //! harmless, because the copying stream stores only what continues that position.
 
 mod api;
+mod term_pages;
 
 use std::sync::{Arc, Weak};
 
@@ -14,6 +15,7 @@ use levee_broker_core::mirror::server::check_floor;
 use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, terms, witness};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
+use levee_protocol::api::site::terms::{TermReport, Terms};
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
@@ -27,7 +29,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::consumer::sourcing::{
-    incarnation_id, shown_extent, shown_lineage, shown_terms, terms_within,
+    incarnation_id, offers_terms, shown_extent, shown_lineage, shown_terms,
 };
 use levee_router::Router;
 use levee_router::local_client::{LocalClient, RequestError};
@@ -37,6 +39,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
+use self::term_pages::TermPages;
 use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::mirror::link::{Link, unreachable};
 
@@ -49,8 +52,6 @@ const TOO_OLD: [u16; 2] = [code::API_LEVEL_REQUIRED, code::INVALID_JSON];
 const ACK_WAIT: Nanos = Nanos::from_secs(22 * 60 * 60);
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
 const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(10);
-/// The `max_payload` that is assumed of a server on the way which may have refused a response.
-const SMALL_PAYLOAD: u64 = 4096;
 
 /// The link to an origin that is read through the client protocol.
 pub(super) struct External {
@@ -67,8 +68,8 @@ struct State {
     consumer: Option<Consumer>,
     attached_at: Option<Instant>,
     has_rewound: bool,
-    /// Whether the terms must fit into [`SMALL_PAYLOAD`]. Each timeout changes that, because its cause is unknown.
-    asks_for_few_terms: bool,
+    /// The origin's terms at the last attempt, which need not be fetched again.
+    terms: Terms,
     /// The identity under which the origin's messages are stored, and the one that the origin expects in a request.
     alias: Option<(String, String)>,
 }
@@ -124,7 +125,6 @@ impl External {
         }
         state.attached_at = Some(clock::monotonic());
         let attached = self.attach(&server, request, reader, &mut state).await;
-        state.asks_for_few_terms ^= matches!(attached, Err(Error::Timeout));
         Some(attached.unwrap_or_else(|failure| FetchAnswer::refused(&self.error(reader, failure))))
     }
 
@@ -147,19 +147,10 @@ impl External {
         let known = identity_of(&reader.identity);
         let presented =
             state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
-        let on_the_way = if state.asks_for_few_terms { SMALL_PAYLOAD } else { u64::MAX };
-        let term_count = terms_within(server.accounts().max_payload(&self.account).min(on_the_way));
-        let term_count = (request.until == terms::REQUEST && term_count > 0).then_some(term_count);
-        let Response { info, identity: current } = match &self.source.consumer {
-            Some(consumer) => reset(&mut api, &self.source.name, consumer, reader, term_count).await?,
-            None => {
-                let mut config = self.config(&server.nodes, request, reader, subject);
-                if let Some(count) = term_count {
-                    config.metadata.insert(terms::COUNT_KEY.to_owned(), count.to_string());
-                }
-                self.create(&mut api, config, reader, &presented).await?
-            }
-        };
+        let config = self.config(&server.nodes, request, reader, subject);
+        let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
+        let Response { info, identity: current } =
+            self.ask(&mut api, (&config, &presented), reader, page).await?;
         if self.rewind(&mut api, &info, reader, state).await {
             return Ok(unreachable());
         }
@@ -177,15 +168,19 @@ impl External {
         };
         // The origin took the reader for one of another stream, and the consumer starts at the beginning.
         let starts_too_early = !current.is_empty() && identity == known && current != presented;
-        state.alias = Some((identity.clone(), current));
+        state.alias = Some((identity.clone(), current.clone()));
         let now = server.clock().now();
         let lineage = lineage.map(|lineage| Lineage { identity: identity.clone(), ..lineage });
-        let wants_terms = term_count.is_some() && !starts_too_early;
-        let report = info
-            .config
-            .as_ref()
-            .filter(|_| wants_terms)
-            .and_then(|config| shown_terms(config, lineage.clone()));
+        let report = match &info.config {
+            Some(shown) if offers_terms(shown) && lineage.is_some() && !starts_too_early => {
+                let all =
+                    self.all_terms(&mut api, (&config, &current), reader, shown, &mut state.terms).await?;
+                Some(all.map_or_else(unreachable, |all| {
+                    response_with(&TermReport { lineage: lineage.clone(), ..all })
+                }))
+            }
+            Some(_) | None => None,
+        };
         let (restored_to, first_seq) = extent.map_or((0, 0), |extent| (extent.restored_to, extent.first_seq));
         let origin = FetchAnswer { lineage, restored_to, first_seq, ..start_of(&info, identity, now) };
         if self.source.consumer.is_some() && !origin.identity.is_empty() {
@@ -206,6 +201,46 @@ impl External {
         };
         state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment, first });
         Ok(answer)
+    }
+
+    /// Creates the consumer with this configuration and for this identity of the origin, or resets a user's. A request for an
+    /// earlier page of terms does neither.
+    async fn ask(
+        &self,
+        api: &mut OriginApi,
+        (config, identity): (&ConsumerConfig, &str),
+        reader: &Reader,
+        page: Option<u64>,
+    ) -> Result<Response, Error> {
+        if let Some(consumer) = &self.source.consumer {
+            return reset(api, &self.source.name, consumer, reader, page).await;
+        }
+        let mut config = config.clone();
+        if let Some(end) = page {
+            config.metadata.insert(terms::PAGE_KEY.to_owned(), end.to_string());
+        }
+        self.create(api, config, reader, identity).await
+    }
+
+    /// Adds the earlier terms to those that the origin has shown. `None` if the reader must attach again.
+    async fn all_terms(
+        &self,
+        api: &mut OriginApi,
+        request: (&ConsumerConfig, &str),
+        reader: &Reader,
+        shown: &ConsumerConfig,
+        known: &mut Terms,
+    ) -> Result<Option<TermReport>, Error> {
+        let Some(latest) = shown_terms(shown) else { return Ok(None) };
+        let mut pages = TermPages::new(&latest.terms, known);
+        while let Some(end) = pages.next_end() {
+            let Response { info, .. } = self.ask(api, request, reader, Some(end)).await?;
+            if !info.config.as_ref().and_then(shown_terms).is_some_and(|page| pages.add(&page.terms)) {
+                return Ok(None);
+            }
+        }
+        *known = pages.finish();
+        Ok(Some(TermReport { terms: known.clone(), ..latest }))
     }
 
     /// Moves an inherited consumer back to what this stream has. The stream that it took over from may have acknowledged more,
@@ -430,12 +465,12 @@ async fn reset(
     stream: &str,
     consumer: &SourceConsumer,
     reader: &Reader,
-    term_count: Option<u64>,
+    page: Option<u64>,
 ) -> Result<Response, Error> {
     let mut request = call::consumer_reset(stream, &consumer.name, 0);
-    if let Some(count) = term_count {
+    if let Some(end) = page {
         // nats-server and earlier releases ignore the field.
-        request.body = format!(r#"{{"{}":{count}}}"#, terms::COUNT_KEY).into_bytes();
+        request.body = format!(r#"{{"{}":{end}}}"#, terms::PAGE_KEY).into_bytes();
     }
     let response = api.provide(&request, b"").await?;
     if response.info.config.as_ref().is_some_and(|config| config.ack_policy == AckPolicy::FlowControl) {
@@ -446,6 +481,14 @@ async fn reset(
     } else {
         ApiError::source_consumer_requires_flow_control()
     }))
+}
+
+/// The response that an origin in the reader's own account gives to a request for its terms.
+fn response_with(report: &TermReport) -> FetchAnswer {
+    FetchAnswer {
+        block: serde_json::to_vec(report).expect("it has no maps").into(),
+        ..FetchAnswer::default()
+    }
 }
 
 /// Where a new or reset consumer starts.

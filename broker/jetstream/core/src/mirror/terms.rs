@@ -5,7 +5,7 @@
 //! and records each before it stores a message of it. It goes back if the origin has an earlier term in the place of one of them.
 
 use levee_protocol::api::site::IMPORT_SITE;
-use levee_protocol::api::site::terms::{Term, TermReport};
+use levee_protocol::api::site::terms::{Term, TermReport, Terms};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::history::Fork;
@@ -25,8 +25,29 @@ pub const REQUEST: u64 = u64::MAX;
 /// its consumer. Levee does not store it.
 pub const NEXT_KEY: &str = "_levee.reader.next";
 
-/// The consumer metadata, or the field of a reset, in which a reader asks for the latest so many terms. Levee does not store it.
-pub const COUNT_KEY: &str = "_levee.reader.terms";
+/// The consumer metadata, or the field of a reset, in which a reader asks for a [`page`] of terms. Levee does not store it.
+///
+/// With [`LATEST`], the request also has its usual effect. Otherwise it has none, and is of this kind only because an export may
+/// allow no other.
+pub const PAGE_KEY: &str = "_levee.reader.terms";
+
+/// The end of the page that has the latest terms.
+pub const LATEST: u64 = u64::MAX;
+
+/// How many terms a full page has. Pages are small, because a response above any `max_payload` on its way would close a leaf
+/// link. The latest shares its response with the consumer's info and the lineage.
+#[must_use]
+pub const fn page_size(end: u64) -> usize {
+    if end == LATEST { 3 } else { 16 }
+}
+
+/// The last terms whose [`Term::after_seq`] is at most `end`.
+#[must_use]
+pub fn page(terms: &Terms, end: u64) -> Terms {
+    let all = terms.as_slice();
+    let earlier = &all[..all.partition_point(|term| term.after_seq <= end)];
+    earlier[earlier.len().saturating_sub(page_size(end))..].iter().copied().collect()
+}
 
 /// A reader stores the terms like the positions of further sources, under its key with one of these prefixes. The second serves
 /// when the origin is created again, because a restore may bring the former stream back.
@@ -80,18 +101,27 @@ pub(crate) fn is_key(key: &str) -> bool {
     PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// On the origin: the response to a request for its terms. A mirror offers none, because on any store it gives a sequence to the
-/// same message.
+/// Whether an origin offers its terms. A mirror does not, because on any store it gives a sequence to the same message.
+#[must_use]
+pub fn are_offered(origin: &StreamMachine) -> bool {
+    origin.level() >= FeatureLevel::V5 && origin.origin_config().is_some_and(|config| config.mirror.is_none())
+}
+
+/// Whether a restore may yet bring the sequences in question, so that a reader must ask again.
+#[must_use]
+pub fn are_pending(origin: &StreamMachine) -> bool {
+    origin.config().is_some_and(|config| config.standby_of() == Some(IMPORT_SITE))
+        && origin.lineage().promotions.last().is_some_and(|mark| mark.is_rollback)
+}
+
+/// On the origin: the response to a request for its terms, if it offers any.
 #[must_use]
 pub fn respond(origin: &StreamMachine, request: &FetchRequest, raft_term: u64) -> Option<FetchAnswer> {
-    if origin.level() < FeatureLevel::V5 || origin.origin_config()?.mirror.is_some() {
+    if !are_offered(origin) {
         return None;
     }
-    // A restore may yet bring the sequences in question.
-    let elsewhere = origin.config()?.standby_of() == Some(IMPORT_SITE)
-        && origin.lineage().promotions.last().is_some_and(|mark| mark.is_rollback);
-    if elsewhere {
-        return Some(FetchAnswer { elsewhere, ..FetchAnswer::default() });
+    if are_pending(origin) {
+        return Some(FetchAnswer { elsewhere: true, ..FetchAnswer::default() });
     }
     let block = serde_json::to_vec(&origin.term_report(raft_term)).ok()?.into();
     Some(FetchAnswer {
