@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::lead;
 use levee_tests::ports::Port;
 use levee_tests::sites::{Plan, Sites};
+use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use crate::names::{backup, protected, run};
@@ -68,6 +69,17 @@ async fn with_entry(sites: &Sites, name: &str, external: &Value) -> Result<(Stre
 async fn source_of(client: &async_nats::Client, (origin, entry): &(Stream, Value)) -> Result<Stream> {
     let fields = json!({ "sources": [entry], "duplicate_window": 100_000_000 });
     Stream::create(client, &format!("OF_{}", origin.name), fields).await
+}
+
+/// Waits until so many consumers of a stream have their ack floor at `seq`.
+async fn acknowledged(origin: &Stream, seq: u64, count: usize) -> Result<()> {
+    wait_until("the readers have acknowledged", PATIENCE, async || {
+        let list = origin.api("CONSUMER.LIST", json!({})).await?;
+        let consumers = list["consumers"].as_array().context("the consumers")?;
+        Ok((consumers.iter().filter(|one| one["ack_floor"]["stream_seq"] == seq).count() == count)
+            .then_some(()))
+    })
+    .await
 }
 
 #[tokio::test]
@@ -487,4 +499,60 @@ async fn the_former_disk_is_noticed_after_more_terms_than_fit_into_a_leafs_max_p
         has(source, &(101..=102).chain(1..=45).collect::<Vec<_>>()).await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn readers_on_an_older_disk_get_what_an_interest_stream_still_has() -> Result<()> {
+    let port = Port::take()?;
+    let mut sites = hub_and_leaf(&port).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let origin = Stream::origin(&east, "O", json!({ "retention": "interest" })).await?;
+    origin.put_consumer("OTHER", json!({})).await?;
+    let source = source_of(&west, &(origin.clone(), remote("east", "O", json!({})))).await?;
+    let mirror = Stream::mirror(&west, "east", "O", json!({})).await?;
+    origin.fill("a", 1..=2).await?;
+    source.holds(2).await?;
+    mirror.holds(2).await?;
+    sites.west.copy_store().await?;
+    origin.fill("a", 3..=4).await?;
+    acknowledged(&origin, 4, 2).await?;
+
+    sites.west.swap_stores().await?;
+
+    origin.fill("a", [5]).await?;
+    has(&source, &[1, 2, 3, 4, 5]).await?;
+    has(&mirror, &[1, 2, 3, 4, 5]).await
+}
+
+#[tokio::test]
+async fn readers_on_a_disk_from_before_their_durables_miss_nothing() -> Result<()> {
+    let port = Port::take()?;
+    let mut sites = hub_and_leaf(&port).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let (recreated, source) = sourced(&sites, "AGAIN", json!({})).await?;
+    let converted = Stream::origin(&east, "O", json!({})).await?;
+    let mirror = Stream::mirror(&west, "east", "O", json!({})).await?;
+    converted.put_consumer("OTHER", json!({})).await?;
+    converted.fill("a", 1..=2).await?;
+    mirror.holds(2).await?;
+    sites.west.copy_store().await?;
+    converted.fill("a", 3..=4).await?;
+    mirror.holds(4).await?;
+    sites.west.kill()?;
+    let mut config = converted.info().await?["config"].take();
+    config["retention"] = json!("interest");
+    converted.api("STREAM.UPDATE", config).await?;
+    converted.fill("a", [5]).await?;
+    recreated.api("STREAM.DELETE", Value::Null).await?;
+    Stream::origin(&east, "AGAIN", json!({ "retention": "interest" })).await?;
+    recreated.put_consumer("OTHER", json!({})).await?;
+    recreated.fill("a", 3..=5).await?;
+    sites.west.restart().await?;
+    acknowledged(&converted, 5, 1).await?;
+    acknowledged(&recreated, 3, 1).await?;
+
+    sites.west.swap_stores().await?;
+
+    has(&source, &[1, 2, 3, 4, 5]).await?;
+    has(&mirror, &[1, 2, 3, 4, 5]).await
 }

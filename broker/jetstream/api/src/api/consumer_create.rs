@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::consumer::Dispatch;
+use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::Reply;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
@@ -13,7 +14,7 @@ use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, key_token,
 };
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::ConsumerName;
+use levee_protocol::ids::{ConsumerName, Seq};
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
@@ -39,10 +40,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
-    let page = sourcing::take_page(&mut request.config);
+    let page = sourcing::take_number(&mut request.config, terms::PAGE_KEY);
     if let Some(info) = sourcing::earlier_terms(&led, page) {
         return Ok(cx.request.endpoint.success(&info));
     }
+    sourcing::rewind(cx, &led, &mut request.config, given.as_ref()).await?;
     sourcing::allow_going_back(cx, &led, &mut request.config, given.as_ref()).await?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;
     // Only a request that names the whole stream makes a consumer span its partitions.
@@ -105,7 +107,7 @@ pub(super) async fn create(
                 wait_for_info(cx, led, name, InfoOf::NewConsumer).await
             }
             Ok(Reply::Consumer(_)) if is_restarted => {
-                sourcing::restart(cx, led, name).await?;
+                sourcing::restart(cx, led, name, Seq::NONE).await?;
                 consumer_info::of(cx.jetstream, led, name)
             }
             Ok(Reply::Consumer(_)) => {

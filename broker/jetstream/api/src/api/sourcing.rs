@@ -3,7 +3,7 @@
 
 use levee_broker_core::mirror::pushed::{PUSHED_KEY, is_pushed};
 use levee_broker_core::mirror::{readers, terms, witness};
-use levee_broker_core::stream::Reply;
+use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_meta::resources;
 use levee_protocol::api::endpoint::Endpoint;
 use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, RetentionPolicy};
@@ -24,9 +24,9 @@ const SUFFIX_CHARS: usize = 8;
 /// nats-server's value.
 const MAX_ACK_PENDING: i64 = 1000;
 
-/// The end of the page of terms that a reader asks for.
-pub(super) fn take_page(config: &mut ConsumerConfig) -> Option<u64> {
-    if config.sourcing { config.metadata.remove(terms::PAGE_KEY)?.parse().ok() } else { None }
+/// Takes a parameter of a reader's request out of the consumer's metadata.
+pub(super) fn take_number(config: &mut ConsumerConfig, key: &str) -> Option<u64> {
+    if config.sourcing { config.metadata.remove(key)?.parse().ok() } else { None }
 }
 
 /// The response to a request that only asks for earlier terms.
@@ -49,17 +49,46 @@ pub(super) fn show_origin(config: &mut ConsumerConfig, led: &LeaderHandle, page:
     });
 }
 
+/// Moves a reader's durable back if an interest stream still has acknowledged messages that the reader asks for. The reader has
+/// then lost them, as on an older copy of its store.
+pub(super) async fn rewind(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    config: &mut ConsumerConfig,
+    name: Option<&ConsumerName>,
+) -> Result<(), ApiError> {
+    let Some((name, from)) = name.zip(take_number(config, terms::FROM_KEY)) else { return Ok(()) };
+    let lacking = led.replica.read(|machine, view| -> Result<Option<Seq>, ReadFailed> {
+        let is_interest =
+            machine.config().is_some_and(|stream| stream.retention == RetentionPolicy::Interest);
+        let own = machine.consumer(name).filter(|ledger| {
+            is_interest
+                && is_restarted(ledger.config())
+                && readers::epoch_of(ledger.config()) <= readers::epoch_of(config)
+        });
+        let Some(ledger) = own else { return Ok(None) };
+        let start = |config: &ConsumerConfig| match config.opt_start_time {
+            Some(time) => machine.first_since(time, view),
+            None => Ok(Seq(config.opt_start_seq.max(1))),
+        };
+        let next = machine.next_live(Seq(from).max(start(config)?).max(start(ledger.config())?));
+        Ok(next.filter(|next| *next <= ledger.ack_state().floor().stream))
+    });
+    match lacking.map_err(ApiError::stream_general)? {
+        Some(seq) => restart(cx, led, name, seq).await,
+        None => Ok(()),
+    }
+}
+
 /// The response that creates a source's durable may send the source back before its start. A work queue then deletes the durable.
-/// An interest stream would lose messages that way, so there a source that has a position gets one from the beginning.
+/// An interest stream would lose messages that way, so there a reader that has a position gets one from the beginning.
 pub(super) async fn allow_going_back(
     cx: &Context<'_>,
     led: &LeaderHandle,
     config: &mut ConsumerConfig,
     name: Option<&ConsumerName>,
 ) -> Result<(), ApiError> {
-    let Some(name) = name.filter(|_| config.sourcing) else { return Ok(()) };
-    let next = config.metadata.remove(terms::NEXT_KEY).and_then(|seq| seq.parse::<u64>().ok());
-    let Some(next) = next else { return Ok(()) };
+    let Some((name, next)) = name.zip(take_number(config, terms::NEXT_KEY)) else { return Ok(()) };
     let retention = led.replica.read(|machine, _| machine.config().map(|stream| stream.retention));
     if retention == Some(RetentionPolicy::Interest) {
         config.opt_start_seq = config.opt_start_seq.min(1);
@@ -142,17 +171,15 @@ pub(super) fn is_restarted(config: &ConsumerConfig) -> bool {
     is_pushed(config) && config.ack_policy == AckPolicy::FlowControl
 }
 
-/// Redelivers everything after the ack floor, from consumer sequence 1.
+/// Delivers again from `seq`, or after the ack floor for [`Seq::NONE`], beginning with consumer sequence 1.
 pub(super) async fn restart(
     cx: &Context<'_>,
     led: &LeaderHandle,
     name: &ConsumerName,
+    seq: Seq,
 ) -> Result<(), ApiError> {
-    let command = StreamCommand::ResetConsumer {
-        now: cx.jetstream.server.clock().now(),
-        name: name.clone(),
-        seq: Seq::NONE,
-    };
+    let command =
+        StreamCommand::ResetConsumer { now: cx.jetstream.server.clock().now(), name: name.clone(), seq };
     match led.replica.propose(&command).await {
         Ok(Reply::Reset { .. }) => Ok(()),
         Ok(Reply::Rejected(error)) => Err(error),

@@ -147,7 +147,11 @@ impl External {
         let known = identity_of(&reader.identity);
         let presented =
             state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
-        let config = self.config(&server.nodes, request, reader, subject);
+        // A source has nothing of a stream that has replaced its origin.
+        let is_other = |identity: &str| !reader.mirrors && !known.is_empty() && identity != known;
+        let from = if state.alias.as_ref().is_some_and(|(of, _)| is_other(of)) { 0 } else { request.from };
+        let mut config = self.config(&server.nodes, request, reader, subject);
+        config.metadata.insert(terms::FROM_KEY.to_owned(), from.to_string());
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
         let Response { info, identity: current } =
             self.ask(&mut api, (&config, &presented), reader, page).await?;
@@ -168,11 +172,17 @@ impl External {
         };
         // The origin took the reader for one of another stream, and the consumer starts at the beginning.
         let starts_too_early = !current.is_empty() && identity == known && current != presented;
+        // Or the reader has named its position in the former stream, and a durable resumes after messages that it lacks.
+        let starts_too_late = from > 0
+            && is_other(&identity)
+            && self.source.consumer.is_none()
+            && extent.is_some_and(|extent| extent.first_seq.max(1) <= info.ack_floor.stream_seq.0);
+        let is_misplaced = starts_too_early || starts_too_late;
         state.alias = Some((identity.clone(), current.clone()));
         let now = server.clock().now();
         let lineage = lineage.map(|lineage| Lineage { identity: identity.clone(), ..lineage });
         let report = match &info.config {
-            Some(shown) if offers_terms(shown) && lineage.is_some() && !starts_too_early => {
+            Some(shown) if offers_terms(shown) && lineage.is_some() && !is_misplaced => {
                 let all =
                     self.all_terms(&mut api, (&config, &current), reader, shown, &mut state.terms).await?;
                 Some(all.map_or_else(unreachable, |all| {
@@ -187,14 +197,14 @@ impl External {
             check_floor(reader, &origin.identity, restored_to, info.ack_floor.stream_seq)?;
         }
         let mut attachment = Attachment::new(&self.source.name, &info.name, origin, now);
-        let mut first = if starts_too_early { unreachable() } else { attachment.take(now) };
+        let mut first = if is_misplaced { unreachable() } else { attachment.take(now) };
         if let Some(extent) = extent.filter(|_| reader.mirrors) {
             // The consumer may start beyond the end of an origin that was created again.
             first.last_seq = extent.last_seq;
         }
         let is_ephemeral =
             info.config.is_some_and(|config| !config.is_durable()) && self.source.consumer.is_none();
-        let attachment = (!starts_too_early).then_some(attachment);
+        let attachment = (!is_misplaced).then_some(attachment);
         let (answer, first) = match report {
             Some(report) => (report, Some(first)),
             None => (first, None),

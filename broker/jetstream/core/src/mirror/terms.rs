@@ -25,6 +25,10 @@ pub const REQUEST: u64 = u64::MAX;
 /// its consumer. Levee does not store it.
 pub const NEXT_KEY: &str = "_levee.reader.next";
 
+/// The consumer metadata in which a reader names the first sequence that it lacks, or 0, so that the origin can move its durable
+/// back. The consumer's start may be earlier than that. Levee does not store it.
+pub const FROM_KEY: &str = "_levee.reader.from";
+
 /// The consumer metadata, or the field of a reset, in which a reader asks for a [`page`] of terms. Levee does not store it.
 ///
 /// With [`LATEST`], the request also has its usual effect. Otherwise it has none, and is of this kind only because an export may
