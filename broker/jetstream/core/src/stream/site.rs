@@ -68,7 +68,7 @@ use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 pub use self::late::LateArrivals;
 use self::late::LateSeqs;
-use self::pauses::Pauses;
+use self::pauses::{Pauses, SeenPauses};
 use self::role::{FencedBy, RoleState};
 use super::state::Settings;
 use super::{MessageView, StreamMachine};
@@ -86,7 +86,7 @@ pub(crate) struct Site {
     unused_deferred: Deferred,
     late: LateSeqs,
     journal: Journal,
-    pauses: Pauses,
+    seen: SeenPauses,
 }
 
 /// What a stream has in any role.
@@ -109,6 +109,7 @@ struct SiteState {
     terms: Terms,
     /// The Raft term of the last of them, if this group began it.
     raft_term: Option<u64>,
+    pauses: Pauses,
 }
 
 impl Site {
