@@ -454,6 +454,7 @@ async fn a_standby_whose_term_is_forgotten_sets_aside_what_its_origin_lacks() ->
     east.fill("a", 1..=2).await?;
     east.fill("b", [3]).await?;
     west.holds(3).await?;
+    source_of(&west.client, &(east.clone(), remote("east", "O", json!({})))).await?.holds(3).await?;
     sites.west.kill()?;
     for (number, node) in (10..270).zip((0..3).cycle()) {
         lead(&east.client, "O", sites.east.cluster.node(node).name()).await?;
@@ -464,6 +465,7 @@ async fn a_standby_whose_term_is_forgotten_sets_aside_what_its_origin_lacks() ->
     sites.west.restart().await?;
 
     west.info_until("it stops", |info| says(&info["mirror"]["error"], "may have diverged")).await?;
+    sites.west.logs("'OF_O' cannot verify its position").await?;
     run(&sites.west, "site rejoin --from east --all --yes").await?;
     west.equals(&east).await?;
     has(&Stream::named(&west.client, "O_DIVERGED_1"), &[3]).await

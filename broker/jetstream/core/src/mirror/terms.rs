@@ -5,7 +5,7 @@
 //! and records each before it stores a message of it. It goes back if the origin has an earlier term in the place of one of them.
 
 use levee_protocol::api::site::IMPORT_SITE;
-use levee_protocol::api::site::terms::{Term, TermReport, Terms};
+use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::history::Fork;
@@ -149,6 +149,8 @@ pub struct Comparison {
     pub reposition: Option<(Origin, u64)>,
     /// The block that records the terms, if they have changed.
     pub record: Option<Block>,
+    /// Whether the origin has had so many leaders that a fork may precede the terms that both sides still know.
+    pub is_inconclusive: bool,
 }
 
 /// On the reader: compares the report of the origin that has this key with the recorded terms.
@@ -161,14 +163,17 @@ pub fn compare(reader: &StreamMachine, key: &str, report: &TermReport, now: Time
     let is_first_in_use = !has.identity.is_empty() && first.identity == has.identity && !is_of_origin(&has);
     let recorded = if second.identity == lineage.identity || is_first_in_use { second } else { first };
     let seen: &[Fork] = if recorded.identity == lineage.identity { recorded.terms.as_slice() } else { &[] };
+    let origins = reader.config().map_or(1, |config| config.sources.len().max(1));
+    let count = (RECORDED_MAX / origins).max(RECORDED_MIN);
 
     let known = std::iter::once(has.clone()).chain(reader.earlier_positions(key)).find(is_of_origin);
-    let (mut seq, mut reposition) = (0, None);
+    let (mut seq, mut reposition, mut is_inconclusive) = (0, None, false);
     if let Some(known) = known
         && let Some(history) = known.ancestry.history_in(lineage)
     {
         let is_comparable = history.last_fork().nonce == recorded.history;
         seq = lineage.locate(&history.at(known.seq)).resume_after(known.seq);
+        is_inconclusive = is_comparable && seq > 0 && are_apart(seen, count, &report.terms);
         if let Some(lost) = replaced(seen, report, seq).filter(|_| is_comparable) {
             seq = lost.after_seq.max(lost.epoch).min(report.last_seq);
             let known = Origin { witness: lost.nonce.saturating_sub(1), ..known };
@@ -180,8 +185,6 @@ pub fn compare(reader: &StreamMachine, key: &str, report: &TermReport, now: Time
 
     let terms = report.terms.as_slice();
     let terms = &terms[..terms.partition_point(|term| term.after_seq < report.last_seq)];
-    let origins = reader.config().map_or(1, |config| config.sources.len().max(1));
-    let count = (RECORDED_MAX / origins).max(RECORDED_MIN);
     let forks = terms[terms.len().saturating_sub(count)..].iter().map(|&Term { after_seq, at }| {
         let earlier = seen.iter().find(|one| (one.after_seq, one.nonce) == (after_seq, at));
         Fork { epoch: earlier.map_or(seq, |one| one.epoch), nonce: at, after_seq, removed: 0 }
@@ -190,7 +193,15 @@ pub fn compare(reader: &StreamMachine, key: &str, report: &TermReport, now: Time
     let has_changed = terms != seen || (history != recorded.history && !terms.is_empty());
     let next = Record { key: recorded.key, identity: lineage.identity.clone(), terms, history };
     let record = has_changed.then(|| next.into_block(now));
-    Comparison { reposition, record }
+    Comparison { reposition, record, is_inconclusive }
+}
+
+/// Whether a record of at most `count` terms shares none with the origin, and either has had to forget some.
+fn are_apart(seen: &[Fork], count: usize, terms: &Terms) -> bool {
+    let is_shared =
+        |term: &Fork| terms.as_slice().contains(&Term { after_seq: term.after_seq, at: term.nonce });
+    let has_forgotten = seen.len() >= count.min(TERMS_MAX) || terms.as_slice().len() >= TERMS_MAX;
+    has_forgotten && !seen.is_empty() && !seen.iter().any(is_shared)
 }
 
 /// The first term before `seq` in whose place the origin has an earlier one. The witness deals with a later one.

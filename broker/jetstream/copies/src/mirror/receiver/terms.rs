@@ -59,7 +59,7 @@ impl Receiver {
             return Err(NotStored(None));
         };
         let now = replica.now(host.server.clock());
-        let Comparison { reposition, record } =
+        let Comparison { reposition, record, is_inconclusive } =
             replica.read(|machine, _| terms::compare(machine, self.key(), &report, now));
         *self.replaced_after.lock() =
             reposition.as_ref().filter(|_| self.mirrors()).map(|(has, seq)| has.seq.min(*seq));
@@ -75,6 +75,14 @@ impl Receiver {
         }
         if let Some(block) = record {
             propose_claim(&host, &replica, &block, &mut proposer.route, &mut proposer.rng).await?;
+        }
+        if is_inconclusive {
+            tracing::warn!(
+                "stream '{}' cannot verify its position in '{}', which has changed its leader too often; it may lack messages if \
+                 that stream has run on an older copy of its store",
+                replica.assignment().config.name,
+                self.origin()
+            );
         }
         if reposition.is_some() {
             return Err(NotStored(None));
