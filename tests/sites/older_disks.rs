@@ -558,3 +558,24 @@ async fn readers_on_a_disk_from_before_their_durables_miss_nothing() -> Result<(
     has(&source, &[1, 2, 3, 4, 5]).await?;
     has(&mirror, &[1, 2, 3, 4, 5]).await
 }
+
+#[tokio::test]
+async fn a_restored_work_queue_keeps_the_jobs_before_its_sources_start() -> Result<()> {
+    let port = Port::take()?;
+    let mut sites = hub_and_leaf(&port).await?;
+    let queue = Stream::origin(&sites.east.client().await?, "O", json!({ "retention": "workqueue" })).await?;
+    queue.fill("a", 1..=4).await?;
+    backup(&sites, &sites.east, "create --to").await?;
+    let entry = remote("east", "O", json!({ "opt_start_seq": 3 }));
+    let source = source_of(&sites.west.client().await?, &(queue.clone(), entry)).await?;
+    source.holds(2).await?;
+    sites.west.kill()?;
+
+    backup(&sites, &sites.east, RESTORE).await?;
+    sites.west.restart().await?;
+
+    queue.fill("a", [5]).await?;
+    has(&source, &[3, 4, 5]).await?;
+    acknowledged(&queue, 5, 1).await?;
+    has(&queue, &[1, 2]).await
+}

@@ -44,8 +44,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Some(info) = sourcing::earlier_terms(&led, page) {
         return Ok(cx.request.endpoint.success(&info));
     }
-    sourcing::rewind(cx, &led, &mut request.config, given.as_ref()).await?;
-    sourcing::allow_going_back(cx, &led, &mut request.config, given.as_ref()).await?;
+    sourcing::place_durable(cx, &led, &mut request.config, given.as_ref()).await?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;
     // Only a request that names the whole stream makes a consumer span its partitions.
     request.config.set_span(None);

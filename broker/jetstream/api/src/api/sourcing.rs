@@ -6,12 +6,14 @@ use levee_broker_core::mirror::{readers, terms, witness};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_meta::resources;
 use levee_protocol::api::endpoint::Endpoint;
-use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, RetentionPolicy};
+use levee_protocol::api::{
+    AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, DeliverPolicy, RetentionPolicy,
+};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
-use levee_protocol::time::Nanos;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_replica::consumer::sourcing::{incarnation_id, show_lineage, show_terms};
+use levee_replica::consumer::sourcing::{ReaderStart, incarnation_id, show_lineage, show_terms};
 use levee_replica::stream::LeaderHandle;
 use levee_runtime::nuid;
 
@@ -49,15 +51,54 @@ pub(super) fn show_origin(config: &mut ConsumerConfig, led: &LeaderHandle, page:
     });
 }
 
-/// Moves a reader's durable back if an interest stream still has acknowledged messages that the reader asks for. The reader has
-/// then lost them, as on an older copy of its store.
-pub(super) async fn rewind(
+/// Makes a reader's durable, new or existing, cover the messages that the reader needs.
+pub(super) async fn place_durable(
     cx: &Context<'_>,
     led: &LeaderHandle,
     config: &mut ConsumerConfig,
     name: Option<&ConsumerName>,
 ) -> Result<(), ApiError> {
-    let Some((name, from)) = name.zip(take_number(config, terms::FROM_KEY)) else { return Ok(()) };
+    let Some(name) = name else { return Ok(()) };
+    if let Some(from) = take_number(config, terms::FROM_KEY) {
+        rewind(cx, led, config, name, from).await?;
+        choose_start(led, config, from).map_err(ApiError::stream_general)?;
+    }
+    allow_going_back(cx, led, config, name).await
+}
+
+/// Sets the start of a new durable for a reader that has read this stream before, up to `from`.
+fn choose_start(led: &LeaderHandle, config: &mut ConsumerConfig, from: u64) -> Result<(), ReadFailed> {
+    led.replica.read(|machine, view| {
+        let Some(start) = ReaderStart::take(config, machine) else { return Ok(()) };
+        match machine.config().map(|stream| stream.retention) {
+            // No consumer can be moved back before its start.
+            Some(RetentionPolicy::Interest) => config.opt_start_seq = config.opt_start_seq.min(1),
+            // A source first takes a restored stream for a new one. It would acknowledge the jobs before its start.
+            Some(RetentionPolicy::WorkQueue) if config.deliver_policy == DeliverPolicy::All => {
+                let first = match start.time {
+                    Some(time) if start.seq == 0 => machine.first_since(Timestamp(time), view)?.0,
+                    Some(_) | None => start.seq,
+                };
+                if first.min(from) > 1 {
+                    (config.deliver_policy, config.opt_start_seq) =
+                        (DeliverPolicy::ByStartSequence, first.min(from));
+                }
+            }
+            Some(_) | None => {}
+        }
+        Ok(())
+    })
+}
+
+/// Moves a reader's durable back if an interest stream still has acknowledged messages that the reader asks for. The reader has
+/// then lost them, as on an older copy of its store.
+async fn rewind(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    config: &ConsumerConfig,
+    name: &ConsumerName,
+    from: u64,
+) -> Result<(), ApiError> {
     let lacking = led.replica.read(|machine, view| -> Result<Option<Seq>, ReadFailed> {
         let is_interest =
             machine.config().is_some_and(|stream| stream.retention == RetentionPolicy::Interest);
@@ -81,18 +122,15 @@ pub(super) async fn rewind(
 }
 
 /// The response that creates a source's durable may send the source back before its start. A work queue then deletes the durable.
-/// An interest stream would lose messages that way, so there a reader that has a position gets one from the beginning.
-pub(super) async fn allow_going_back(
+/// An interest stream would lose messages that way, so its durables [start at the beginning](choose_start).
+async fn allow_going_back(
     cx: &Context<'_>,
     led: &LeaderHandle,
     config: &mut ConsumerConfig,
-    name: Option<&ConsumerName>,
+    name: &ConsumerName,
 ) -> Result<(), ApiError> {
-    let Some((name, next)) = name.zip(take_number(config, terms::NEXT_KEY)) else { return Ok(()) };
+    let Some(next) = take_number(config, terms::NEXT_KEY) else { return Ok(()) };
     let retention = led.replica.read(|machine, _| machine.config().map(|stream| stream.retention));
-    if retention == Some(RetentionPolicy::Interest) {
-        config.opt_start_seq = config.opt_start_seq.min(1);
-    }
     let incarnation = led.replica.read(|machine, _| {
         let ledger = machine.consumer(name)?;
         let starts_too_late = ledger.config().opt_start_seq > next.max(1)

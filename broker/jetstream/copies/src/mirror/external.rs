@@ -29,7 +29,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::consumer::sourcing::{
-    incarnation_id, offers_terms, shown_extent, shown_lineage, shown_terms,
+    ReaderStart, incarnation_id, offers_terms, shown_extent, shown_lineage, shown_terms,
 };
 use levee_router::Router;
 use levee_router::local_client::{LocalClient, RequestError};
@@ -152,6 +152,10 @@ impl External {
         let from = if state.alias.as_ref().is_some_and(|(of, _)| is_other(of)) { 0 } else { request.from };
         let mut config = self.config(&server.nodes, request, reader, subject);
         config.metadata.insert(terms::FROM_KEY.to_owned(), from.to_string());
+        if from > 0 {
+            ReaderStart { identity: known.to_owned(), seq: request.start_seq, time: request.start_time }
+                .add_to(&mut config);
+        }
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
         let Response { info, identity: current } =
             self.ask(&mut api, (&config, &presented), reader, page).await?;

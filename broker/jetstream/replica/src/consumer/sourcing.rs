@@ -1,4 +1,4 @@
-//! What an origin tells a mirror or source that reads through the client protocol about itself.
+//! What an origin and a mirror or source that reads through the client protocol tell each other, beyond what nats-server does.
 
 use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::StreamMachine;
@@ -15,6 +15,8 @@ const LINEAGE_KEY: &str = "_levee.origin.lineage";
 const EXTENT_KEY: &str = "_levee.origin.extent";
 /// Likewise, the key of its [`TermReport`]. The value is `null` while a restore may yet change that.
 const TERMS_KEY: &str = "_levee.origin.terms";
+/// The key of a [`ReaderStart`] in a request. Levee does not store it.
+const START_KEY: &str = "_levee.reader.start";
 
 /// What a reader needs to know of an origin that is another stream than before.
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -25,6 +27,30 @@ pub struct Extent {
     pub first_seq: u64,
     /// Its last sequence.
     pub last_seq: u64,
+}
+
+/// Where a reader was told to begin, and the stream that it has read since.
+#[doc(hidden)]
+#[derive(Deserialize, Serialize)]
+pub struct ReaderStart {
+    pub identity: String,
+    pub seq: u64,
+    pub time: Option<i64>,
+}
+
+impl ReaderStart {
+    /// Adds it to a request.
+    pub fn add_to(&self, config: &mut ConsumerConfig) {
+        config.metadata.insert(START_KEY.to_owned(), serde_json::to_string(self).expect("it has no maps"));
+    }
+
+    /// Takes it out of a request. `None` if the reader has read another stream than this one.
+    pub fn take(config: &mut ConsumerConfig, origin: &StreamMachine) -> Option<Self> {
+        let start: Self = serde_json::from_str(&config.metadata.remove(START_KEY)?).ok()?;
+        // A mirror knows the first, and a source the second.
+        let identities = [origin.lineage().identity, incarnation_id(Timestamp(origin.born()))];
+        identities.contains(&start.identity).then_some(start)
+    }
 }
 
 /// Adds a page of the stream's terms to a response, if the stream offers any.
