@@ -35,8 +35,6 @@ pub(crate) struct BucketFaults {
     pub(crate) unanswered: u64,
     /// The longest additional delay in each direction.
     pub(crate) lag_ms: u64,
-    /// Whether uploads lose their contents. Only for an injected bug.
-    pub(crate) truncates: bool,
 }
 
 impl Bucket {
@@ -47,6 +45,14 @@ impl Bucket {
 
     pub(crate) fn set_faults(&self, faults: BucketFaults) {
         self.faults.lock().0 = faults;
+    }
+
+    /// Loses all objects. Only for an injected bug.
+    pub(crate) async fn clear(&self) {
+        let objects: Vec<ObjectMeta> = self.objects.list(None).try_collect().await.expect("it is in memory");
+        for object in objects {
+            self.objects.delete(&object.location).await.expect("it is in memory");
+        }
     }
 
     async fn request<T, F>(self, work: impl FnOnce(Self) -> F) -> Result<T>
@@ -97,7 +103,6 @@ fn failure(reason: &'static str) -> Error {
 impl ObjectStore for Bucket {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let path = path.clone();
-        let payload = if self.faults.lock().0.truncates { PutPayload::new() } else { payload };
         let put = |bucket: Self| async move {
             bucket.note("objects stored", &path);
             bucket.objects.put_opts(&path, payload, options).await

@@ -143,10 +143,6 @@ pub(crate) async fn inject(world: &Arc<World>) {
     let (mut rng, mut kinds) = (Rng::new(world.seed, "faults"), world.plan.faults.clone());
     let until = Instant::now() + world.plan.fault_phase;
     let mut lasting = tokio::task::JoinSet::new();
-    world.bucket.set_faults(BucketFaults {
-        truncates: world.plan.injected_bug == InjectedBug::ObjectsAreLost,
-        ..BucketFaults::default()
-    });
     while Instant::now() < until {
         tokio::time::sleep(rng.millis(0, world.plan.fault_pause_ms)).await;
         let Some(kind) = rng.choose(kinds.clone()) else { continue };
@@ -159,6 +155,9 @@ pub(crate) async fn inject(world: &Arc<World>) {
         }
     }
     lasting.join_all().await;
+    if world.plan.injected_bug == InjectedBug::ObjectsAreLost {
+        world.bucket.clear().await;
+    }
     world.hosts.iter().for_each(|host| world.start(host));
 }
 
@@ -263,7 +262,6 @@ impl Fault {
                     refused: self.rng.pick(&[0, 0, 30, 100]),
                     unanswered: self.rng.pick(&[0, 30, 100]),
                     lag_ms: self.rng.pick(&[0, 200, 3000]),
-                    truncates: false,
                 });
                 self.pause(300, 4000).await;
                 world.bucket.set_faults(BucketFaults::default());

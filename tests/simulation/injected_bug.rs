@@ -58,7 +58,7 @@ pub(crate) enum InjectedBug {
     ChecksumsAreIgnored,
     /// The operator does not turn on the zero-loss mode that the checks expect.
     StandbyIsNotAwaited,
-    /// The object store acknowledges uploads that it does not keep.
+    /// The object store loses objects after the servers have verified their upload.
     ObjectsAreLost,
     /// Fetches do not stop at open transactions.
     FetchesReadUncommitted,
