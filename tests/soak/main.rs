@@ -11,6 +11,7 @@ mod operator;
 mod resources;
 mod route;
 mod schedule;
+mod sockets;
 
 use std::time::{Duration, Instant};
 
@@ -94,7 +95,7 @@ async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
     println!("times are seconds since {}", time::OffsetDateTime::now_utc());
     let sites = Deployment::start(&route, release.as_ref(), &mut random).await?;
     println!("stores and logs are in {} and beside it", sites[Side::East].cluster.dir().display());
-    let sockets = resources::sockets(sites[Side::East].cluster.node(STEADY))?;
+    let sockets = sockets::Sockets::of(&sites[Side::East].cluster)?;
     let (webhook, load) = (Webhook::bind(&sites.hub)?, Load::new(&route));
     application.deploy(&route, &webhook.url()?).await?;
     let mut operator = Operator::new(sites, application.clone(), route.clone(), load.clone(), random);
@@ -119,9 +120,7 @@ async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
     let trends: Vec<_> = monitor.iter().flat_map(Monitor::trends).collect();
     summary.extend(trends.iter().map(ToString::to_string));
     ran?;
-    summary.push(
-        resources::sockets_are_released(operator.sites[Side::East].cluster.node(STEADY), sockets).await?,
-    );
+    summary.push(sockets::are_released(&operator.sites[Side::East].cluster, &sockets).await?);
     trends.iter().try_for_each(resources::Trend::check)
 }
 

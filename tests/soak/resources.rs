@@ -10,10 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::Node;
-use levee_tests::wait::wait_until;
 use tokio::task::JoinHandle;
-
-use crate::route::STALL_MAX;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// In a shorter run the middle fifth falls into the warm-up.
@@ -24,8 +21,6 @@ const MEMORY_GROWTH_MAX_MIB: u64 = 32;
 const DESCRIPTOR_GROWTH_MAX: u64 = 8;
 /// The gateway starts its worker processes on demand, and each takes four descriptors.
 const WORKER_DESCRIPTOR_GROWTH_MAX: u64 = 16;
-/// Servers open some of their connections to each other on first use.
-const SOCKET_GROWTH_MAX: u64 = 4;
 
 pub(crate) struct Monitor {
     name: String,
@@ -44,7 +39,6 @@ struct Sample {
     data_files: u64,
     /// The pipes and process handles of worker processes.
     of_workers: u64,
-    sockets: u64,
 }
 
 /// The course of one value over the run.
@@ -54,22 +48,6 @@ pub(crate) struct Trend {
     medians: Vec<u64>,
     growth_max: u64,
     is_judged: bool,
-}
-
-pub(crate) fn sockets(node: &Node) -> Result<u64> {
-    Ok(Sample::of(node.pid().context("the server does not run")?)?.sockets)
-}
-
-/// Once the clients are gone, the server must return to the sockets that it had before them. This needs no warm-up, so
-/// short runs check it too. Returns a line for the summary.
-pub(crate) async fn sockets_are_released(node: &Node, before: u64) -> Result<String> {
-    wait_until("the server closes its sockets", STALL_MAX, async || {
-        let after = sockets(node)?;
-        let line = format!("sockets of {}: {before} before the load, {after} after it", node.name());
-        ensure!(after <= before + SOCKET_GROWTH_MAX, "{line}");
-        Ok(Some(line))
-    })
-    .await
 }
 
 impl Monitor {
@@ -89,7 +67,7 @@ impl Monitor {
 
     pub(crate) fn latest(&self) -> String {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let Sample { memory_mib, descriptors, data_files, of_workers, .. } =
+        let Sample { memory_mib, descriptors, data_files, of_workers } =
             samples.last().unwrap_or(&self.before_load);
         format!(
             "{} has {memory_mib} MiB, {data_files} descriptors of data files, {of_workers} of workers and {descriptors} others",
@@ -130,7 +108,7 @@ impl Sample {
             let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
             // The target of a deleted file ends with " (deleted)".
             match &*target.to_string_lossy() {
-                target if target.starts_with("socket:") => sample.sockets += 1,
+                target if target.starts_with("socket:") => {}
                 target if target.starts_with("pipe:") || target.contains("pidfd") => sample.of_workers += 1,
                 target if target.ends_with(".sst") || target.ends_with(".values") => sample.data_files += 1,
                 _ => sample.descriptors += 1,
