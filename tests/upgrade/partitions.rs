@@ -1,6 +1,7 @@
 //! Partitioned streams of the third release, with standbys and a backup, through the upgrade of their sites.
 
 use anyhow::{Context as _, Result, ensure};
+use async_nats::Client;
 use levee_tests::client::api_ok;
 use levee_tests::program::Program;
 use levee_tests::release::Release;
@@ -56,7 +57,7 @@ async fn partitioned_standbys_and_backups_of_the_third_release_keep_working() ->
 
     run(&new, &sites.west, &format!("backup restore --from {repository} --stream S --overwrite")).await?;
     let client = sites.west.client().await?;
-    assert_eq!(api_ok(&client, "STREAM.NAMES", &Value::Null).await?["streams"], json!(["S~0", "S~1"]));
+    assert_eq!(stream_names(&client).await?, ["S~0", "S~1"]);
     assert_eq!(contents(&client, "S~0").await?.len() + contents(&client, "S~1").await?.len(), KEYS);
     Ok(())
 }
@@ -93,14 +94,21 @@ async fn accepts(site: &Site, expected: usize) -> Result<()> {
     .await
 }
 
+/// Leaves out the probe of `Cluster::ready`. It gets a standby if the other site sees it in time, and a standby outlives its origin.
+async fn stream_names(client: &Client) -> Result<Vec<String>> {
+    let listed = api_ok(client, "STREAM.NAMES", &Value::Null).await?["streams"].take();
+    let mut names: Vec<String> = serde_json::from_value(listed)?;
+    names.retain(|name| name != "READY");
+    Ok(names)
+}
+
 /// Waits until both sites have this many partitions, with the same messages.
 async fn follows(standby: &Site, origin: &Site, count: usize) -> Result<()> {
     let (standby, origin) = (standby.client().await?, origin.client().await?);
     let expected: Vec<String> = (0..count).map(|index| format!("S~{index}")).collect();
     for client in [&standby, &origin] {
         wait_until("the site has the partitions", PATIENCE, async || {
-            let listed = api_ok(client, "STREAM.NAMES", &Value::Null).await?["streams"].take();
-            let mut names: Vec<String> = serde_json::from_value(listed)?;
+            let mut names = stream_names(client).await?;
             names.retain(|name| !name.contains("_DIVERGED_"));
             ensure!(names == expected, "{names:?}");
             Ok(Some(()))
