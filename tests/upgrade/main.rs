@@ -151,11 +151,18 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> {
-    for release in [Release::FIRST, Release::SECOND, Release::THIRD] {
-        exchange_snapshots(release).await.context(release.version)?;
-    }
-    Ok(())
+async fn snapshots_pass_to_and_from_the_first_release() -> Result<()> {
+    exchange_snapshots(Release::FIRST).await
+}
+
+#[tokio::test]
+async fn snapshots_pass_to_and_from_the_second_release() -> Result<()> {
+    exchange_snapshots(Release::SECOND).await
+}
+
+#[tokio::test]
+async fn snapshots_pass_to_and_from_the_third_release() -> Result<()> {
+    exchange_snapshots(Release::THIRD).await
 }
 
 #[tokio::test]
