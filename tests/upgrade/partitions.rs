@@ -1,7 +1,6 @@
 //! Partitioned streams of the third release, with standbys and a backup, through the upgrade of their sites.
 
 use anyhow::{Context as _, Result, ensure};
-use async_nats::Client;
 use levee_tests::client::api_ok;
 use levee_tests::program::Program;
 use levee_tests::release::Release;
@@ -44,10 +43,11 @@ async fn partitioned_standbys_and_backups_of_the_third_release_keep_working() ->
     set_count(&sites.east, "UPDATE", 6).await?;
     sites.east.kill()?;
     sites.west.cluster.start_as(0, &new)?;
-    sites.west.cluster.ready().await?;
+    // Not `ready`, whose probe stream could get a standby in the other site.
+    sites.west.cluster.answers(0).await?;
     run(&new, &sites.west, "site promote --from east --stream S --yes").await?;
     sites.east.cluster.start_as(0, &old)?;
-    sites.east.cluster.ready().await?;
+    sites.east.cluster.answers(0).await?;
     finish_upgrade(&mut sites.east, &new).await?;
     sites.wait_for_link().await?;
     accepts(&sites.east, 0).await?;
@@ -57,7 +57,7 @@ async fn partitioned_standbys_and_backups_of_the_third_release_keep_working() ->
 
     run(&new, &sites.west, &format!("backup restore --from {repository} --stream S --overwrite")).await?;
     let client = sites.west.client().await?;
-    assert_eq!(stream_names(&client).await?, ["S~0", "S~1"]);
+    assert_eq!(api_ok(&client, "STREAM.NAMES", &Value::Null).await?["streams"], json!(["S~0", "S~1"]));
     assert_eq!(contents(&client, "S~0").await?.len() + contents(&client, "S~1").await?.len(), KEYS);
     Ok(())
 }
@@ -94,21 +94,14 @@ async fn accepts(site: &Site, expected: usize) -> Result<()> {
     .await
 }
 
-/// Leaves out the probe of `Cluster::ready`. It gets a standby if the other site sees it in time, and a standby outlives its origin.
-async fn stream_names(client: &Client) -> Result<Vec<String>> {
-    let listed = api_ok(client, "STREAM.NAMES", &Value::Null).await?["streams"].take();
-    let mut names: Vec<String> = serde_json::from_value(listed)?;
-    names.retain(|name| name != "READY");
-    Ok(names)
-}
-
 /// Waits until both sites have this many partitions, with the same messages.
 async fn follows(standby: &Site, origin: &Site, count: usize) -> Result<()> {
     let (standby, origin) = (standby.client().await?, origin.client().await?);
     let expected: Vec<String> = (0..count).map(|index| format!("S~{index}")).collect();
     for client in [&standby, &origin] {
         wait_until("the site has the partitions", PATIENCE, async || {
-            let mut names = stream_names(client).await?;
+            let listed = api_ok(client, "STREAM.NAMES", &Value::Null).await?["streams"].take();
+            let mut names: Vec<String> = serde_json::from_value(listed)?;
             names.retain(|name| !name.contains("_DIVERGED_"));
             ensure!(names == expected, "{names:?}");
             Ok(Some(()))
