@@ -8,6 +8,7 @@ mod json_fields;
 mod mistakes;
 mod package;
 mod server;
+mod setup;
 mod status;
 mod summary;
 mod support;

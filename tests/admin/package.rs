@@ -16,11 +16,11 @@ use tokio::process::Command;
 
 use crate::command::create_stream;
 
-fn in_repository(path: &str) -> PathBuf {
+pub(crate) fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-async fn shell(dir: &Path, script: &str) -> Result<String> {
+pub(crate) async fn shell(dir: &Path, script: &str) -> Result<String> {
     output(Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(dir)).await
 }
 
