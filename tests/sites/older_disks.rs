@@ -1,5 +1,7 @@
 //! East changes between two copies of its store. Its standbys, backups and readers notice that, whatever messages remain.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::lead;
 use levee_tests::ports::Port;
@@ -23,6 +25,16 @@ async fn has(stream: &Stream, numbers: &[u64]) -> Result<()> {
         messages.iter().map(|one| String::from_utf8_lossy(&one.payload).into_owned()).collect();
     let expected: Vec<_> = numbers.iter().map(u64::to_string).collect();
     ensure!(found == expected, "{} has {found:?} instead of {expected:?}", stream.name);
+    Ok(())
+}
+
+/// Publishes until a lease that is not renewed has expired.
+async fn outlast_lease(origin: &Stream, first: u64) -> Result<()> {
+    for number in first..first + 66 {
+        origin.fill("a", [number]).await?;
+        // Writes that are closer together count as one.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
     Ok(())
 }
 
@@ -252,6 +264,63 @@ async fn restarts_of_the_origin_during_an_outage_stop_no_standby() -> Result<()>
     west.equals(&east).await?;
     assert_eq!(east.api("LEVEE.SITE.INFO", json!({})).await?["epoch"], 1);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_standby_is_verified_after_more_writes_than_its_lease_records() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let (east, west) = protected(&sites, "O").await?;
+    outlast_lease(&east, 100).await?;
+    west.equals(&east).await?;
+    sites.west.kill()?;
+    outlast_lease(&east, 200).await?;
+    purge(&east, "a").await?;
+    east.fill("b", [300]).await?;
+    sites.east.copy_store().await?;
+
+    sites.west.restart().await?;
+
+    has(&west, &[300]).await?;
+
+    // The copy has the standby's term, but its lease ends before the message that it has now.
+    sites.west.kill()?;
+    sites.east.swap_stores().await?;
+    east.info().await?;
+    purge(&east, "b").await?;
+    sites.west.restart().await?;
+
+    west.info_until("it stops", |info| says(&info["mirror"]["error"], "no record of sending")).await?;
+    run(&sites.west, "site rejoin --from east --all --yes").await?;
+    east.fill("c", [301]).await?;
+    has(&west, &[301]).await?;
+    has(&Stream::named(&west.client, "O_DIVERGED_1"), &[300]).await
+}
+
+#[tokio::test]
+async fn a_third_site_follows_through_a_switchover_and_keeps_what_another_origin_cannot_verify() -> Result<()>
+{
+    let mut sites = Sites::with(Plan::new(1, 1).with_site("north", 1)).await?;
+    let (east, west) = protected(&sites, "O").await?;
+    let north = Stream::standby(&sites.others[0].client().await?, "east", "O", 1).await?;
+    east.fill("b", [3]).await?;
+    north.holds(3).await?;
+    sites.others[0].kill()?;
+    run(&sites.west, "site switchover --from east --all --yes").await?;
+    purge(&west, "b").await?;
+    west.fill("b", [4]).await?;
+    east.equals(&west).await?;
+
+    sites.others[0].restart().await?;
+
+    assert_eq!(north.equals(&west).await?, [1, 2, 4]);
+
+    sites.east.kill()?;
+    purge(&west, "b").await?;
+    let report = run(&sites.others[0], "site rejoin --from west --all --yes").await?;
+
+    ensure!(report.contains("1 message diverged after sequence 2; west may have had"), "{report}");
+    has(&north, &[1, 2]).await?;
+    has(&Stream::named(&north.client, "O_DIVERGED_2"), &[4]).await
 }
 
 #[tokio::test]

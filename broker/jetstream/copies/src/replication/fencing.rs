@@ -49,11 +49,12 @@ pub(super) async fn check_history(
         })
     });
     if rolled_back.is_none()
-        && replica.read(|machine, _| standby::is_unverifiable(machine, standby, last_term))
+        && let Some(why) =
+            replica.read(|machine, view| standby::doubt(machine, view, (standby, last_term), site))
     {
-        return Err(ApiError::replication_refused(
-            "this standby may have diverged from its origin, which has changed its leader too often since to tell; run `levee site rejoin`",
-        ));
+        return Err(ApiError::replication_refused(format_args!(
+            "this standby may have diverged from its origin, which {why}; run `levee site rejoin`"
+        )));
     }
     let Some((level, epoch, shared_seq)) = rolled_back else { return Ok(()) };
     if level < FeatureLevel::V3 {

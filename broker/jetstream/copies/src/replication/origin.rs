@@ -16,8 +16,9 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
-use levee_replica::stream::LeaderHandle;
+use levee_raft::ProposeError;
 use levee_replica::stream::ingest::StandbySeqs;
+use levee_replica::stream::{LeaderHandle, Replica};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 
@@ -171,7 +172,12 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     };
     let reports = async {
         match position {
-            Some(position) => confirm(led, standby, position, ends.progress.clone()).await,
+            Some(position) => {
+                let confirmations = confirm(led, standby.clone(), position, ends.progress.clone());
+                let renewals =
+                    keep_lease(&replicator.host.server, &led.replica, &standby, ends.progress.clone());
+                futures::future::join(confirmations, renewals).await.0
+            }
             None => settle(&replicator.host.server, led, request, ends.progress.clone()).await,
         }
     };
@@ -212,9 +218,40 @@ async fn register(
         }
         Ok((!is_known).then(|| SiteCommand::AddStandby(standby.clone())))
     })?;
-    let Some(command) = command else { return Ok(()) };
+    let Some(command) = command else {
+        if !leaves && replica.read(|machine, _| machine.lease_end(&standby.site).is_some()) {
+            return renew_lease(server, replica, standby).await;
+        }
+        return Ok(());
+    };
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.propose(&command).await.map(drop).map_err(|error| replica.failed("adding a standby", &error))
+}
+
+/// Renews a standby's lease while it reports progress, which proves that it follows this copy of the store.
+async fn keep_lease(
+    server: &Server,
+    replica: &Replica,
+    standby: &RemoteStream,
+    mut progress: watch::Receiver<Progress>,
+) {
+    while progress.changed().await.is_ok() {
+        if replica
+            .read(|machine, _| machine.is_lease_due(&standby.site) && machine.standbys().contains(standby))
+        {
+            // After a failure, the next report tries again.
+            let _ = renew_lease(server, replica, standby).await;
+        }
+    }
+}
+
+async fn renew_lease(server: &Server, replica: &Replica, standby: &RemoteStream) -> Result<(), ApiError> {
+    let (now, command) = (replica.now(server.clock()), SiteCommand::AddStandby(standby.clone()));
+    match replica.propose(&StreamCommand::Site { now, command }).await {
+        // A full disk must not keep a standby from catching up.
+        Ok(_) | Err(ProposeError::NoSpace) => Ok(()),
+        Err(error) => Err(replica.failed("renewing a standby's lease", &error)),
+    }
 }
 
 async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSender, ends: &Ends) -> Ended {

@@ -24,6 +24,8 @@ const DEFINITIONS_BYTES_MAX: usize = if cfg!(test) { 1 } else { 16 << 20 };
 pub(super) struct ChangeTracker {
     /// The standby's.
     site: String,
+    /// The origin's last sequence when the feed began. It may be sent without a lease, which a full disk cannot renew.
+    subscribed_at_seq: u64,
     generation: u64,
     /// The journal's version as of `unsent`. `None` before the first update.
     version: Option<u64>,
@@ -58,6 +60,7 @@ impl ChangeTracker {
         let has_lineage = position.lineage == Some(machine.lineage());
         Ok(Self {
             site,
+            subscribed_at_seq: machine.last_seq().0,
             generation: journal.generation,
             version: None,
             unsent: BTreeSet::new(),
@@ -82,6 +85,13 @@ impl ChangeTracker {
         let journal = machine.journal();
         if journal.generation != self.generation {
             return Err(ApiError::origin_unreachable("the origin has restarted its feeds"));
+        }
+        if machine
+            .lease_end(&self.site)
+            .is_some_and(|end| update.answer.through > end.max(self.subscribed_at_seq))
+        {
+            // The standby renews its lease when it subscribes again.
+            return Err(ApiError::not_available());
         }
         // A new epoch or configuration must arrive before its messages, and after those of an earlier cut.
         let may_send_state = self.cuts.ahead().is_none();

@@ -103,15 +103,44 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
     last_term != 0 && differs && check_position(origin, standby).is_ok()
 }
 
-/// Whether an origin has neither the [term](last_term) nor the newest message of a standby any more. The standby would remove
-/// messages that the origin may never have had.
+/// Why an origin cannot verify a standby in `site` that it would otherwise accept. The standby might remove messages that the origin
+/// never had, or go on without some that it has.
 #[doc(hidden)]
 #[must_use]
-pub fn is_unverifiable(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
-    last_term != 0
-        && origin.terms().has_forgotten(standby.last_seq)
-        && standby.newest.as_ref().is_some_and(|newest| !origin.is_live(Seq(newest.seq)))
-        && check_position(origin, standby).is_ok()
+pub fn doubt(
+    origin: &StreamMachine,
+    view: &dyn MessageView,
+    (standby, last_term): (&StandbyPosition, i64),
+    site: &str,
+) -> Option<&'static str> {
+    // A standby without terms may have copied its messages as an ordinary mirror.
+    if last_term == 0 || check_position(origin, standby).is_err() {
+        return None;
+    }
+    if origin.terms().has_forgotten(standby.last_seq)
+        && standby.newest.is_some_and(|newest| !origin.is_live(Seq(newest.seq)))
+    {
+        return Some("has changed its leader too often since to tell");
+    }
+    contradicts_lease(origin, view, (standby.newest, standby.last_seq), site)
+        .then_some("has no record of sending its latest sequences")
+}
+
+/// Whether the lease of `site` rules out that `newest` is a standby's last message up to `last_seq`.
+#[doc(hidden)]
+#[must_use]
+pub fn contradicts_lease(
+    origin: &StreamMachine,
+    view: &dyn MessageView,
+    (newest, last_seq): (Option<MessageStamp>, u64),
+    site: &str,
+) -> bool {
+    let is_shared =
+        |MessageStamp { seq, at }| origin.is_live(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at));
+    let own_newest = origin.live_before(Seq(last_seq.min(origin.last_seq().0) + 1));
+    let lacked = own_newest.filter(|own| newest.is_none_or(|newest| newest.seq < own.0));
+    newest.is_some_and(|newest| origin.never_sent(site, newest) && !is_shared(newest))
+        || lacked.is_some_and(|seq| origin.is_since_contact(site, seq.0))
 }
 
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message

@@ -192,6 +192,7 @@ impl StreamMachine {
                 if self.level < FeatureLevel::V5 && *level >= FeatureLevel::V5 {
                     self.messages.log_start.align_steps(self.clock);
                     self.messages.transactions.holds.is_enabled = true;
+                    self.grant_leases();
                 }
                 self.level = self.level.max(*level);
                 self.dirty_level = true;

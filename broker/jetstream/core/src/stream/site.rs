@@ -25,6 +25,7 @@
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `terms` | which leader assigned which sequences |
+//! | `leases` | when an origin stored the messages since its last contact with a standby |
 //! | `pauses` | when an origin stored nothing |
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
@@ -42,6 +43,7 @@ mod follow;
 mod invariants;
 pub(crate) mod journal;
 mod late;
+mod leases;
 mod older_levels;
 mod pauses;
 mod point;
@@ -68,7 +70,8 @@ use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 pub use self::late::LateArrivals;
 use self::late::LateSeqs;
-use self::pauses::{Pauses, SeenPauses};
+use self::leases::Leases;
+use self::pauses::Pauses;
 use self::role::{FencedBy, RoleState};
 use super::state::Settings;
 use super::{MessageView, StreamMachine};
@@ -86,7 +89,7 @@ pub(crate) struct Site {
     unused_deferred: Deferred,
     late: LateSeqs,
     journal: Journal,
-    seen: SeenPauses,
+    pauses: Pauses,
 }
 
 /// What a stream has in any role.
@@ -109,7 +112,7 @@ struct SiteState {
     terms: Terms,
     /// The Raft term of the last of them, if this group began it.
     raft_term: Option<u64>,
-    pauses: Pauses,
+    leases: Leases,
 }
 
 impl Site {

@@ -14,6 +14,7 @@ use levee_broker_core::stream::{
 pub use levee_meta::checkpoint::{read_rows, write_rows};
 use levee_meta::checkpoint::{require_store_format, undecodable};
 use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -257,7 +258,10 @@ impl ReplicatedMachine for Machine {
         // These are frequent and fast. Others may scan the whole stream.
         let is_routine = matches!(
             command,
-            StreamCommand::Publish(_) | StreamCommand::Progress(_) | StreamCommand::Tick { .. }
+            StreamCommand::Publish(_)
+                | StreamCommand::Progress(_)
+                | StreamCommand::Tick { .. }
+                | StreamCommand::Site { command: SiteCommand::AddStandby(_), .. }
         );
         let applying = || apply(replica, (entry.index, entry.raft_term), &command);
         let (reply, has_erased) = if is_routine { applying() } else { run_blocking(applying) }?;

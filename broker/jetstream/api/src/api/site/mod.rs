@@ -3,6 +3,7 @@
 mod accounts;
 mod check;
 mod inventory;
+mod leases;
 mod partitions;
 mod promote;
 mod refresh;

@@ -14,7 +14,9 @@ use levee_protocol::feature_level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, partitions, replication, require_link, validate};
+use crate::api::site::{
+    assignment, body, change_role, leases, partitions, replication, require_link, validate,
+};
 use crate::api::tiers;
 
 /// How many sequences are searched for a message that both sites still have.
@@ -152,7 +154,12 @@ async fn divergence(
     let seq = common_seq.min(theirs.last_seq);
     let (has_own, has_theirs) = (own.terms.of(seq).is_some(), theirs.terms.of(seq).is_some());
     if has_own && has_theirs {
-        return Ok(own.terms.divergence(&theirs.terms, seq));
+        let diverged = own.terms.divergence(&theirs.terms, seq);
+        let shared = diverged.unwrap_or(seq);
+        if Box::pin(leases::is_in_doubt(cx, local, site, (rejoin, shared))).await? {
+            return Ok(Box::pin(unproven_after(cx, &local.stream, site, shared)).await?.or(Some(shared)));
+        }
+        return Ok(diverged);
     }
     let is_verified = match rejoin {
         // The origin checks a standby whenever it subscribes.

@@ -14,6 +14,7 @@ use levee_runtime::blocking::run_blocking;
 use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::site::leases::LeaseRequest;
 use crate::api::site::rejoin::WitnessRequest;
 use crate::api::site::{body, inventory, require_link};
 use crate::api::spanning;
@@ -31,6 +32,9 @@ pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
     if let Ok(WitnessRequest { witnesses_around }) = serde_json::from_slice(cx.body) {
         let witnesses = led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
         return Ok(cx.request.endpoint.success(&witnesses));
+    }
+    if let Ok(request) = serde_json::from_slice::<LeaseRequest>(cx.body) {
+        return Ok(cx.request.endpoint.success(&request.check(&led.replica)));
     }
     respond(cx, &led, &body(cx)?)
 }

@@ -101,7 +101,7 @@ impl StreamMachine {
             late: _,
             // Not replicated.
             journal: _,
-            seen: _,
+            pauses: _,
             is_dirty: _,
             dirty_parked: _,
         } = site;
@@ -120,7 +120,7 @@ impl StreamMachine {
             aborted: _,
             inherited: _,
             raft_term: _,
-            pauses: _,
+            leases: _,
             late: _,
         } = state;
         Carried { window, producers, sources, last_msg_id }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cut::{Deferred, PendingCut};
 use super::erasures::ErasureLog;
-use super::pauses::Pauses;
+use super::leases::Leases;
 use super::role::{FencedBy, RoleState, Standby};
 use super::{LateArrivals, Site, SiteState};
 use crate::rows::{RowKind, StateRow};
@@ -55,8 +55,8 @@ struct SiteRow {
     raft_term: Option<u64>,
     #[serde(skip_serializing_if = "Terms::is_empty")]
     terms: Terms,
-    #[serde(skip_serializing_if = "Pauses::is_empty")]
-    pauses: Pauses,
+    #[serde(skip_serializing_if = "Leases::is_empty")]
+    leases: Leases,
 }
 
 impl Site {
@@ -111,7 +111,7 @@ impl Site {
             inherited: state.inherited,
             terms: state.terms,
             raft_term: state.raft_term,
-            pauses: state.pauses,
+            leases: state.leases,
             ..of_role
         };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
@@ -133,7 +133,7 @@ impl Site {
             inherited: row.inherited,
             terms: row.terms,
             raft_term: row.raft_term,
-            pauses: row.pauses,
+            leases: row.leases,
         };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),

@@ -24,6 +24,7 @@ impl StreamMachine {
             return outcome;
         }
         self.note_write((after_seq, last_time), command, raft_term);
+        self.record_in_leases(after_seq, command);
         if self.is_between_terms(raft_term) {
             let state = self.site.edit();
             state.terms.begin(Term { after_seq, at: self.clock.0 });

@@ -48,7 +48,10 @@ impl StreamMachine {
                 return self.record_older_store(log_index, *shared_seq, view);
             }
             SiteCommand::FenceConfirmed(_) | SiteCommand::RolledBack(_) | SiteCommand::RolledBackTo(_) => {}
-            SiteCommand::AddStandby(standby) => drop(self.site.edit().standbys.insert(standby.clone())),
+            SiteCommand::AddStandby(standby) => {
+                self.site.edit().standbys.insert(standby.clone());
+                self.renew_lease(&standby.site);
+            }
             SiteCommand::RemoveStandby(standby) => {
                 self.site.edit().standbys.remove(standby);
                 self.site.journal.restart();
@@ -153,7 +156,11 @@ impl StreamMachine {
                     old.set_partition_count(new.partition_count());
                 }
                 let (lineage, erasures) = (Some(self.lineage()), self.site.state.erasures.clone());
+                // Standbys in third sites go on following this stream.
+                let mut leases = std::mem::take(&mut self.site.state.leases);
+                leases.retain(|site, _| Some(site.as_str()) != new.standby_of());
                 let kept = SiteState {
+                    leases,
                     lineage,
                     erasures,
                     home: self.site.state.home.clone(),

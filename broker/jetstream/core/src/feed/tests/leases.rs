@@ -1,0 +1,176 @@
+//! An origin resumes from a snapshot of its memory, and so reuses sequences within a term.
+
+use levee_protocol::api::StreamSource;
+use levee_protocol::command::OriginClaim;
+use levee_protocol::feed::{MessageStamp, StandbyPosition};
+use levee_protocol::record::RecordRef;
+
+use super::*;
+use crate::mirror::copier::{ABSENT, mirroring};
+
+/// Stores a message at each of these milliseconds, all in one Raft term.
+fn write(origin: &mut Bench, times: impl Iterator<Item = i64>) {
+    for millis in times {
+        let mut block = BlockBuilder::default();
+        block.push(b"s", b"", b"x");
+        let block = block.finish(NOW.plus(Nanos(millis * 1_000_000)));
+        let (command, index) = (StreamCommand::Publish(block.clone()), origin.machine.last_seq().0);
+        let outcome = origin.machine.apply_in_term((index, 1), &command, &origin.view).unwrap();
+        origin.view.change(Some(&block), &outcome.changes);
+        origin.checkpoint();
+    }
+}
+
+fn each_second(from: i64, count: i64) -> impl Iterator<Item = i64> {
+    (0..count).map(move |second| from + second * 1000)
+}
+
+fn register(origin: &mut Bench) {
+    site(origin, SiteCommand::AddStandby(RemoteStream::default()));
+}
+
+/// Whether the origin stops the standby, after it has removed all its messages and restarted.
+fn is_stopped(origin: &mut Bench, copy: &Bench) -> bool {
+    let last = origin.machine.last_seq().0;
+    delete(origin, 1..=last);
+    origin.checkpoint();
+    let (restarted, newest) = (origin.loaded(), standby::newest(&copy.machine, &copy.view));
+    let position = StandbyPosition { newest, ..standby::position(&copy.machine, Runs::default()) };
+    standby::is_rolled_back(&restarted, &origin.view, &position)
+        || standby::doubt(&restarted, &origin.view, (&position, standby::last_term(&copy.machine)), "")
+            .is_some()
+}
+
+#[test]
+fn only_the_resumed_origin_stops_the_standby_whatever_its_clock_does() {
+    // The snapshot is from before the standby, from within its lease, or from after that has expired.
+    for (is_protected, shared) in [(false, 2), (true, 2), (true, 100)] {
+        for (lost, resumed_at) in [(1, 200_000), (1, 900_000), (100, 200_000), (100, 900_000)] {
+            let [mut former, mut resumed] = [(); 2].map(|()| {
+                let mut origin = if is_protected { origin(0) } else { stream(config(), NOW) };
+                write(&mut origin, each_second(0, shared));
+                origin
+            });
+            let mut copy = empty_standby();
+            write(&mut former, each_second(200_001, lost));
+            register(&mut former);
+            follow(&former, &mut copy);
+
+            write(&mut former, each_second(900_000, 200));
+            write(&mut resumed, each_second(resumed_at, 200));
+
+            let stopped = [&mut former, &mut resumed].map(|origin| is_stopped(origin, &copy));
+            assert_eq!(stopped, [false, true], "{:?}", (is_protected, shared, lost, resumed_at));
+        }
+    }
+}
+
+#[test]
+fn a_feed_without_renewals_ends_before_its_standby_has_a_message_in_doubt() {
+    let (mut origin, mut copy) = (origin(0), empty_standby());
+    let mut sender = follow(&origin, &mut copy);
+    for millis in each_second(0, 64) {
+        assert_eq!(origin.machine.is_lease_due(""), millis >= 32_000);
+        write(&mut origin, [millis].into_iter());
+        assert_eq!(drain(&mut sender, &origin, &mut copy, &Bench::default(), NOW), 1);
+    }
+
+    write(&mut origin, each_second(64_000, 1));
+
+    assert_eq!(sender.poll(&origin.machine, &origin.view, NOW).unwrap_err(), ApiError::not_available());
+    assert!(!is_stopped(&mut origin, &copy));
+}
+
+#[test]
+fn a_standby_catches_up_with_an_origin_that_cannot_store_a_renewal() {
+    let (mut origin, mut copy) = (origin(0), empty_standby());
+    write(&mut origin, each_second(0, 100));
+
+    follow(&origin, &mut copy);
+
+    assert_eq!(live(&copy), live(&origin));
+}
+
+#[test]
+fn neither_writes_out_of_order_nor_a_late_deregistration_stop_a_standby() {
+    let times = [100, 200, 50, 400, 300, 1000];
+    for copied in 1..=times.len() {
+        let (mut origin, mut copy) = (origin(0), empty_standby());
+        write(&mut origin, times.into_iter().take(copied));
+        follow(&origin, &mut copy);
+
+        site(&mut origin, SiteCommand::RemoveStandby(RemoteStream::default()));
+        write(&mut origin, times.into_iter().skip(copied));
+
+        assert!(!is_stopped(&mut origin, &copy), "after {copied} messages");
+    }
+}
+
+#[test]
+fn a_lease_begins_with_feature_level_5() {
+    let mut origin = Bench::default();
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
+    configure(&mut origin, config(), NOW);
+    register(&mut origin);
+    write(&mut origin, each_second(0, 100));
+    assert_eq!((origin.machine.lease_end(""), origin.machine.is_lease_due("")), (None, false));
+
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    write(&mut origin, each_second(100_000, 100));
+
+    assert_eq!(origin.loaded().lease_end(""), Some(164));
+}
+
+#[test]
+fn the_lease_of_a_mirrors_standby_has_the_times_of_the_copied_messages() {
+    let source = StreamSource { name: "O".into(), ..StreamSource::default() };
+    let mut mirror = stream(StreamConfig { mirror: Some(source), subjects: Vec::new(), ..config() }, NOW);
+    register(&mut mirror);
+    let mut block = mirroring(&OriginClaim::default(), 0);
+    for at in [20, 30] {
+        block.push_timed(
+            RecordFlags::COPIED,
+            &RecordRef { subject: b"s", timestamp: Timestamp(at), ..ABSENT },
+        );
+    }
+
+    mirror.machine.apply_in_term((9, 1), &StreamCommand::Publish(block.finish(NOW)), &mirror.view).unwrap();
+
+    let stamps = [(1, 19), (1, 20), (2, 30), (2, 31)].map(|(seq, at)| MessageStamp { seq, at });
+    assert_eq!(stamps.map(|stamp| mirror.machine.never_sent("", stamp)), [true, false, false, true]);
+}
+
+#[test]
+fn a_standby_without_a_message_since_the_last_contact_contradicts_its_lease() {
+    let mut origin = origin(0);
+    write(&mut origin, each_second(0, 2));
+    register(&mut origin);
+    write(&mut origin, each_second(2000, 2));
+    delete(&mut origin, 3..=3);
+
+    // A former mirror may lack the earlier ones.
+    let contradicts =
+        [2, 3, 4].map(|last| standby::contradicts_lease(&origin.machine, &origin.view, (None, last), ""));
+
+    assert_eq!(contradicts, [false, false, true]);
+}
+
+#[test]
+fn a_former_origin_trusts_a_successor_whose_last_message_has_one_of_its_own_times() {
+    let mut origin = origin(0);
+    write(&mut origin, each_second(0, 1));
+    register(&mut origin);
+    write(&mut origin, each_second(1000, 3));
+    let at = |millis: i64| Some(NOW.0 + millis * 1_000_000);
+
+    for (last_seq, latest, expected) in [
+        (1, None, false),
+        (3, at(2000), false),
+        (3, at(3000), false),
+        (3, at(1000), true),
+        (3, at(2500), true),
+        (3, None, true),
+    ] {
+        assert_eq!(origin.machine.may_have_unsent("", last_seq, latest), expected, "{last_seq}, {latest:?}");
+    }
+}

@@ -1,0 +1,159 @@
+//! Lets an origin verify any message that it has sent to a standby, even after removing it (broker/design/mirrors.md). Feature
+//! level 5.
+//!
+//! A server that resumes from a snapshot of its memory reuses sequences within one [term](super::terms). Its feeds do not survive
+//! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. It expires when that
+//! record is full, and no later message is sent until the standby has renewed it.
+
+use std::collections::BTreeMap;
+
+use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::MessageStamp;
+use levee_protocol::ids::Seq;
+use levee_protocol::time::Nanos;
+use serde::{Deserialize, Serialize};
+
+use crate::stream::StreamMachine;
+
+/// Writes within this time share a span, so a lease lasts about 16 s under any load.
+const SPAN_TIME: Nanos = Nanos::from_millis(250);
+/// A lease with so many spans has expired. It is due for renewal at half as many.
+const SPANS_MAX: usize = 64;
+
+/// By site. A lease outlasts the registration of its standby, which may have been removed by a late request.
+pub(super) type Leases = BTreeMap<String, Lease>;
+
+/// The writes since the last renewal, in order.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub(super) struct Lease(Vec<Span>);
+
+/// Consecutive sequences and the times of their messages, both as inclusive bounds. Field names are persisted.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+struct Span {
+    seqs: (u64, u64),
+    times: (i64, i64),
+}
+
+impl Span {
+    fn has_time(&self, at: i64) -> bool {
+        (self.times.0..=self.times.1).contains(&at)
+    }
+}
+
+impl Lease {
+    /// The last sequence that it covers, if it has expired.
+    fn end(&self) -> Option<u64> {
+        self.0.get(SPANS_MAX - 1).map(|span| span.seqs.1)
+    }
+
+    fn record(&mut self, next: Span) {
+        match self.0.last_mut() {
+            Some(span) if next.times.1.saturating_sub(span.times.0) < SPAN_TIME.0 => {
+                (span.seqs.1, span.times) = (next.seqs.1, widened(span.times, next.times));
+            }
+            Some(_) | None => self.0.push(next),
+        }
+    }
+
+    /// Whether that sequence was assigned at another time.
+    pub(super) fn excludes(&self, MessageStamp { seq, at }: MessageStamp) -> bool {
+        let span = self.0.iter().find(|Span { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
+        span.is_some_and(|span| !span.has_time(at))
+    }
+}
+
+impl StreamMachine {
+    /// A standby in `site` follows this copy of the store, so all earlier writes are beyond doubt.
+    pub(super) fn renew_lease(&mut self, site: &str) {
+        if self.level >= FeatureLevel::V5 {
+            self.site.edit().leases.entry(site.to_owned()).or_default().0.clear();
+        }
+    }
+
+    /// Gives a lease to each standby that was registered below feature level 5.
+    pub(in crate::stream) fn grant_leases(&mut self) {
+        for standby in self.standbys().clone() {
+            self.site.edit().leases.insert(standby.site, Lease::default());
+        }
+    }
+
+    /// Notes a command that has assigned the sequences after `after_seq`.
+    pub(super) fn record_in_leases(&mut self, after_seq: u64, command: &StreamCommand) {
+        if self.site.standby().is_some() {
+            return;
+        }
+        for lease in self.site.state.leases.values_mut().filter(|lease| lease.end().is_none()) {
+            let last_time = self.messages.last_time.0;
+            let times = message_times(command).unwrap_or((last_time, last_time));
+            lease.record(Span { seqs: (after_seq + 1, self.messages.last), times });
+            self.site.is_dirty = true;
+        }
+    }
+
+    /// Whether a standby in `site` should renew its lease, which it does by registering again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lease_due(&self, site: &str) -> bool {
+        self.level >= FeatureLevel::V5
+            && self.site.state.leases.get(site).is_none_or(|lease| lease.0.len() >= SPANS_MAX / 2)
+    }
+
+    /// The last sequence that the lease of `site` covers, if it has expired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lease_end(&self, site: &str) -> Option<u64> {
+        self.site.state.leases.get(site)?.end()
+    }
+
+    /// Whether a standby in `site` has this message from another copy of the store, as far as its lease shows.
+    pub(crate) fn never_sent(&self, site: &str, stamp: MessageStamp) -> bool {
+        match self.site.state.leases.get(site) {
+            Some(lease) => lease.excludes(stamp) || lease.end().is_some_and(|end| stamp.seq > end),
+            None => self.is_since_contact(site, stamp.seq),
+        }
+    }
+
+    /// Whether this former origin may have a message up to `last_seq` that its successor in `site` never had. `latest` is the time
+    /// of the last message that the successor received, if it knows that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_unsent(&self, site: &str, last_seq: u64, latest: Option<i64>) -> bool {
+        let Some(Seq(newest)) = self.live_before(Seq(last_seq.min(self.messages.last) + 1)) else {
+            return false;
+        };
+        let mut spans = self.site.state.leases.get(site).into_iter().flat_map(|lease| &lease.0);
+        self.is_since_contact(site, newest)
+            && !latest.is_some_and(|at| spans.any(|span| span.seqs.1 >= newest && span.has_time(at)))
+    }
+
+    /// Whether a sequence was assigned after the last recorded contact with a standby in `site`.
+    pub(crate) fn is_since_contact(&self, site: &str, seq: u64) -> bool {
+        if let Some(lease) = self.site.state.leases.get(site) {
+            return lease.0.first().is_some_and(|span| seq >= span.seqs.0);
+        }
+        // That site has never subscribed, but it may have had the origin before. A standby may have replaced the one that it followed.
+        let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
+        self.level >= FeatureLevel::V5
+            && self.site.standby().is_none()
+            && seq > fork.map_or(0, |fork| fork.after_seq)
+    }
+}
+
+/// The earliest and the latest time of a command's messages. A mirror's have those of its origin.
+fn message_times(command: &StreamCommand) -> Option<(i64, i64)> {
+    if let StreamCommand::Publish(block) | StreamCommand::Restore(block) = command
+        && block.is_timed()
+    {
+        // Claims and placeholders have no subject.
+        let messages =
+            (0..block.count()).map(|at| block.record(at)).filter(|record| !record.subject.is_empty());
+        return messages.map(|record| (record.timestamp.0, record.timestamp.0)).reduce(widened);
+    }
+    Some((command.now().0, command.now().0))
+}
+
+/// A block may have an earlier time than the one before it in the log.
+fn widened(one: (i64, i64), other: (i64, i64)) -> (i64, i64) {
+    (one.0.min(other.0), one.1.max(other.1))
+}
