@@ -307,20 +307,20 @@ async fn a_third_site_follows_through_a_switchover_and_keeps_what_another_origin
     sites.others[0].kill()?;
     run(&sites.west, "site switchover --from east --all --yes").await?;
     purge(&west, "b").await?;
-    west.fill("b", [4]).await?;
+    west.fill("b", 4..=40).await?;
     east.equals(&west).await?;
 
     sites.others[0].restart().await?;
 
-    assert_eq!(north.equals(&west).await?, [1, 2, 4]);
+    north.equals(&west).await?;
 
     sites.east.kill()?;
     purge(&west, "b").await?;
     let report = run(&sites.others[0], "site rejoin --from west --all --yes").await?;
 
-    ensure!(report.contains("1 message diverged after sequence 2; west may have had"), "{report}");
+    ensure!(report.contains("37 messages diverged after sequence 2; west may have had"), "{report}");
     has(&north, &[1, 2]).await?;
-    has(&Stream::named(&north.client, "O_DIVERGED_2"), &[4]).await
+    has(&Stream::named(&north.client, "O_DIVERGED_2"), &Vec::from_iter(4..=40)).await
 }
 
 #[tokio::test]

@@ -157,7 +157,9 @@ async fn divergence(
         let diverged = own.terms.divergence(&theirs.terms, seq);
         let shared = diverged.unwrap_or(seq);
         if Box::pin(leases::is_in_doubt(cx, local, site, (rejoin, shared))).await? {
-            return Ok(Box::pin(unproven_after(cx, &local.stream, site, shared)).await?.or(Some(shared)));
+            return Ok(Box::pin(unproven_after(cx, &local.stream, (site, true), shared))
+                .await?
+                .or(Some(shared)));
         }
         return Ok(diverged);
     }
@@ -176,15 +178,15 @@ async fn divergence(
     if is_verified {
         return Ok(None);
     }
-    Box::pin(unproven_after(cx, &local.stream, site, common_seq)).await
+    Box::pin(unproven_after(cx, &local.stream, (site, has_theirs), common_seq)).await
 }
 
-/// Without terms, only a message that both sites have proves that they agree up to it. Returns the last of those, or 0, if this site
-/// has later ones up to `common_seq`.
+/// Where terms do not, only a message that both sites have proves that they agree up to it. Returns the last of those, or 0, if this site
+/// has later ones up to `common_seq`. A site that is not known to report [`Witnesses`] is asked for each message.
 async fn unproven_after(
     cx: &Context<'_>,
     name: &str,
-    site: &str,
+    (site, has_witnesses): (&str, bool),
     common_seq: u64,
 ) -> Result<Option<u64>, ApiError> {
     let mut last = common_seq;
@@ -199,11 +201,17 @@ async fn unproven_after(
             request_at(&cx.jetstream.server, at, (Endpoint::SiteInfo, name), &around).await?;
         let (get, request) = ((Endpoint::MessageGet, name), GetRequest { seq, ..GetRequest::default() });
         if theirs.latest == Some(time)
-            || time_of(request_at(&cx.jetstream.server, at, get, &request).await)? == Some(time)
+            || theirs.at_or_before == Some((seq, time))
+            || (!has_witnesses
+                && time_of(request_at(&cx.jetstream.server, at, get, &request).await)? == Some(time))
         {
             return Ok(has_unproven.then_some(seq));
         }
         last = seq.saturating_sub(1);
+        if has_witnesses {
+            // Each step is a round trip between the sites, so it skips all that the other has removed.
+            last = last.min(theirs.at_or_before.map_or(0, |(seq, _)| seq));
+        }
     }
     Ok(Some(0))
 }
