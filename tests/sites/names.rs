@@ -186,10 +186,12 @@ async fn a_rejoin_keeps_what_an_older_disk_has_stored_below_the_fork() -> Result
 
     run(&sites.east, "site rejoin --from west --all --yes").await?;
 
-    for (east, west) in &pairs {
+    // After the purge, nothing shows that east had not gone back further, from a snapshot of its memory.
+    for ((east, west), expected) in pairs.iter().zip([&["13"][..], &["1", "2", "13"]]) {
         east.equals(west).await?;
-        let diverged = Stream::named(&east.client, &format!("{}_DIVERGED_1", east.name)).holds(1).await?;
-        assert_eq!(&diverged[0].payload[..], b"13");
+        let diverged = Stream::named(&east.client, &format!("{}_DIVERGED_1", east.name));
+        let messages = diverged.holds(expected.len() as u64).await?;
+        assert_eq!(messages.into_iter().map(|one| one.payload).collect::<Vec<_>>(), expected);
     }
     Ok(())
 }
