@@ -94,7 +94,7 @@ impl Witnesses {
         let stamp = |seq: Seq| Some((seq.0, time_of(seq, view)?.0));
         let last = machine.last_seq().0;
         Self {
-            at_or_before: machine.live_before(Seq(seq.min(last) + 1)).and_then(stamp),
+            at_or_before: machine.live_through(seq).and_then(stamp),
             at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
             latest: machine.inherited_time(seq),
         }

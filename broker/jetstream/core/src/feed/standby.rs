@@ -137,7 +137,7 @@ pub fn contradicts_lease(
 ) -> bool {
     let is_shared =
         |MessageStamp { seq, at }| origin.is_live(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at));
-    let own_newest = origin.live_before(Seq(last_seq.min(origin.last_seq().0) + 1));
+    let own_newest = origin.live_through(last_seq);
     let lacked = own_newest.filter(|own| newest.is_none_or(|newest| newest.seq < own.0));
     newest.is_some_and(|newest| origin.never_sent(site, newest) && !is_shared(newest))
         || lacked.is_some_and(|seq| origin.is_since_contact(site, seq.0))

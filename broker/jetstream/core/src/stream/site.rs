@@ -345,6 +345,11 @@ impl StreamMachine {
         self.messages.is_live(before).then_some(Seq(before))
     }
 
+    /// The last live message up to `seq`, which may be beyond the stream's end.
+    pub(crate) fn live_through(&self, seq: u64) -> Option<Seq> {
+        self.live_before(Seq(seq.min(self.messages.last) + 1))
+    }
+
     /// The runs of live messages within `first..=last`, in order.
     pub fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
         let messages = &self.messages;

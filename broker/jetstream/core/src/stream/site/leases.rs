@@ -119,7 +119,7 @@ impl StreamMachine {
     #[doc(hidden)]
     #[must_use]
     pub fn may_have_unsent(&self, site: &str, last_seq: u64, latest: Option<i64>) -> bool {
-        let Some(Seq(newest)) = self.live_before(Seq(last_seq.min(self.messages.last) + 1)) else {
+        let Some(Seq(newest)) = self.live_through(last_seq) else {
             return false;
         };
         let mut spans = self.site.state.leases.get(site).into_iter().flat_map(|lease| &lease.0);
