@@ -34,7 +34,7 @@ pub(super) async fn check_history(
     server: &Server,
     replica: &Replica,
     (standby, last_term): (&StandbyPosition, i64),
-    site: &str,
+    remote: &RemoteStream,
 ) -> Result<(), ApiError> {
     let (is_of_other_term, role) =
         replica.read(|machine, _| (standby::is_of_other_term(machine, standby, last_term), machine.role()));
@@ -50,7 +50,7 @@ pub(super) async fn check_history(
     });
     if rolled_back.is_none()
         && let Some(why) =
-            replica.read(|machine, view| standby::doubt(machine, view, (standby, last_term), site))
+            replica.read(|machine, view| standby::doubt(machine, view, (standby, last_term), remote))
     {
         return Err(ApiError::replication_refused(format_args!(
             "this standby may have diverged from its origin, which {why}; run `levee site rejoin`"
@@ -69,7 +69,7 @@ pub(super) async fn check_history(
     };
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.propose(&command).await.map_err(|error| replica.failed("recording a rollback", &error))?;
-    let name = &replica.assignment().config.name;
+    let (name, site) = (&replica.assignment().config.name, &remote.site);
     tracing::error!(
         "stream '{name}' has lost messages that its standby in site {site} has; a new epoch begins"
     );

@@ -200,7 +200,7 @@ async fn register(
     server.nodes.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
     let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
     if let Some(position) = &subscribe.standby {
-        fencing::check_history(server, replica, (position, subscribe.request.witness), &standby.site).await?;
+        fencing::check_history(server, replica, (position, subscribe.request.witness), standby).await?;
     }
     let command = replica.read(|machine, _| {
         if machine.level() < FeatureLevel::V2 {
@@ -219,7 +219,7 @@ async fn register(
         Ok((!is_known).then(|| SiteCommand::AddStandby(standby.clone())))
     })?;
     let Some(command) = command else {
-        if !leaves && replica.read(|machine, _| machine.lease_end(&standby.site).is_some()) {
+        if !leaves && replica.read(|machine, _| machine.lease_end(standby).is_some()) {
             return renew_lease(server, replica, standby).await;
         }
         return Ok(());
@@ -236,9 +236,7 @@ async fn keep_lease(
     mut progress: watch::Receiver<Progress>,
 ) {
     while progress.changed().await.is_ok() {
-        if replica
-            .read(|machine, _| machine.is_lease_due(&standby.site) && machine.standbys().contains(standby))
-        {
+        if replica.read(|machine, _| machine.is_lease_due(standby) && machine.standbys().contains(standby)) {
             // After a failure, the next report tries again.
             let _ = renew_lease(server, replica, standby).await;
         }

@@ -6,6 +6,7 @@ use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::site::terms::Term;
 use levee_protocol::api::{ApiError, StreamSource};
+use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::{Changes, ConsumerNames, OriginState, SourcePosition, StandbyPosition, Update};
 use levee_protocol::history::History;
 use levee_protocol::ids::ConsumerName;
@@ -22,8 +23,7 @@ const DEFINITIONS_BYTES_MAX: usize = if cfg!(test) { 1 } else { 16 << 20 };
 /// What one standby has been sent of its origin's [journal](crate::stream::site::Journal).
 #[derive(Debug)]
 pub(super) struct ChangeTracker {
-    /// The standby's.
-    site: String,
+    standby: RemoteStream,
     /// The origin's last sequence when the feed began. It may be sent without a lease, which a full disk cannot renew.
     subscribed_at_seq: u64,
     generation: u64,
@@ -52,14 +52,14 @@ impl ChangeTracker {
 
     pub(super) fn new(
         machine: &StreamMachine,
-        site: String,
+        standby: RemoteStream,
         position: &StandbyPosition,
     ) -> Result<Self, ApiError> {
         super::standby::check_position(machine, position)?;
         let journal = machine.journal();
         let has_lineage = position.lineage == Some(machine.lineage());
         Ok(Self {
-            site,
+            standby,
             subscribed_at_seq: machine.last_seq().0,
             generation: journal.generation,
             version: None,
@@ -87,7 +87,7 @@ impl ChangeTracker {
             return Err(ApiError::origin_unreachable("the origin has restarted its feeds"));
         }
         if machine
-            .lease_end(&self.site)
+            .lease_end(&self.standby)
             .is_some_and(|end| update.answer.through > end.max(self.subscribed_at_seq))
         {
             // The standby renews its lease when it subscribes again.
@@ -110,7 +110,7 @@ impl ChangeTracker {
                 && has_schedules
                 && self.unsent.is_empty()
                 && self.version == Some(journal.version);
-            let is_fenced = machine.fenced_by() == Some(&self.site);
+            let is_fenced = machine.fenced_by() == Some(&self.standby.site);
             // A switchover waits for the last changes while clients can not publish.
             let is_urgent =
                 self.cuts.has_backlog(machine) || !self.unsent.is_empty() || (is_fenced && !is_complete);
@@ -169,7 +169,8 @@ impl ChangeTracker {
                 drained_seq,
                 home: machine.home_for_standby(),
                 // A standby passes its origin's configuration on, but delays no acknowledgement.
-                is_zero_loss: machine.role() != Role::Standby && config.sync_site() == Some(&self.site),
+                is_zero_loss: machine.role() != Role::Standby
+                    && config.sync_site() == Some(&self.standby.site),
                 ..OriginState::new(machine.lineage(), config)
             });
             // For a standby that does not get them with each cut. Only now do they match the messages that it has.

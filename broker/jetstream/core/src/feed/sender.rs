@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use levee_protocol::api::ApiError;
+use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::Seq;
-use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
@@ -55,11 +56,11 @@ impl FeedSender {
     /// Starts a feed. A standby must be [registered](StreamMachine::standbys) and be a copy of this stream.
     pub fn new(machine: &StreamMachine, subscribe: Subscribe) -> Result<Self, ApiError> {
         let Subscribe { mut request, window_bytes, standby, .. } = subscribe;
-        let site = request.reader.take().map(|reader| reader.site).unwrap_or_default();
+        let Reader { site, stream, .. } = request.reader.take().unwrap_or_default();
         request.until = 0;
         let standby = match standby {
             Some(position) => {
-                let tracker = ChangeTracker::new(machine, site, &position)?;
+                let tracker = ChangeTracker::new(machine, RemoteStream { site, stream }, &position)?;
                 request = FetchRequest {
                     from: position.last_seq + 1,
                     accepts_compression: request.accepts_compression,

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::OriginClaim;
+use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Changes, Lineage, MessageStamp, Runs, StandbyPosition, Update};
 use levee_protocol::history::Verdict;
@@ -103,7 +104,7 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
     last_term != 0 && differs && check_position(origin, standby).is_ok()
 }
 
-/// Why an origin cannot verify a standby in `site` that it would otherwise accept. The standby might remove messages that the origin
+/// Why an origin cannot verify a standby that it would otherwise accept. The standby might remove messages that the origin
 /// never had, or go on without some that it has.
 #[doc(hidden)]
 #[must_use]
@@ -111,7 +112,7 @@ pub fn doubt(
     origin: &StreamMachine,
     view: &dyn MessageView,
     (standby, last_term): (&StandbyPosition, i64),
-    site: &str,
+    name: &RemoteStream,
 ) -> Option<&'static str> {
     // A standby without terms may have copied its messages as an ordinary mirror.
     if last_term == 0 || check_position(origin, standby).is_err() {
@@ -122,25 +123,25 @@ pub fn doubt(
     {
         return Some("has changed its leader too often since to tell");
     }
-    contradicts_lease(origin, view, (standby.newest, standby.last_seq), site)
+    contradicts_lease(origin, view, (standby.newest, standby.last_seq), name)
         .then_some("has no record of sending its latest sequences")
 }
 
-/// Whether the lease of `site` rules out that `newest` is a standby's last message up to `last_seq`.
+/// Whether a standby's lease rules out that `newest` is its last message up to `last_seq`.
 #[doc(hidden)]
 #[must_use]
 pub fn contradicts_lease(
     origin: &StreamMachine,
     view: &dyn MessageView,
     (newest, last_seq): (Option<MessageStamp>, u64),
-    site: &str,
+    name: &RemoteStream,
 ) -> bool {
     let is_shared =
         |MessageStamp { seq, at }| origin.is_live(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at));
     let own_newest = origin.live_through(last_seq);
     let lacked = own_newest.filter(|own| newest.is_none_or(|newest| newest.seq < own.0));
-    newest.is_some_and(|newest| origin.never_sent(site, newest) && !is_shared(newest))
-        || lacked.is_some_and(|seq| origin.is_since_contact(site, seq.0))
+    newest.is_some_and(|newest| origin.never_sent(name, newest) && !is_shared(newest))
+        || lacked.is_some_and(|seq| origin.is_since_contact(name, seq.0))
 }
 
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message

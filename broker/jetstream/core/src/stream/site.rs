@@ -70,7 +70,7 @@ use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 pub use self::late::LateArrivals;
 use self::late::LateSeqs;
-use self::leases::Leases;
+use self::leases::Lease;
 use self::pauses::Pauses;
 use self::role::{FencedBy, RoleState};
 use super::state::Settings;
@@ -112,7 +112,7 @@ struct SiteState {
     terms: Terms,
     /// The Raft term of the last of them, if this group began it.
     raft_term: Option<u64>,
-    leases: Leases,
+    leases: Vec<Lease>,
 }
 
 impl Site {

@@ -5,6 +5,7 @@ use levee_broker_core::feed::standby;
 use levee_meta::remote_request::request_at;
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::MessageStamp;
 use levee_replica::stream::Replica;
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::api::context::Context;
 use crate::api::site::rejoin::WitnessRequest;
 
-/// A body of `INFO` that has a stream check another site's copy against that site's lease.
+/// A body of `INFO` that has a stream check another site's copy against its lease.
 #[derive(Deserialize, Serialize)]
 pub(super) struct LeaseRequest {
-    lease_of: String,
+    lease_of: RemoteStream,
     /// Whether that site has taken over.
     is_successor: bool,
     last_seq: u64,
@@ -52,13 +53,14 @@ pub(super) async fn is_in_doubt(
     let (jetstream, there) = (&cx.jetstream, (site, cx.account));
     let (info, around) =
         ((Endpoint::SiteInfo, local.stream.as_str()), WitnessRequest { witnesses_around: last_seq });
+    let copy_in = |site: &str| RemoteStream { site: site.to_owned(), stream: local.stream.clone() };
     let report: LeaseReport = if local.role == Role::Standby {
         // Only the origin that it has followed has its lease.
         if local.site != site {
             return Ok(true);
         }
         let witnesses = jetstream.local_api.request(cx.account, info, &around).await?;
-        let lease_of = jetstream.nodes.domain().to_owned();
+        let lease_of = copy_in(jetstream.nodes.domain());
         let request = LeaseRequest { lease_of, is_successor: false, last_seq, witnesses };
         request_at(&jetstream.server, there, info, &request).await?
     } else {
@@ -67,7 +69,7 @@ pub(super) async fn is_in_doubt(
         if witnesses.latest.is_none() && (rejoin == Rejoin::InPlace || local.sync_site == site) {
             return Ok(false);
         }
-        let request = LeaseRequest { lease_of: site.to_owned(), is_successor: true, last_seq, witnesses };
+        let request = LeaseRequest { lease_of: copy_in(site), is_successor: true, last_seq, witnesses };
         jetstream.local_api.request(cx.account, info, &request).await?
     };
     Ok(report.is_in_doubt)

@@ -4,9 +4,12 @@ use levee_protocol::api::StreamSource;
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feed::{MessageStamp, StandbyPosition};
 use levee_protocol::record::RecordRef;
+use levee_protocol::topic::partition_name;
 
 use super::*;
 use crate::mirror::copier::{ABSENT, mirroring};
+
+const STANDBY: RemoteStream = RemoteStream { site: String::new(), stream: String::new() };
 
 /// Stores a message at each of these milliseconds, all in one Raft term.
 fn write(origin: &mut Bench, times: impl Iterator<Item = i64>) {
@@ -26,7 +29,7 @@ fn each_second(from: i64, count: i64) -> impl Iterator<Item = i64> {
 }
 
 fn register(origin: &mut Bench) {
-    site(origin, SiteCommand::AddStandby(RemoteStream::default()));
+    site(origin, SiteCommand::AddStandby(STANDBY));
 }
 
 /// Whether the origin stops the standby, after it has removed all its messages and restarted.
@@ -37,7 +40,7 @@ fn is_stopped(origin: &mut Bench, copy: &Bench) -> bool {
     let (restarted, newest) = (origin.loaded(), standby::newest(&copy.machine, &copy.view));
     let position = StandbyPosition { newest, ..standby::position(&copy.machine, Runs::default()) };
     standby::is_rolled_back(&restarted, &origin.view, &position)
-        || standby::doubt(&restarted, &origin.view, (&position, standby::last_term(&copy.machine)), "")
+        || standby::doubt(&restarted, &origin.view, (&position, standby::last_term(&copy.machine)), &STANDBY)
             .is_some()
 }
 
@@ -70,7 +73,7 @@ fn a_feed_without_renewals_ends_before_its_standby_has_a_message_in_doubt() {
     let (mut origin, mut copy) = (origin(0), empty_standby());
     let mut sender = follow(&origin, &mut copy);
     for millis in each_second(0, 64) {
-        assert_eq!(origin.machine.is_lease_due(""), millis >= 32_000);
+        assert_eq!(origin.machine.is_lease_due(&STANDBY), millis >= 32_000);
         write(&mut origin, [millis].into_iter());
         assert_eq!(drain(&mut sender, &origin, &mut copy, &Bench::default(), NOW), 1);
     }
@@ -99,7 +102,7 @@ fn neither_writes_out_of_order_nor_a_late_deregistration_stop_a_standby() {
         write(&mut origin, times.into_iter().take(copied));
         follow(&origin, &mut copy);
 
-        site(&mut origin, SiteCommand::RemoveStandby(RemoteStream::default()));
+        site(&mut origin, SiteCommand::RemoveStandby(STANDBY));
         write(&mut origin, times.into_iter().skip(copied));
 
         assert!(!is_stopped(&mut origin, &copy), "after {copied} messages");
@@ -113,12 +116,12 @@ fn a_lease_begins_with_feature_level_5() {
     configure(&mut origin, config(), NOW);
     register(&mut origin);
     write(&mut origin, each_second(0, 100));
-    assert_eq!((origin.machine.lease_end(""), origin.machine.is_lease_due("")), (None, false));
+    assert_eq!((origin.machine.lease_end(&STANDBY), origin.machine.is_lease_due(&STANDBY)), (None, false));
 
     origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
     write(&mut origin, each_second(100_000, 100));
 
-    assert_eq!(origin.loaded().lease_end(""), Some(164));
+    assert_eq!(origin.loaded().lease_end(&STANDBY), Some(164));
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn the_lease_of_a_mirrors_standby_has_the_times_of_the_copied_messages() {
     mirror.machine.apply_in_term((9, 1), &StreamCommand::Publish(block.finish(NOW)), &mirror.view).unwrap();
 
     let stamps = [(1, 19), (1, 20), (2, 30), (2, 31)].map(|(seq, at)| MessageStamp { seq, at });
-    assert_eq!(stamps.map(|stamp| mirror.machine.never_sent("", stamp)), [true, false, false, true]);
+    assert_eq!(stamps.map(|stamp| mirror.machine.never_sent(&STANDBY, stamp)), [true, false, false, true]);
 }
 
 #[test]
@@ -149,8 +152,8 @@ fn a_standby_without_a_message_since_the_last_contact_contradicts_its_lease() {
     delete(&mut origin, 3..=3);
 
     // A former mirror may lack the earlier ones.
-    let contradicts =
-        [2, 3, 4].map(|last| standby::contradicts_lease(&origin.machine, &origin.view, (None, last), ""));
+    let contradicts = [2, 3, 4]
+        .map(|last| standby::contradicts_lease(&origin.machine, &origin.view, (None, last), &STANDBY));
 
     assert_eq!(contradicts, [false, false, true]);
 }
@@ -171,6 +174,40 @@ fn a_former_origin_trusts_a_successor_whose_last_message_has_one_of_its_own_time
         (3, at(2500), true),
         (3, None, true),
     ] {
-        assert_eq!(origin.machine.may_have_unsent("", last_seq, latest), expected, "{last_seq}, {latest:?}");
+        assert_eq!(
+            origin.machine.may_have_unsent(&STANDBY, last_seq, latest),
+            expected,
+            "{last_seq}, {latest:?}"
+        );
     }
+}
+
+#[test]
+fn a_renewal_concerns_one_standby_also_when_that_has_become_a_partition() {
+    let [first, second, partition] = ["S".to_owned(), "T".to_owned(), partition_name("S", 0)]
+        .map(|stream| RemoteStream { site: "west".into(), stream });
+    let (mut origin, lost) = (stream(config(), NOW), MessageStamp { seq: 1, at: NOW.0 + 1 });
+    site(&mut origin, SiteCommand::AddStandby(first.clone()));
+    write(&mut origin, each_second(0, 1));
+
+    site(&mut origin, SiteCommand::AddStandby(second));
+
+    for standby in [&first, &partition] {
+        assert!(origin.machine.never_sent(standby, lost));
+        assert!(!origin.machine.never_sent(standby, MessageStamp { at: NOW.0, ..lost }));
+    }
+}
+
+#[test]
+fn a_new_standby_ends_the_leases_of_those_that_have_left_its_site() {
+    let standbys = [("north", "S"), ("west", "S"), ("west", "T")]
+        .map(|(site, stream)| RemoteStream { site: site.into(), stream: stream.into() });
+    let mut origin = stream(config(), NOW);
+
+    for standby in &standbys {
+        site(&mut origin, SiteCommand::AddStandby(standby.clone()));
+        site(&mut origin, SiteCommand::RemoveStandby(standby.clone()));
+    }
+
+    assert_eq!(standbys.map(|standby| origin.machine.is_lease_due(&standby)), [false, true, false]);
 }

@@ -5,15 +5,16 @@
 //! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. It expires when that
 //! record is full, and no later message is sent until the standby has renewed it.
 
-use std::collections::BTreeMap;
-
 use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Nanos;
+use levee_protocol::topic::split_partition_name;
 use serde::{Deserialize, Serialize};
 
+use super::SiteState;
 use crate::stream::StreamMachine;
 
 /// Writes within this time share a span, so a lease lasts about 16 s under any load.
@@ -21,12 +22,13 @@ const SPAN_TIME: Nanos = Nanos::from_millis(250);
 /// A lease with so many spans has expired. It is due for renewal at half as many.
 const SPANS_MAX: usize = 64;
 
-/// By site. A lease outlasts the registration of its standby, which may have been removed by a late request.
-pub(super) type Leases = BTreeMap<String, Lease>;
-
-/// The writes since the last renewal, in order.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-pub(super) struct Lease(Vec<Span>);
+/// It outlasts the registration of its standby, which may have been removed by a late request. Field names are persisted.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(super) struct Lease {
+    standby: RemoteStream,
+    /// Those since the last renewal, in order.
+    writes: Vec<Span>,
+}
 
 /// Consecutive sequences and the times of their messages, both as inclusive bounds. Field names are persisted.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
@@ -42,39 +44,53 @@ impl Span {
 }
 
 impl Lease {
+    pub(super) fn is_of(&self, standby: &RemoteStream) -> bool {
+        self.standby.site == standby.site && first_name(&self.standby.stream) == first_name(&standby.stream)
+    }
+
     /// The last sequence that it covers, if it has expired.
     fn end(&self) -> Option<u64> {
-        self.0.get(SPANS_MAX - 1).map(|span| span.seqs.1)
+        self.writes.get(SPANS_MAX - 1).map(|span| span.seqs.1)
     }
 
     fn record(&mut self, next: Span) {
-        match self.0.last_mut() {
+        match self.writes.last_mut() {
             Some(span) if next.times.1.saturating_sub(span.times.0) < SPAN_TIME.0 => {
                 (span.seqs.1, span.times) = (next.seqs.1, widened(span.times, next.times));
             }
-            Some(_) | None => self.0.push(next),
+            Some(_) | None => self.writes.push(next),
         }
     }
 
     /// Whether that sequence was assigned at another time.
     pub(super) fn excludes(&self, MessageStamp { seq, at }: MessageStamp) -> bool {
-        let span = self.0.iter().find(|Span { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
+        let span = self.writes.iter().find(|Span { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
         span.is_some_and(|span| !span.has_time(at))
     }
 }
 
 impl StreamMachine {
-    /// A standby in `site` follows this copy of the store, so all earlier writes are beyond doubt.
-    pub(super) fn renew_lease(&mut self, site: &str) {
-        if self.level >= FeatureLevel::V5 {
-            self.site.edit().leases.entry(site.to_owned()).or_default().0.clear();
+    fn lease(&self, standby: &RemoteStream) -> Option<&Lease> {
+        self.site.state.leases.iter().find(|lease| lease.is_of(standby))
+    }
+
+    /// The standby follows this copy of the store, so all earlier writes are beyond doubt.
+    pub(super) fn renew_lease(&mut self, standby: &RemoteStream) {
+        let SiteState { leases, standbys, .. } = self.site.edit();
+        if let Some(lease) = leases.iter_mut().find(|lease| lease.is_of(standby)) {
+            return lease.writes.clear();
         }
+        // A new standby replaces those that have left its site, which bounds the number of leases.
+        leases.retain(|lease| {
+            lease.standby.site != standby.site || standbys.iter().any(|one| lease.is_of(one))
+        });
+        leases.push(Lease { standby: standby.clone(), writes: Vec::new() });
     }
 
     /// Gives a lease to each standby that was registered below feature level 5.
     pub(in crate::stream) fn grant_leases(&mut self) {
         for standby in self.standbys().clone() {
-            self.site.edit().leases.insert(standby.site, Lease::default());
+            self.renew_lease(&standby);
         }
     }
 
@@ -83,7 +99,7 @@ impl StreamMachine {
         if self.site.standby().is_some() {
             return;
         }
-        for lease in self.site.state.leases.values_mut().filter(|lease| lease.end().is_none()) {
+        for lease in self.site.state.leases.iter_mut().filter(|lease| lease.end().is_none()) {
             let last_time = self.messages.last_time.0;
             let times = message_times(command).unwrap_or((last_time, last_time));
             lease.record(Span { seqs: (after_seq + 1, self.messages.last), times });
@@ -91,53 +107,58 @@ impl StreamMachine {
         }
     }
 
-    /// Whether a standby in `site` should renew its lease, which it does by registering again.
+    /// Whether a standby should renew its lease, which it does by registering again.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_lease_due(&self, site: &str) -> bool {
+    pub fn is_lease_due(&self, standby: &RemoteStream) -> bool {
         self.level >= FeatureLevel::V5
-            && self.site.state.leases.get(site).is_none_or(|lease| lease.0.len() >= SPANS_MAX / 2)
+            && self.lease(standby).is_none_or(|lease| lease.writes.len() >= SPANS_MAX / 2)
     }
 
-    /// The last sequence that the lease of `site` covers, if it has expired.
+    /// The last sequence that a standby's lease covers, if it has expired.
     #[doc(hidden)]
     #[must_use]
-    pub fn lease_end(&self, site: &str) -> Option<u64> {
-        self.site.state.leases.get(site)?.end()
+    pub fn lease_end(&self, standby: &RemoteStream) -> Option<u64> {
+        self.lease(standby)?.end()
     }
 
-    /// Whether a standby in `site` has this message from another copy of the store, as far as its lease shows.
-    pub(crate) fn never_sent(&self, site: &str, stamp: MessageStamp) -> bool {
-        match self.site.state.leases.get(site) {
+    /// Whether a standby has this message from another copy of the store, as far as its lease shows.
+    pub(crate) fn never_sent(&self, standby: &RemoteStream, stamp: MessageStamp) -> bool {
+        match self.lease(standby) {
             Some(lease) => lease.excludes(stamp) || lease.end().is_some_and(|end| stamp.seq > end),
-            None => self.is_since_contact(site, stamp.seq),
+            None => self.is_since_contact(standby, stamp.seq),
         }
     }
 
-    /// Whether this former origin may have a message up to `last_seq` that its successor in `site` never had. `latest` is the time
+    /// Whether this former origin may have a message up to `last_seq` that its promoted `standby` never had. `latest` is the time
     /// of the last message that the successor received, if it knows that.
     #[doc(hidden)]
     #[must_use]
-    pub fn may_have_unsent(&self, site: &str, last_seq: u64, latest: Option<i64>) -> bool {
+    pub fn may_have_unsent(&self, standby: &RemoteStream, last_seq: u64, latest: Option<i64>) -> bool {
         let Some(Seq(newest)) = self.live_through(last_seq) else {
             return false;
         };
-        let mut spans = self.site.state.leases.get(site).into_iter().flat_map(|lease| &lease.0);
-        self.is_since_contact(site, newest)
+        let mut spans = self.lease(standby).into_iter().flat_map(|lease| &lease.writes);
+        self.is_since_contact(standby, newest)
             && !latest.is_some_and(|at| spans.any(|span| span.seqs.1 >= newest && span.has_time(at)))
     }
 
-    /// Whether a sequence was assigned after the last recorded contact with a standby in `site`.
-    pub(crate) fn is_since_contact(&self, site: &str, seq: u64) -> bool {
-        if let Some(lease) = self.site.state.leases.get(site) {
-            return lease.0.first().is_some_and(|span| seq >= span.seqs.0);
+    /// Whether a sequence was assigned after the last recorded contact with a standby.
+    pub(crate) fn is_since_contact(&self, standby: &RemoteStream, seq: u64) -> bool {
+        if let Some(lease) = self.lease(standby) {
+            return lease.writes.first().is_some_and(|span| seq >= span.seqs.0);
         }
-        // That site has never subscribed, but it may have had the origin before. A standby may have replaced the one that it followed.
+        // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
         let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
         self.level >= FeatureLevel::V5
             && self.site.standby().is_none()
             && seq > fork.map_or(0, |fork| fork.after_seq)
     }
+}
+
+/// A stream that is partitioned later becomes its partition 0.
+fn first_name(stream: &str) -> &str {
+    split_partition_name(stream).filter(|(_, index)| *index == 0).map_or(stream, |(whole, _)| whole)
 }
 
 /// The earliest and the latest time of a command's messages. A mirror's have those of its origin.

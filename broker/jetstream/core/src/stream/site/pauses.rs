@@ -71,7 +71,7 @@ impl StreamMachine {
     /// Whether this origin certainly never stored that message, whatever it has removed since.
     pub(crate) fn never_stored(&self, stamp: MessageStamp) -> bool {
         self.site.pauses.exclude(stamp.seq, stamp.at)
-            || self.site.state.leases.values().any(|lease| lease.excludes(stamp))
+            || self.site.state.leases.iter().any(|lease| lease.excludes(stamp))
     }
 }
 

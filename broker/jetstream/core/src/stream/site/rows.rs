@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cut::{Deferred, PendingCut};
 use super::erasures::ErasureLog;
-use super::leases::Leases;
+use super::leases::Lease;
 use super::role::{FencedBy, RoleState, Standby};
 use super::{LateArrivals, Site, SiteState};
 use crate::rows::{RowKind, StateRow};
@@ -55,8 +55,8 @@ struct SiteRow {
     raft_term: Option<u64>,
     #[serde(skip_serializing_if = "Terms::is_empty")]
     terms: Terms,
-    #[serde(skip_serializing_if = "Leases::is_empty")]
-    leases: Leases,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    standby_leases: Vec<Lease>,
 }
 
 impl Site {
@@ -111,7 +111,7 @@ impl Site {
             inherited: state.inherited,
             terms: state.terms,
             raft_term: state.raft_term,
-            leases: state.leases,
+            standby_leases: state.leases,
             ..of_role
         };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
@@ -133,7 +133,7 @@ impl Site {
             inherited: row.inherited,
             terms: row.terms,
             raft_term: row.raft_term,
-            leases: row.leases,
+            leases: row.standby_leases,
         };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),

@@ -50,7 +50,9 @@ impl StreamMachine {
             SiteCommand::FenceConfirmed(_) | SiteCommand::RolledBack(_) | SiteCommand::RolledBackTo(_) => {}
             SiteCommand::AddStandby(standby) => {
                 self.site.edit().standbys.insert(standby.clone());
-                self.renew_lease(&standby.site);
+                if self.level >= FeatureLevel::V5 {
+                    self.renew_lease(standby);
+                }
             }
             SiteCommand::RemoveStandby(standby) => {
                 self.site.edit().standbys.remove(standby);
@@ -156,9 +158,11 @@ impl StreamMachine {
                     old.set_partition_count(new.partition_count());
                 }
                 let (lineage, erasures) = (Some(self.lineage()), self.site.state.erasures.clone());
-                // Standbys in third sites go on following this stream.
+                // The other standbys go on following this stream.
                 let mut leases = std::mem::take(&mut self.site.state.leases);
-                leases.retain(|site, _| Some(site.as_str()) != new.standby_of());
+                let site = new.standby_of().unwrap_or_default().to_owned();
+                let successor = RemoteStream { site, stream: new.name.clone() };
+                leases.retain(|lease| !lease.is_of(&successor));
                 let kept = SiteState {
                     leases,
                     lineage,
