@@ -107,7 +107,7 @@ struct SiteState {
     late: Vec<LateArrivals>,
     /// The transactions at the beginning of the present history, if that aborted the open ones.
     aborted: Option<TransactionSummary>,
-    /// The point of a promotion that may have lost writes, and the time of the last message that had arrived by then.
+    /// The point of the last promotion, and the time of the last message that had arrived by then.
     inherited: Option<(u64, i64)>,
     terms: Terms,
     /// The Raft term of the last of them, if this group began it.

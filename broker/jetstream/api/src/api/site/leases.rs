@@ -1,6 +1,6 @@
 //! How a rejoin consults a standby's lease. Equal terms do not rule out a snapshot of a server's memory (broker/design/mirrors.md).
 
-use levee_broker_core::feed::rejoin::{Rejoin, Witnesses};
+use levee_broker_core::feed::rejoin::Witnesses;
 use levee_broker_core::feed::standby;
 use levee_meta::remote_request::request_at;
 use levee_protocol::api::site::{Replication, Role};
@@ -48,7 +48,7 @@ pub(super) async fn is_in_doubt(
     cx: &Context<'_>,
     local: &Replication,
     site: &str,
-    (rejoin, last_seq): (Rejoin, u64),
+    last_seq: u64,
 ) -> Result<bool, ApiError> {
     let (jetstream, there) = (&cx.jetstream, (site, cx.account));
     let (info, around) =
@@ -65,10 +65,6 @@ pub(super) async fn is_in_doubt(
         request_at(&jetstream.server, there, info, &request).await?
     } else {
         let witnesses: Witnesses = request_at(&jetstream.server, there, info, &around).await?;
-        // A switchover and a promotion in zero-loss mode record no time, because they lose nothing.
-        if witnesses.latest.is_none() && (rejoin == Rejoin::InPlace || local.sync_site == site) {
-            return Ok(false);
-        }
         let request = LeaseRequest { lease_of: copy_in(site), is_successor: true, last_seq, witnesses };
         jetstream.local_api.request(cx.account, info, &request).await?
     };

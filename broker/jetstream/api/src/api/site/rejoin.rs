@@ -156,7 +156,7 @@ async fn divergence(
     if has_own && has_theirs {
         let diverged = own.terms.divergence(&theirs.terms, seq);
         let shared = diverged.unwrap_or(seq);
-        if Box::pin(leases::is_in_doubt(cx, local, site, (rejoin, shared))).await? {
+        if Box::pin(leases::is_in_doubt(cx, local, site, shared)).await? {
             return Ok(Box::pin(unproven_after(cx, &local.stream, (site, true), shared))
                 .await?
                 .or(Some(shared)));

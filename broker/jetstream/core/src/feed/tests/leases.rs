@@ -211,3 +211,21 @@ fn a_new_standby_ends_the_leases_of_those_that_have_left_its_site() {
 
     assert_eq!(standbys.map(|standby| origin.machine.is_lease_due(&standby)), [false, true, false]);
 }
+
+#[test]
+fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor() {
+    let ([mut former, mut resumed], mut copy) = ([origin(0), origin(0)], empty_standby());
+    write(&mut former, each_second(500, 3));
+    write(&mut resumed, each_second(0, 3));
+    let identity = former.machine.lineage().identity;
+    site(&mut former, SiteCommand::Fence(Fence { site: STANDBY.site, identity, epoch: 1, planned: true }));
+    follow(&former, &mut copy);
+    promote(&mut copy);
+    assert!(copy.machine.lineage().promotions[0].is_lossless);
+    delete(&mut copy, 1..=3);
+
+    let latest = rejoin::Witnesses::around(&copy.machine, &copy.view, 3).latest;
+
+    let doubts = [former, resumed].map(|origin| origin.machine.may_have_unsent(&STANDBY, 3, latest));
+    assert_eq!(doubts, [false, true]);
+}

@@ -211,8 +211,8 @@ impl StreamMachine {
                 (false, true) => Succession::Lossless,
                 (false, false) => Succession::Lossy,
             };
-            let may_differ = self.level >= FeatureLevel::V5 && site.is_some() && !is_whole;
-            let inherited = may_differ.then(|| (self.promotion_point(), self.messages.last_time.0));
+            let inherits = self.level >= FeatureLevel::V5 && site.is_some();
+            let inherited = inherits.then(|| (self.promotion_point(), self.messages.last_time.0));
             let state = self.site.edit();
             state.inherited = inherited;
             state.unfenced = origin
