@@ -1,7 +1,5 @@
 //! East changes between two copies of its store. Its standbys, backups and readers notice that, whatever messages remain.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::lead;
 use levee_tests::ports::Port;
@@ -30,10 +28,8 @@ async fn has(stream: &Stream, numbers: &[u64]) -> Result<()> {
 
 /// Publishes until a lease that is not renewed has expired.
 async fn outlast_lease(origin: &Stream, first: u64) -> Result<()> {
-    for number in first..first + 66 {
+    for number in first..first + 260 {
         origin.fill("a", [number]).await?;
-        // Writes that are closer together count as one.
-        tokio::time::sleep(Duration::from_millis(250)).await;
     }
     Ok(())
 }
@@ -270,10 +266,10 @@ async fn restarts_of_the_origin_during_an_outage_stop_no_standby() -> Result<()>
 async fn a_standby_is_verified_after_more_writes_than_its_lease_records() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
     let (east, west) = protected(&sites, "O").await?;
-    outlast_lease(&east, 100).await?;
+    outlast_lease(&east, 1000).await?;
     west.equals(&east).await?;
     sites.west.kill()?;
-    outlast_lease(&east, 200).await?;
+    outlast_lease(&east, 2000).await?;
     purge(&east, "a").await?;
     east.fill("b", [300]).await?;
     sites.east.copy_store().await?;

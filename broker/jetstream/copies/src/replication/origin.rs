@@ -20,7 +20,7 @@ use levee_raft::ProposeError;
 use levee_replica::stream::ingest::StandbySeqs;
 use levee_replica::stream::{LeaderHandle, Replica};
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::mirror::origin::{accept_reader, respond_with_terms, track_reader};
 use crate::replication::{Replicator, fencing, tunnel};
@@ -170,12 +170,18 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
         Ok(sender) => sender.sharing(&replicator.shared.copy_budget),
         Err(error) => return error.into(),
     };
+    let renewed = Notify::new();
     let reports = async {
         match position {
             Some(position) => {
                 let confirmations = confirm(led, standby.clone(), position, ends.progress.clone());
-                let renewals =
-                    keep_lease(&replicator.host.server, &led.replica, &standby, ends.progress.clone());
+                let renewals = keep_lease(
+                    &replicator.host.server,
+                    &led.replica,
+                    &standby,
+                    ends.progress.clone(),
+                    &renewed,
+                );
                 futures::future::join(confirmations, renewals).await.0
             }
             None => settle(&replicator.host.server, led, request, ends.progress.clone()).await,
@@ -185,7 +191,7 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     tokio::select! {
         biased;
         ended = reports => ended,
-        ended = send_updates(&replicator.host.server, led, sender, ends) => ended,
+        ended = send_updates(&replicator.host.server, led, sender, ends, &renewed) => ended,
         () = displaced(led, &name) => Ended::NotLeader,
     }
 }
@@ -234,11 +240,13 @@ async fn keep_lease(
     replica: &Replica,
     standby: &RemoteStream,
     mut progress: watch::Receiver<Progress>,
+    renewed: &Notify,
 ) {
     while progress.changed().await.is_ok() {
         if replica.read(|machine, _| machine.is_lease_due(standby) && machine.standbys().contains(standby)) {
             // After a failure, the next report tries again.
             let _ = renew_lease(server, replica, standby).await;
+            renewed.notify_one();
         }
     }
 }
@@ -252,7 +260,13 @@ async fn renew_lease(server: &Server, replica: &Replica, standby: &RemoteStream)
     }
 }
 
-async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSender, ends: &Ends) -> Ended {
+async fn send_updates(
+    server: &Server,
+    led: &LeaderHandle,
+    mut sender: FeedSender,
+    ends: &Ends,
+    renewed: &Notify,
+) -> Ended {
     let mut progress = ends.progress.clone();
     // Keeps a fetched message cached until it is read.
     let mut _fetch;
@@ -289,6 +303,7 @@ async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSende
             // All are cancel safe.
             Ok(Next::Wait(span)) => tokio::select! {
                 () = moved, if sender.has_credit() => {}
+                () = renewed.notified() => {}
                 changed = progress.changed(), if !sender.has_credit() => match changed {
                     Ok(()) => sender.on_progress(&progress.borrow()),
                     Err(_) => return Ended::Closed,

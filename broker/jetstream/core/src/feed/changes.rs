@@ -75,6 +75,12 @@ impl ChangeTracker {
         })
     }
 
+    /// The last sequence that may be sent, if later ones wait for a renewal of the standby's lease.
+    pub(super) fn lease_limit(&self, machine: &StreamMachine) -> Option<u64> {
+        let limit = machine.lease_end(&self.standby)?.max(self.subscribed_at_seq);
+        (limit < machine.last_seq().0).then_some(limit)
+    }
+
     /// Adds the changes that are due to an update that has its messages.
     pub(super) fn complete(
         &mut self,
@@ -85,13 +91,6 @@ impl ChangeTracker {
         let journal = machine.journal();
         if journal.generation != self.generation {
             return Err(ApiError::origin_unreachable("the origin has restarted its feeds"));
-        }
-        if machine
-            .lease_end(&self.standby)
-            .is_some_and(|end| update.answer.through > end.max(self.subscribed_at_seq))
-        {
-            // The standby renews its lease when it subscribes again.
-            return Err(ApiError::not_available());
         }
         // A new epoch or configuration must arrive before its messages, and after those of an earlier cut.
         let may_send_state = self.cuts.ahead().is_none();

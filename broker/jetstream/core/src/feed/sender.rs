@@ -18,6 +18,8 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// An idle feed sends an empty update this often, and a busy one counts what is pending this often.
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
+/// A feed ends after waiting this long for a renewal of its lease. The standby then subscribes again.
+const RENEWAL_TIMEOUT: Nanos = Nanos::from_secs(10);
 /// The largest window that a reader is granted.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// Entries of the duplicate window that one update covers: 256 KiB, if all their messages are removed.
@@ -120,10 +122,14 @@ impl FeedSender {
         if !self.has_credit() {
             return Ok(Next::Wait(HEARTBEAT));
         }
-        if let Some((tracker, _)) = &mut self.standby
-            && !tracker.cuts.may_advance(machine)?
-        {
-            return Ok(Next::Wait(ChangeTracker::INTERVAL));
+        if let Some((tracker, _)) = &mut self.standby {
+            let awaits_renewal = tracker.lease_limit(machine).is_some_and(|limit| limit < self.request.from);
+            if awaits_renewal && self.sent_at.plus(RENEWAL_TIMEOUT) <= now {
+                return Err(ApiError::not_available());
+            }
+            if awaits_renewal || !tracker.cuts.may_advance(machine)? {
+                return Ok(Next::Wait(ChangeTracker::INTERVAL));
+            }
         }
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
         self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
@@ -179,7 +185,12 @@ impl FeedSender {
         };
         let from = self.request.from;
         let ahead = tracker.cuts.ahead();
-        let ends = machine.ids_from(from).nth(IDS_MAX - 1).map(|id| id.seq).into_iter();
+        let ends = machine
+            .ids_from(from)
+            .nth(IDS_MAX - 1)
+            .map(|id| id.seq)
+            .into_iter()
+            .chain(tracker.lease_limit(machine));
         self.request.until = ends.chain(ahead.as_ref().map(|(_, last)| *last)).min().unwrap_or(0);
         seeded.read(update, machine, view, &self.request)?;
         ahead.iter().for_each(|(retained, _)| retained.complete(update, machine.clock()));

@@ -3,7 +3,7 @@
 use levee_protocol::api::StreamSource;
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feed::{MessageStamp, StandbyPosition};
-use levee_protocol::record::RecordRef;
+use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::topic::partition_name;
 
 use super::*;
@@ -16,12 +16,15 @@ fn write(origin: &mut Bench, times: impl Iterator<Item = i64>) {
     for millis in times {
         let mut block = BlockBuilder::default();
         block.push(b"s", b"", b"x");
-        let block = block.finish(NOW.plus(Nanos(millis * 1_000_000)));
-        let (command, index) = (StreamCommand::Publish(block.clone()), origin.machine.last_seq().0);
-        let outcome = origin.machine.apply_in_term((index, 1), &command, &origin.view).unwrap();
-        origin.view.change(Some(&block), &outcome.changes);
-        origin.checkpoint();
+        store(origin, &block.finish(NOW.plus(Nanos(millis * 1_000_000))));
     }
+}
+
+fn store(origin: &mut Bench, block: &Block) {
+    let (command, index) = (StreamCommand::Publish(block.clone()), origin.machine.last_seq().0);
+    let outcome = origin.machine.apply_in_term((index, 1), &command, &origin.view).unwrap();
+    origin.view.change(Some(block), &outcome.changes);
+    origin.checkpoint();
 }
 
 fn each_second(from: i64, count: i64) -> impl Iterator<Item = i64> {
@@ -47,20 +50,20 @@ fn is_stopped(origin: &mut Bench, copy: &Bench) -> bool {
 #[test]
 fn only_the_resumed_origin_stops_the_standby_whatever_its_clock_does() {
     // The snapshot is from before the standby, from within its lease, or from after that has expired.
-    for (is_protected, shared) in [(false, 2), (true, 2), (true, 100)] {
-        for (lost, resumed_at) in [(1, 200_000), (1, 900_000), (100, 200_000), (100, 900_000)] {
+    for (is_protected, shared) in [(false, 2), (true, 2), (true, 300)] {
+        for (lost, resumed_at) in [(1, 400_000), (1, 900_000), (300, 400_000), (300, 900_000)] {
             let [mut former, mut resumed] = [(); 2].map(|()| {
                 let mut origin = if is_protected { origin(0) } else { stream(config(), NOW) };
                 write(&mut origin, each_second(0, shared));
                 origin
             });
             let mut copy = empty_standby();
-            write(&mut former, each_second(200_001, lost));
+            write(&mut former, each_second(400_001, lost));
             register(&mut former);
             follow(&former, &mut copy);
 
-            write(&mut former, each_second(900_000, 200));
-            write(&mut resumed, each_second(resumed_at, 200));
+            write(&mut former, each_second(900_000, 400));
+            write(&mut resumed, each_second(resumed_at, 400));
 
             let stopped = [&mut former, &mut resumed].map(|origin| is_stopped(origin, &copy));
             assert_eq!(stopped, [false, true], "{:?}", (is_protected, shared, lost, resumed_at));
@@ -69,25 +72,42 @@ fn only_the_resumed_origin_stops_the_standby_whatever_its_clock_does() {
 }
 
 #[test]
-fn a_feed_without_renewals_ends_before_its_standby_has_a_message_in_doubt() {
+fn a_sequence_that_is_reused_a_millisecond_later_stops_the_standby() {
+    let ([mut former, mut resumed], mut copy) = ([origin(0), origin(0)], empty_standby());
+    write(&mut former, [0, 10].into_iter());
+    follow(&former, &mut copy);
+
+    write(&mut former, [20].into_iter());
+    write(&mut resumed, [0, 11, 20].into_iter());
+
+    assert_eq!([&mut former, &mut resumed].map(|origin| is_stopped(origin, &copy)), [false, true]);
+}
+
+#[test]
+fn a_feed_waits_at_the_end_of_its_lease_and_ends_without_a_renewal() {
     let (mut origin, mut copy) = (origin(0), empty_standby());
     let mut sender = follow(&origin, &mut copy);
-    for millis in each_second(0, 64) {
-        assert_eq!(origin.machine.is_lease_due(&STANDBY), millis >= 32_000);
+    let mut sent = |origin: &Bench| drain(&mut sender, origin, &mut copy, &Bench::default(), NOW);
+    for millis in 0..300 {
+        assert_eq!(origin.machine.is_lease_due(&STANDBY), millis >= 128);
         write(&mut origin, [millis].into_iter());
-        assert_eq!(drain(&mut sender, &origin, &mut copy, &Bench::default(), NOW), 1);
     }
+    assert_eq!(sent(&origin), 256);
 
-    write(&mut origin, each_second(64_000, 1));
+    register(&mut origin);
+    assert_eq!(sent(&origin), 44);
 
-    assert_eq!(sender.poll(&origin.machine, &origin.view, NOW).unwrap_err(), ApiError::not_available());
+    write(&mut origin, 300..600);
+    assert_eq!(sent(&origin), 256);
+    let ended = sender.poll(&origin.machine, &origin.view, NOW.plus(Nanos::from_secs(10)));
+    assert_eq!(ended.unwrap_err(), ApiError::not_available());
     assert!(!is_stopped(&mut origin, &copy));
 }
 
 #[test]
 fn a_standby_catches_up_with_an_origin_that_cannot_store_a_renewal() {
     let (mut origin, mut copy) = (origin(0), empty_standby());
-    write(&mut origin, each_second(0, 100));
+    write(&mut origin, each_second(0, 300));
 
     follow(&origin, &mut copy);
 
@@ -115,13 +135,13 @@ fn a_lease_begins_with_feature_level_5() {
     origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
     configure(&mut origin, config(), NOW);
     register(&mut origin);
-    write(&mut origin, each_second(0, 100));
+    write(&mut origin, each_second(0, 300));
     assert_eq!((origin.machine.lease_end(&STANDBY), origin.machine.is_lease_due(&STANDBY)), (None, false));
 
     origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
-    write(&mut origin, each_second(100_000, 100));
+    write(&mut origin, each_second(300_000, 300));
 
-    assert_eq!(origin.loaded().lease_end(&STANDBY), Some(164));
+    assert_eq!(origin.loaded().lease_end(&STANDBY), Some(556));
 }
 
 #[test]
@@ -137,10 +157,10 @@ fn the_lease_of_a_mirrors_standby_has_the_times_of_the_copied_messages() {
         );
     }
 
-    mirror.machine.apply_in_term((9, 1), &StreamCommand::Publish(block.finish(NOW)), &mirror.view).unwrap();
+    store(&mut mirror, &block.finish(NOW));
 
     let stamps = [(1, 19), (1, 20), (2, 30), (2, 31)].map(|(seq, at)| MessageStamp { seq, at });
-    assert_eq!(stamps.map(|stamp| mirror.machine.never_sent(&STANDBY, stamp)), [true, false, false, true]);
+    assert_eq!(stamps.map(|stamp| mirror.loaded().never_sent(&STANDBY, stamp)), [true, false, false, true]);
 }
 
 #[test]

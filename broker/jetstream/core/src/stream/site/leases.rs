@@ -10,34 +10,47 @@ use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
-use levee_protocol::time::Nanos;
 use levee_protocol::topic::split_partition_name;
 use serde::{Deserialize, Serialize};
 
 use super::SiteState;
 use crate::stream::StreamMachine;
 
-/// Writes within this time share a span, so a lease lasts about 16 s under any load.
-const SPAN_TIME: Nanos = Nanos::from_millis(250);
-/// A lease with so many spans has expired. It is due for renewal at half as many.
-const SPANS_MAX: usize = 64;
+/// A lease with so many writes has expired. It is due for renewal at half as many.
+const WRITES_MAX: usize = 256;
 
-/// It outlasts the registration of its standby, which may have been removed by a late request. Field names are persisted.
+/// A lease outlasts the registration of its standby, which may have been removed by a late request. Field names are persisted.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct Lease {
     standby: RemoteStream,
     /// Those since the last renewal, in order.
-    writes: Vec<Span>,
+    writes: Vec<Write>,
 }
 
-/// Consecutive sequences and the times of their messages, both as inclusive bounds. Field names are persisted.
+/// The sequences that one command has assigned, and the times of their messages, both as inclusive bounds.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
-struct Span {
+#[serde(from = "StoredWrite", into = "StoredWrite")]
+struct Write {
     seqs: (u64, u64),
     times: (i64, i64),
 }
 
-impl Span {
+/// Each upper bound is relative to its lower one, to keep checkpoints small.
+type StoredWrite = (u64, u64, i64, i64);
+
+impl From<Write> for StoredWrite {
+    fn from(Write { seqs, times }: Write) -> Self {
+        (seqs.0, seqs.1.wrapping_sub(seqs.0), times.0, times.1.wrapping_sub(times.0))
+    }
+}
+
+impl From<StoredWrite> for Write {
+    fn from((seq, more, at, span): StoredWrite) -> Self {
+        Self { seqs: (seq, seq.wrapping_add(more)), times: (at, at.wrapping_add(span)) }
+    }
+}
+
+impl Write {
     fn has_time(&self, at: i64) -> bool {
         (self.times.0..=self.times.1).contains(&at)
     }
@@ -50,22 +63,13 @@ impl Lease {
 
     /// The last sequence that it covers, if it has expired.
     fn end(&self) -> Option<u64> {
-        self.writes.get(SPANS_MAX - 1).map(|span| span.seqs.1)
-    }
-
-    fn record(&mut self, next: Span) {
-        match self.writes.last_mut() {
-            Some(span) if next.times.1.saturating_sub(span.times.0) < SPAN_TIME.0 => {
-                (span.seqs.1, span.times) = (next.seqs.1, widened(span.times, next.times));
-            }
-            Some(_) | None => self.writes.push(next),
-        }
+        self.writes.get(WRITES_MAX - 1).map(|write| write.seqs.1)
     }
 
     /// Whether that sequence was assigned at another time.
     pub(super) fn excludes(&self, MessageStamp { seq, at }: MessageStamp) -> bool {
-        let span = self.writes.iter().find(|Span { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
-        span.is_some_and(|span| !span.has_time(at))
+        let write = self.writes.iter().find(|Write { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
+        write.is_some_and(|write| !write.has_time(at))
     }
 }
 
@@ -102,7 +106,7 @@ impl StreamMachine {
         for lease in self.site.state.leases.iter_mut().filter(|lease| lease.end().is_none()) {
             let last_time = self.messages.last_time.0;
             let times = message_times(command).unwrap_or((last_time, last_time));
-            lease.record(Span { seqs: (after_seq + 1, self.messages.last), times });
+            lease.writes.push(Write { seqs: (after_seq + 1, self.messages.last), times });
             self.site.is_dirty = true;
         }
     }
@@ -112,7 +116,7 @@ impl StreamMachine {
     #[must_use]
     pub fn is_lease_due(&self, standby: &RemoteStream) -> bool {
         self.level >= FeatureLevel::V5
-            && self.lease(standby).is_none_or(|lease| lease.writes.len() >= SPANS_MAX / 2)
+            && self.lease(standby).is_none_or(|lease| lease.writes.len() >= WRITES_MAX / 2)
     }
 
     /// The last sequence that a standby's lease covers, if it has expired.
@@ -138,15 +142,15 @@ impl StreamMachine {
         let Some(Seq(newest)) = self.live_through(last_seq) else {
             return false;
         };
-        let mut spans = self.lease(standby).into_iter().flat_map(|lease| &lease.writes);
+        let mut writes = self.lease(standby).into_iter().flat_map(|lease| &lease.writes);
         self.is_since_contact(standby, newest)
-            && !latest.is_some_and(|at| spans.any(|span| span.seqs.1 >= newest && span.has_time(at)))
+            && !latest.is_some_and(|at| writes.any(|write| write.seqs.1 >= newest && write.has_time(at)))
     }
 
     /// Whether a sequence was assigned after the last recorded contact with a standby.
     pub(crate) fn is_since_contact(&self, standby: &RemoteStream, seq: u64) -> bool {
         if let Some(lease) = self.lease(standby) {
-            return lease.writes.first().is_some_and(|span| seq >= span.seqs.0);
+            return lease.writes.first().is_some_and(|write| seq >= write.seqs.0);
         }
         // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
         let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
@@ -169,12 +173,9 @@ fn message_times(command: &StreamCommand) -> Option<(i64, i64)> {
         // Claims and placeholders have no subject.
         let messages =
             (0..block.count()).map(|at| block.record(at)).filter(|record| !record.subject.is_empty());
-        return messages.map(|record| (record.timestamp.0, record.timestamp.0)).reduce(widened);
+        return messages
+            .map(|record| (record.timestamp.0, record.timestamp.0))
+            .reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)));
     }
     Some((command.now().0, command.now().0))
-}
-
-/// A block may have an earlier time than the one before it in the log.
-fn widened(one: (i64, i64), other: (i64, i64)) -> (i64, i64) {
-    (one.0.min(other.0), one.1.max(other.1))
 }
