@@ -122,6 +122,27 @@ async fn a_standby_keeps_the_messages_whose_sequences_its_origin_has_reused_and_
 }
 
 #[tokio::test]
+async fn a_standby_rejoins_a_mirror_that_ends_before_it() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let origin = Stream::origin(&sites.east.client().await?, "O", json!({})).await?;
+    Stream::create(&origin.client, "M", json!({ "mirror": { "name": "O" } })).await?;
+    let west = Stream::standby(&sites.west.client().await?, "east", "M", 1).await?;
+    origin.fill("a", 1..=2).await?;
+    west.holds(2).await?;
+    sites.east.copy_store().await?;
+    origin.fill("lost", 3..=4).await?;
+    west.holds(4).await?;
+    sites.east.swap_stores().await?;
+    west.info_until("it stops", |info| says(&info["mirror"]["error"], "has lost messages")).await?;
+
+    run(&sites.west, "site rejoin --from east --stream M --yes").await?;
+
+    origin.fill("new", [13]).await?;
+    has(&west, &[1, 2, 13]).await?;
+    has(&Stream::named(&west.client, "M_DIVERGED_1"), &[3, 4]).await
+}
+
+#[tokio::test]
 async fn the_former_disk_keeps_its_messages_when_it_rejoins_the_older_disks_successor() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
     let (east, west) = protected(&sites, "O").await?;

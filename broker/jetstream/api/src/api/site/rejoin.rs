@@ -161,7 +161,8 @@ async fn divergence(
                 .await?
                 .or(Some(shared)));
         }
-        return Ok(diverged);
+        // A mirror that has gone back records no fork, and may end before its standby.
+        return Ok(diverged.or_else(|| (seq < common_seq).then_some(seq)));
     }
     let is_verified = match rejoin {
         // The origin checks a standby whenever it subscribes.
