@@ -101,9 +101,14 @@ impl Row {
     pub(super) fn of_partitions(stream: &str, mut rows: Vec<Self>) -> Self {
         rows.sort_by_key(|row| (Reverse(row.result.rank()), row.stream.len(), row.stream.clone()));
         let result = rows.first().map_or(Outcome::Unchanged, |row| row.result);
-        let detail = partitions::details(rows.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
+        let mut detail =
+            partitions::details(rows.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
         let sum = |of: fn(&Self) -> Option<u64>| rows.iter().filter_map(of).reduce(u64::saturating_add);
         let (last_seq, diverged_messages) = (sum(|row| row.last_seq), sum(|row| row.diverged_messages));
+        // The count in a shared text is not the sum.
+        if rows.iter().any(|row| row.detail == detail && row.diverged_messages != diverged_messages) {
+            detail.insert_str(0, "each partition: ");
+        }
         Self {
             epoch: rows.iter().filter_map(|row| row.epoch).max(),
             last_seq,
@@ -331,5 +336,23 @@ impl Report {
         parts.push(notes.map(|note| table::printable(note) + "\n").collect());
         parts.retain(|part| !part.is_empty());
         parts.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_that_all_partitions_share_is_not_shown_as_their_sum() {
+        for (diverged_messages, expected) in [(0, "0 diverged"), (9, "each partition: 9 diverged")] {
+            let rejoined = Rejoined { diverged_messages, ..Rejoined::default() };
+            let row = |name| {
+                Row::new(name, Outcome::Done, format!("{diverged_messages} diverged"))
+                    .with_divergence(&rejoined)
+            };
+
+            assert_eq!(Row::of_partitions("S", vec![row("first"), row("second")]).detail, expected);
+        }
     }
 }
