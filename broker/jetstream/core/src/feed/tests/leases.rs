@@ -4,7 +4,6 @@ use levee_protocol::api::StreamSource;
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feed::{MessageStamp, StandbyPosition};
 use levee_protocol::record::{Block, RecordRef};
-use levee_protocol::topic::partition_name;
 
 use super::*;
 use crate::mirror::copier::{ABSENT, mirroring};
@@ -203,19 +202,17 @@ fn a_former_origin_trusts_a_successor_whose_last_message_has_one_of_its_own_time
 }
 
 #[test]
-fn a_renewal_concerns_one_standby_also_when_that_has_become_a_partition() {
-    let [first, second, partition] = ["S".to_owned(), "T".to_owned(), partition_name("S", 0)]
-        .map(|stream| RemoteStream { site: "west".into(), stream });
+fn a_renewal_concerns_only_one_standby_of_a_site() {
+    let [first, second] =
+        ["S", "T"].map(|stream| RemoteStream { site: "west".into(), stream: stream.into() });
     let (mut origin, lost) = (stream(config(), NOW), MessageStamp { seq: 1, at: NOW.0 + 1 });
     site(&mut origin, SiteCommand::AddStandby(first.clone()));
     write(&mut origin, each_second(0, 1));
 
     site(&mut origin, SiteCommand::AddStandby(second));
 
-    for standby in [&first, &partition] {
-        assert!(origin.machine.never_sent(standby, lost));
-        assert!(!origin.machine.never_sent(standby, MessageStamp { at: NOW.0, ..lost }));
-    }
+    assert!(origin.machine.never_sent(&first, lost));
+    assert!(!origin.machine.never_sent(&first, MessageStamp { at: NOW.0, ..lost }));
 }
 
 #[test]

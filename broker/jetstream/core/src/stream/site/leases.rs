@@ -10,7 +10,6 @@ use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
-use levee_protocol::topic::split_partition_name;
 use serde::{Deserialize, Serialize};
 
 use super::SiteState;
@@ -22,7 +21,7 @@ const WRITES_MAX: usize = 256;
 /// A lease outlasts the registration of its standby, which may have been removed by a late request. Field names are persisted.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct Lease {
-    standby: RemoteStream,
+    pub(super) standby: RemoteStream,
     /// Those since the last renewal, in order.
     writes: Vec<Write>,
 }
@@ -57,10 +56,6 @@ impl Write {
 }
 
 impl Lease {
-    pub(super) fn is_of(&self, standby: &RemoteStream) -> bool {
-        self.standby.site == standby.site && first_name(&self.standby.stream) == first_name(&standby.stream)
-    }
-
     /// The last sequence that it covers, if it has expired.
     fn end(&self) -> Option<u64> {
         self.writes.get(WRITES_MAX - 1).map(|write| write.seqs.1)
@@ -75,19 +70,17 @@ impl Lease {
 
 impl StreamMachine {
     fn lease(&self, standby: &RemoteStream) -> Option<&Lease> {
-        self.site.state.leases.iter().find(|lease| lease.is_of(standby))
+        self.site.state.leases.iter().find(|lease| lease.standby == *standby)
     }
 
     /// The standby follows this copy of the store, so all earlier writes are beyond doubt.
     pub(super) fn renew_lease(&mut self, standby: &RemoteStream) {
         let SiteState { leases, standbys, .. } = self.site.edit();
-        if let Some(lease) = leases.iter_mut().find(|lease| lease.is_of(standby)) {
+        if let Some(lease) = leases.iter_mut().find(|lease| lease.standby == *standby) {
             return lease.writes.clear();
         }
         // A new standby replaces those that have left its site, which bounds the number of leases.
-        leases.retain(|lease| {
-            lease.standby.site != standby.site || standbys.iter().any(|one| lease.is_of(one))
-        });
+        leases.retain(|lease| lease.standby.site != standby.site || standbys.contains(&lease.standby));
         leases.push(Lease { standby: standby.clone(), writes: Vec::new() });
     }
 
@@ -158,11 +151,6 @@ impl StreamMachine {
             && self.site.standby().is_none()
             && seq > fork.map_or(0, |fork| fork.after_seq)
     }
-}
-
-/// A stream that is partitioned later becomes its partition 0.
-fn first_name(stream: &str) -> &str {
-    split_partition_name(stream).filter(|(_, index)| *index == 0).map_or(stream, |(whole, _)| whole)
 }
 
 /// The earliest and the latest time of a command's messages. A mirror's have those of its origin.

@@ -162,7 +162,7 @@ impl StreamMachine {
                 let mut leases = std::mem::take(&mut self.site.state.leases);
                 let site = new.standby_of().unwrap_or_default().to_owned();
                 let successor = RemoteStream { site, stream: new.name.clone() };
-                leases.retain(|lease| !lease.is_of(&successor));
+                leases.retain(|lease| lease.standby != successor);
                 let kept = SiteState {
                     leases,
                     lineage,
