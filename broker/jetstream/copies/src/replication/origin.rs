@@ -182,7 +182,12 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
                     ends.progress.clone(),
                     &renewed,
                 );
-                futures::future::join(confirmations, renewals).await.0
+                // Either branch ends the feed.
+                tokio::select! {
+                    biased;
+                    ended = confirmations => ended,
+                    ended = renewals => ended,
+                }
             }
             None => settle(&replicator.host.server, led, request, ends.progress.clone()).await,
         }
@@ -226,7 +231,7 @@ async fn register(
     })?;
     let Some(command) = command else {
         if !leaves && replica.read(|machine, _| machine.lease_end(standby).is_some()) {
-            return renew_lease(server, replica, standby).await;
+            renew_lease(server, replica, standby).await?;
         }
         return Ok(());
     };
@@ -241,21 +246,30 @@ async fn keep_lease(
     standby: &RemoteStream,
     mut progress: watch::Receiver<Progress>,
     renewed: &Notify,
-) {
+) -> Ended {
+    let subscribed_at = replica.read(|machine, _| machine.last_seq());
     while progress.changed().await.is_ok() {
-        if replica.read(|machine, _| machine.is_lease_due(standby) && machine.standbys().contains(standby)) {
-            // After a failure, the next report tries again.
-            let _ = renew_lease(server, replica, standby).await;
+        if !replica.read(|machine, _| machine.is_lease_due(standby) && machine.standbys().contains(standby)) {
+            continue;
+        }
+        if renew_lease(server, replica, standby).await == Ok(true) {
             renewed.notify_one();
+        } else if replica
+            .read(|machine, _| machine.lease_end(standby).is_some() && machine.last_seq() > subscribed_at)
+        {
+            // The standby subscribes again, and a new feed may send what there is without a renewal.
+            return Ended::NotLeader;
         }
     }
+    Ended::Closed
 }
 
-async fn renew_lease(server: &Server, replica: &Replica, standby: &RemoteStream) -> Result<(), ApiError> {
+/// Returns false if the disk is full, which must not keep a standby from catching up.
+async fn renew_lease(server: &Server, replica: &Replica, standby: &RemoteStream) -> Result<bool, ApiError> {
     let (now, command) = (replica.now(server.clock()), SiteCommand::AddStandby(standby.clone()));
     match replica.propose(&StreamCommand::Site { now, command }).await {
-        // A full disk must not keep a standby from catching up.
-        Ok(_) | Err(ProposeError::NoSpace) => Ok(()),
+        Ok(_) => Ok(true),
+        Err(ProposeError::NoSpace) => Ok(false),
         Err(error) => Err(replica.failed("renewing a standby's lease", &error)),
     }
 }
