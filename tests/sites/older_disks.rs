@@ -28,7 +28,7 @@ async fn has(stream: &Stream, numbers: &[u64]) -> Result<()> {
 
 /// Publishes until a lease that is not renewed has expired.
 async fn outlast_lease(origin: &Stream, first: u64) -> Result<()> {
-    for number in first..first + 260 {
+    for number in first..first + 1010 {
         origin.fill("a", [number]).await?;
     }
     Ok(())

@@ -78,6 +78,28 @@ pub struct RemoteStream {
     pub stream: String,
 }
 
+/// A log entry of [`SiteCommand::AddStandby`] that also renews the standby's lease, from feature level 5 on. It is no variant of
+/// its own, because that enum is released.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Registration {
+    /// The standby.
+    pub standby: RemoteStream,
+    /// It has followed this copy of the store after this sequence was assigned.
+    pub contact_seq: u64,
+}
+
+/// It decodes as a [`SiteBody`] too, so the two share their tags.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct RegistrationBody {
+    #[prost(sfixed64, tag = "1")]
+    pub(super) now: i64,
+    #[prost(message, optional, tag = "6")]
+    pub(super) standby: Option<RemoteStream>,
+    #[prost(uint64, optional, tag = "15")]
+    pub(super) contact_seq: Option<u64>,
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SiteBody {
     #[prost(sfixed64, tag = "1")]

@@ -432,3 +432,16 @@ fn a_level_of_a_newer_release_does_not_decode() {
     assert!(StreamCommand::decode(StreamCommand::RaiseLevel { level }.encode().into_bytes()).is_err());
     assert!(MetaCommand::decode(&MetaCommand::RaiseLevel { level }.encode().into_bytes()).is_err());
 }
+
+#[test]
+fn a_registration_is_an_added_standby_with_one_more_field() {
+    let (now, standby) = (Timestamp(1), RemoteStream { site: "w".into(), stream: "S".into() });
+    let command = StreamCommand::Site { now, command: SiteCommand::AddStandby(standby.clone()) };
+    let (plain, registration) = (command.encode().into_bytes(), Registration { standby, contact_seq: 0 });
+
+    let entry = registration.clone().encode(now);
+
+    assert_eq!(entry, [&plain[..], &[0x78, 0]].concat());
+    assert_eq!([&entry, &plain].map(|entry| Registration::decode(entry)), [Some(registration), None]);
+    assert_eq!(StreamCommand::decode(entry), Ok(command));
+}

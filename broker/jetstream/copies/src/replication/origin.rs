@@ -11,7 +11,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::site::DIVERGED_FROM_KEY;
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::{RemoteStream, SiteCommand};
+use levee_protocol::command::site::{Registration, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
@@ -19,6 +19,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_raft::ProposeError;
 use levee_replica::stream::ingest::StandbySeqs;
 use levee_replica::stream::{LeaderHandle, Replica};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -167,18 +168,19 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     }
     let (name, request) = (subscribe.request.stream.clone(), subscribe.request.clone());
     let sender = match led.replica.read(|machine, _| FeedSender::new(machine, subscribe)) {
-        Ok(sender) => sender.sharing(&replicator.shared.copy_budget),
+        // Only this task locks it.
+        Ok(sender) => Mutex::new(sender.sharing(&replicator.shared.copy_budget)),
         Err(error) => return error.into(),
     };
     let renewed = Notify::new();
     let reports = async {
         match position {
             Some(position) => {
-                let confirmations = confirm(led, standby.clone(), position, ends.progress.clone());
+                let confirmations = confirm(led, standby, position, ends.progress.clone());
                 let renewals = keep_lease(
                     &replicator.host.server,
                     &led.replica,
-                    &standby,
+                    &sender,
                     ends.progress.clone(),
                     &renewed,
                 );
@@ -196,7 +198,7 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     tokio::select! {
         biased;
         ended = reports => ended,
-        ended = send_updates(&replicator.host.server, led, sender, ends, &renewed) => ended,
+        ended = send_updates(&replicator.host.server, led, &sender, ends, &renewed) => ended,
         () = displaced(led, &name) => Ended::NotLeader,
     }
 }
@@ -213,13 +215,13 @@ async fn register(
     if let Some(position) = &subscribe.standby {
         fencing::check_history(server, replica, (position, subscribe.request.witness), standby).await?;
     }
-    let command = replica.read(|machine, _| {
+    let is_changed = replica.read(|machine, _| {
         if machine.level() < FeatureLevel::V2 {
             return Err(ApiError::not_available());
         }
         let is_known = machine.standbys().contains(standby);
         if leaves {
-            return Ok(is_known.then(|| SiteCommand::RemoveStandby(standby.clone())));
+            return Ok(is_known);
         }
         subscribe.standby.iter().try_for_each(|position| standby::check_position(machine, position))?;
         if !is_known && machine.standbys().len() >= STANDBYS_MAX {
@@ -227,57 +229,49 @@ async fn register(
                 "the origin has {STANDBYS_MAX} standbys"
             )));
         }
-        Ok((!is_known).then(|| SiteCommand::AddStandby(standby.clone())))
+        Ok(!is_known)
     })?;
-    let Some(command) = command else {
-        if !leaves && replica.read(|machine, _| machine.lease_end(standby).is_some()) {
-            renew_lease(server, replica, standby).await?;
-        }
+    if !is_changed {
         return Ok(());
-    };
-    let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map(drop).map_err(|error| replica.failed("adding a standby", &error))
+    }
+    let standby = standby.clone();
+    if leaves {
+        let (now, command) = (replica.now(server.clock()), SiteCommand::RemoveStandby(standby));
+        let removed = replica.propose(&StreamCommand::Site { now, command }).await;
+        return removed.map(drop).map_err(|error| replica.failed("removing a standby", &error));
+    }
+    let contact_seq = subscribe.standby.as_ref().map_or(0, |position| position.last_seq);
+    let added = replica.register(Registration { standby, contact_seq }, server.clock()).await;
+    added.map_err(|error| replica.failed("adding a standby", &error))
 }
 
-/// Renews a standby's lease while it reports progress, which proves that it follows this copy of the store.
+/// Renews a standby's lease while it reports progress. This runs beside the updates, so that they do not wait for the disk.
 async fn keep_lease(
     server: &Server,
     replica: &Replica,
-    standby: &RemoteStream,
+    sender: &Mutex<FeedSender>,
     mut progress: watch::Receiver<Progress>,
     renewed: &Notify,
 ) -> Ended {
-    let subscribed_at = replica.read(|machine, _| machine.last_seq());
     while progress.changed().await.is_ok() {
-        if !replica.read(|machine, _| machine.is_lease_due(standby) && machine.standbys().contains(standby)) {
-            continue;
+        sender.lock().on_progress(&progress.borrow_and_update());
+        let Some(renewal) = replica.read(|machine, _| sender.lock().renewal(machine)) else { continue };
+        match replica.register(renewal, server.clock()).await {
+            Ok(()) => {}
+            // A full disk must not keep a standby from catching up.
+            Err(ProposeError::NoSpace) => sender.lock().waive_renewal(),
+            // That logs it, and the next report tries again.
+            Err(error) => drop(replica.failed("renewing a standby's lease", &error)),
         }
-        if renew_lease(server, replica, standby).await == Ok(true) {
-            renewed.notify_one();
-        } else if replica
-            .read(|machine, _| machine.lease_end(standby).is_some() && machine.last_seq() > subscribed_at)
-        {
-            // The standby subscribes again, and a new feed may send what there is without a renewal.
-            return Ended::NotLeader;
-        }
+        renewed.notify_one();
     }
     Ended::Closed
-}
-
-/// Returns false if the disk is full, which must not keep a standby from catching up.
-async fn renew_lease(server: &Server, replica: &Replica, standby: &RemoteStream) -> Result<bool, ApiError> {
-    let (now, command) = (replica.now(server.clock()), SiteCommand::AddStandby(standby.clone()));
-    match replica.propose(&StreamCommand::Site { now, command }).await {
-        Ok(_) => Ok(true),
-        Err(ProposeError::NoSpace) => Ok(false),
-        Err(error) => Err(replica.failed("renewing a standby's lease", &error)),
-    }
 }
 
 async fn send_updates(
     server: &Server,
     led: &LeaderHandle,
-    mut sender: FeedSender,
+    sender: &Mutex<FeedSender>,
     ends: &Ends,
     renewed: &Notify,
 ) -> Ended {
@@ -293,12 +287,12 @@ async fn send_updates(
             return Ended::NotLeader;
         }
         if progress.has_changed().unwrap_or(false) {
-            sender.on_progress(&progress.borrow_and_update());
+            sender.lock().on_progress(&progress.borrow_and_update());
         }
-        let now = led.replica.now(server.clock());
-        match led.replica.read(|machine, view| sender.poll(machine, view, now)) {
+        let (now, has_credit) = (led.replica.now(server.clock()), sender.lock().has_credit());
+        match led.replica.read(|machine, view| sender.lock().poll(machine, view, now)) {
             Ok(Next::Send(mut update)) => {
-                if sender.accepts_compression() {
+                if sender.lock().accepts_compression() {
                     update.answer.block = led.replica.compressed(&update.answer.block);
                 }
                 if ends.updates.send(update.encode_to_vec().into()).await.is_err() {
@@ -316,10 +310,10 @@ async fn send_updates(
             },
             // All are cancel safe.
             Ok(Next::Wait(span)) => tokio::select! {
-                () = moved, if sender.has_credit() => {}
+                () = moved, if has_credit => {}
                 () = renewed.notified() => {}
-                changed = progress.changed(), if !sender.has_credit() => match changed {
-                    Ok(()) => sender.on_progress(&progress.borrow()),
+                changed = progress.changed(), if !has_credit => match changed {
+                    Ok(()) => sender.lock().on_progress(&progress.borrow()),
                     Err(_) => return Ended::Closed,
                 },
                 () = tokio::time::sleep(span.to_std()) => {}

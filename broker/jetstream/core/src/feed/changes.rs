@@ -24,8 +24,6 @@ const DEFINITIONS_BYTES_MAX: usize = if cfg!(test) { 1 } else { 16 << 20 };
 #[derive(Debug)]
 pub(super) struct ChangeTracker {
     standby: RemoteStream,
-    /// The origin's last sequence when the feed began. It may be sent without a lease, which a full disk cannot renew.
-    subscribed_at_seq: u64,
     generation: u64,
     /// The journal's version as of `unsent`. `None` before the first update.
     version: Option<u64>,
@@ -60,7 +58,6 @@ impl ChangeTracker {
         let has_lineage = position.lineage == Some(machine.lineage());
         Ok(Self {
             standby,
-            subscribed_at_seq: machine.last_seq().0,
             generation: journal.generation,
             version: None,
             unsent: BTreeSet::new(),
@@ -73,12 +70,6 @@ impl ChangeTracker {
             schedules: None,
             due: Timestamp::ZERO,
         })
-    }
-
-    /// The last sequence that may be sent, if later ones wait for a renewal of the standby's lease.
-    pub(super) fn lease_limit(&self, machine: &StreamMachine) -> Option<u64> {
-        let limit = machine.lease_end(&self.standby)?.max(self.subscribed_at_seq);
-        (limit < machine.last_seq().0).then_some(limit)
     }
 
     /// Adds the changes that are due to an update that has its messages.

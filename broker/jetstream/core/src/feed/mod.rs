@@ -5,6 +5,7 @@
 //! | `sender` | the origin's end: what to send next, within the reader's credit |
 //! | `changes` | what the origin sends to a standby besides messages |
 //! | `cuts`, `removals` | the states of the origin that a standby passes through, and the removals that lead to each |
+//! | `lease` | how far the origin may send, and when it renews a standby's lease |
 //! | `retained` | copies of the messages of a cut that the origin removes before they are sent |
 //! | `reader` | the reader's end: order, credit, and merging small updates |
 //! | [`standby`] | what a standby subscribes with, and the blocks that it makes of an update |
@@ -14,6 +15,7 @@
 
 mod changes;
 mod cuts;
+mod lease;
 mod reader;
 pub mod rejoin;
 mod removals;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use levee_protocol::api::ApiError;
-use levee_protocol::command::site::RemoteStream;
+use levee_protocol::command::site::{Registration, RemoteStream};
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
@@ -11,15 +11,14 @@ use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
 use super::changes::ChangeTracker;
+use super::lease::LeaseTracker;
 use super::retained::CopyBudget;
 use super::seed::Seeded;
-use crate::mirror::server::{BYTES_MAX, respond_at};
+use crate::mirror::server::{BYTES_MAX, empty_response, respond_at};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// An idle feed sends an empty update this often, and a busy one counts what is pending this often.
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
-/// A feed ends after waiting this long for a renewal of its lease. The standby then subscribes again.
-const RENEWAL_TIMEOUT: Nanos = Nanos::from_secs(10);
 /// The largest window that a reader is granted.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// Entries of the duplicate window that one update covers: 256 KiB, if all their messages are removed.
@@ -39,6 +38,8 @@ pub struct FeedSender {
     sent_at: Timestamp,
     counted_at: Timestamp,
     standby: Option<(ChangeTracker, Seeded)>,
+    /// Only a standby has one.
+    lease: Option<LeaseTracker>,
 }
 
 /// What the origin does next.
@@ -59,10 +60,12 @@ impl FeedSender {
     pub fn new(machine: &StreamMachine, subscribe: Subscribe) -> Result<Self, ApiError> {
         let Subscribe { mut request, window_bytes, standby, .. } = subscribe;
         let Reader { site, stream, .. } = request.reader.take().unwrap_or_default();
+        let reader = RemoteStream { site, stream };
+        let lease = standby.is_some().then(|| LeaseTracker::new(reader.clone()));
         request.until = 0;
         let standby = match standby {
             Some(position) => {
-                let tracker = ChangeTracker::new(machine, RemoteStream { site, stream }, &position)?;
+                let tracker = ChangeTracker::new(machine, reader, &position)?;
                 request = FetchRequest {
                     from: position.last_seq + 1,
                     accepts_compression: request.accepts_compression,
@@ -82,6 +85,7 @@ impl FeedSender {
             sent_at: Timestamp::ZERO,
             counted_at: Timestamp::ZERO,
             standby,
+            lease,
         })
     }
 
@@ -104,6 +108,22 @@ impl FeedSender {
     pub fn on_progress(&mut self, progress: &Progress) {
         self.consumed_bytes = progress.consumed_bytes.clamp(self.consumed_bytes, self.sent_bytes);
         self.window_bytes = progress.window_bytes.min(WINDOW_BYTES_MAX);
+        if let Some(lease) = &mut self.lease {
+            lease.on_progress(self.consumed_bytes, progress.stored_seq.min(self.request.from - 1));
+        }
+    }
+
+    /// What to propose after a standby's report, if its lease is due.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renewal(&self, machine: &StreamMachine) -> Option<Registration> {
+        self.lease.as_ref()?.renewal(machine)
+    }
+
+    /// Goes on as if the [`renewal`](Self::renewal) had been stored. Until one is, the origin may be unable to verify the standby.
+    #[doc(hidden)]
+    pub fn waive_renewal(&mut self) {
+        self.lease.iter_mut().for_each(LeaseTracker::waive);
     }
 
     /// Whether the reader's window has room for another update.
@@ -122,20 +142,20 @@ impl FeedSender {
         if !self.has_credit() {
             return Ok(Next::Wait(HEARTBEAT));
         }
-        if let Some((tracker, _)) = &mut self.standby {
-            let awaits_renewal = tracker.lease_limit(machine).is_some_and(|limit| limit < self.request.from);
-            if awaits_renewal && self.sent_at.plus(RENEWAL_TIMEOUT) <= now {
-                return Err(ApiError::not_available());
-            }
-            if awaits_renewal || !tracker.cuts.may_advance(machine)? {
-                return Ok(Next::Wait(ChangeTracker::INTERVAL));
-            }
+        if let Some((tracker, _)) = &mut self.standby
+            && !tracker.cuts.may_advance(machine)?
+        {
+            return Ok(Next::Wait(ChangeTracker::INTERVAL));
+        }
+        let limit = self.lease.as_ref().and_then(|lease| lease.limit(machine));
+        if let Some(limit) = limit.filter(|limit| *limit < self.request.from) {
+            return Ok(self.await_renewal(machine, limit, now));
         }
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
         self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
         let mut update = Update { number: self.number, ..Update::default() };
         // Before the tracker advances, so that a poll that ends here can be repeated.
-        match self.read(&mut update, machine, view, now) {
+        match self.read(&mut update, machine, view, limit, now) {
             Err(ReadFailed::Tiered(seq)) => return Ok(Next::Fetch(seq)),
             read => read.map_err(ApiError::stream_general)?,
         }
@@ -162,14 +182,42 @@ impl FeedSender {
                 Next::Continue
             });
         }
-        describe_origin(&mut update, machine);
         if self.request.count {
             self.counted_at = now;
         }
+        Ok(self.send(update, machine, limit, now))
+    }
+
+    /// Sends only empty updates. Their reports lead to the renewal, or to another attempt at it.
+    fn await_renewal(&mut self, machine: &StreamMachine, limit: u64, now: Timestamp) -> Next {
+        let needs_probe = self.lease.as_ref().is_some_and(|lease| lease.needs_probe(limit));
+        if !needs_probe && now < self.sent_at.plus(HEARTBEAT) {
+            return Next::Wait(ChangeTracker::INTERVAL);
+        }
+        let from = self.request.from;
+        // The standby lags even if all those messages have been removed.
+        let pending = Some(machine.messages_from(Seq(from)).max(1));
+        let answer = FetchAnswer { through: from - 1, pending, ..empty_response(machine, from) };
+        self.send(Update { number: self.number, answer, ..Update::default() }, machine, Some(limit), now)
+    }
+
+    fn send(
+        &mut self,
+        mut update: Update,
+        machine: &StreamMachine,
+        limit: Option<u64>,
+        now: Timestamp,
+    ) -> Next {
+        describe_origin(&mut update, machine);
         self.number += 1;
         self.sent_bytes += update.encoded_len() as u64;
         (self.passed_from, self.sent_at) = (None, now);
-        Ok(Next::Send(Box::new(update)))
+        if let Some(lease) = &mut self.lease
+            && limit.is_some_and(|limit| lease.needs_probe(limit))
+        {
+            lease.on_probe(self.sent_bytes, machine.last_seq().0);
+        }
+        Next::Send(Box::new(update))
     }
 
     fn read(
@@ -177,6 +225,7 @@ impl FeedSender {
         update: &mut Update,
         machine: &StreamMachine,
         view: &dyn MessageView,
+        limit: Option<u64>,
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let Some((tracker, seeded)) = &mut self.standby else {
@@ -185,12 +234,7 @@ impl FeedSender {
         };
         let from = self.request.from;
         let ahead = tracker.cuts.ahead();
-        let ends = machine
-            .ids_from(from)
-            .nth(IDS_MAX - 1)
-            .map(|id| id.seq)
-            .into_iter()
-            .chain(tracker.lease_limit(machine));
+        let ends = machine.ids_from(from).nth(IDS_MAX - 1).map(|id| id.seq).into_iter().chain(limit);
         self.request.until = ends.chain(ahead.as_ref().map(|(_, last)| *last)).min().unwrap_or(0);
         seeded.read(update, machine, view, &self.request)?;
         ahead.iter().for_each(|(retained, _)| retained.complete(update, machine.clock()));

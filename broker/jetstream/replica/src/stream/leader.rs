@@ -18,6 +18,7 @@ use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::StreamInfo;
 use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::Registration;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Leadership, ProposeError};
@@ -439,6 +440,12 @@ impl Replica {
     pub async fn propose(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         let (_, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<Reply>().expect("a stream machine answers with a Reply"))
+    }
+
+    /// Commits a standby's registration, which renews its lease.
+    #[doc(hidden)]
+    pub async fn register(&self, registration: Registration, clock: &Clock) -> Result<(), ProposeError> {
+        self.group().propose(INLINE, registration.encode(self.now(clock))).await.map(drop)
     }
 
     /// [`unavailable::failed`] for a proposal to this stream.

@@ -14,7 +14,7 @@ use levee_broker_core::stream::{
 pub use levee_meta::checkpoint::{read_rows, write_rows};
 use levee_meta::checkpoint::{require_store_format, undecodable};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::SiteCommand;
+use levee_protocol::command::site::{Registration, SiteCommand};
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -175,6 +175,7 @@ fn apply(
     replica: &Replica,
     (log_index, raft_term): (u64, u64),
     command: &StreamCommand,
+    registration: Option<&Registration>,
 ) -> Result<(Reply, bool), Error> {
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
@@ -188,6 +189,9 @@ fn apply(
             }
             Error::Engine(error.to_string())
         })?;
+    if let Some(registration) = registration {
+        machine.renew_lease(registration);
+    }
     let readings = replica.archive_cursors();
     for reading in &readings {
         reading.follow_manifest(&machine);
@@ -248,12 +252,13 @@ fn remove(messages: &MessageStore, (mut first, last): (Seq, Seq), erased: &[Seq]
 impl ReplicatedMachine for Machine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
         let replica = &*self.replica;
+        let registration = Registration::decode(&entry.payload);
         let command = StreamCommand::decode(entry.payload).map_err(|error| {
             Error::Undecodable(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
         })?;
         if let Some(skip) = replica.skips.before(entry.index) {
             self.routine_since_bytes = None;
-            run_blocking(|| apply(replica, (entry.index, entry.raft_term), &skip))?;
+            run_blocking(|| apply(replica, (entry.index, entry.raft_term), &skip, None))?;
         }
         // These are frequent and fast. Others may scan the whole stream.
         let is_routine = matches!(
@@ -263,7 +268,7 @@ impl ReplicatedMachine for Machine {
                 | StreamCommand::Tick { .. }
                 | StreamCommand::Site { command: SiteCommand::AddStandby(_), .. }
         );
-        let applying = || apply(replica, (entry.index, entry.raft_term), &command);
+        let applying = || apply(replica, (entry.index, entry.raft_term), &command, registration.as_ref());
         let (reply, has_erased) = if is_routine { applying() } else { run_blocking(applying) }?;
         if has_erased || !is_routine {
             self.routine_since_bytes = None;

@@ -2,69 +2,94 @@
 //! level 5.
 //!
 //! A server that resumes from a snapshot of its memory reuses sequences within one [term](super::terms). Its feeds do not survive
-//! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. It expires when that
-//! record is full, and no later message is sent until the standby has renewed it.
+//! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. A message for which it
+//! had no room is not sent until there has been a later contact.
 
 use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::RemoteStream;
+use levee_protocol::command::site::{Registration, RemoteStream};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
+use levee_protocol::record::Block;
+use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::SiteState;
-use crate::stream::StreamMachine;
+use crate::stream::{Change, StreamMachine};
 
-/// A lease with so many writes has expired. It is due for renewal at half as many.
-const WRITES_MAX: usize = 256;
+/// A lease with so many spans records no more times. A feed never waits if its reports lag by fewer writes than fit.
+const SPANS_MAX: usize = 1000;
+/// A renewal is a log entry, so it is not due until it frees so many spans.
+const RENEWED_MIN: usize = 128;
+/// The end of a span that lasts until the next renewal, so that a full lease is not stored again for each write.
+const OPEN: u64 = u64::MAX;
 
 /// A lease outlasts the registration of its standby, which may have been removed by a late request. Field names are persisted.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct Lease {
     pub(super) standby: RemoteStream,
-    /// Those since the last renewal, in order.
-    writes: Vec<Write>,
+    /// The sequences since the last contact, in order.
+    #[serde(default)]
+    spans: Vec<Span>,
 }
 
-/// The sequences that one command has assigned, and the times of their messages, both as inclusive bounds.
+/// An inclusive range of sequences whose messages have one time, or no recorded time.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
-#[serde(from = "StoredWrite", into = "StoredWrite")]
-struct Write {
-    seqs: (u64, u64),
-    times: (i64, i64),
+#[serde(from = "StoredSpan", into = "StoredSpan")]
+struct Span {
+    first: u64,
+    last: u64,
+    at: Option<i64>,
 }
 
-/// Each upper bound is relative to its lower one, to keep checkpoints small.
-type StoredWrite = (u64, u64, i64, i64);
+/// The last sequence is relative to the first, to keep checkpoints small.
+type StoredSpan = (u64, u64, Option<i64>);
 
-impl From<Write> for StoredWrite {
-    fn from(Write { seqs, times }: Write) -> Self {
-        (seqs.0, seqs.1.wrapping_sub(seqs.0), times.0, times.1.wrapping_sub(times.0))
+impl From<Span> for StoredSpan {
+    fn from(Span { first, last, at }: Span) -> Self {
+        (first, last.wrapping_sub(first), at)
     }
 }
 
-impl From<StoredWrite> for Write {
-    fn from((seq, more, at, span): StoredWrite) -> Self {
-        Self { seqs: (seq, seq.wrapping_add(more)), times: (at, at.wrapping_add(span)) }
-    }
-}
-
-impl Write {
-    fn has_time(&self, at: i64) -> bool {
-        (self.times.0..=self.times.1).contains(&at)
+impl From<StoredSpan> for Span {
+    fn from((first, more, at): StoredSpan) -> Self {
+        Self { first, last: first.wrapping_add(more), at }
     }
 }
 
 impl Lease {
-    /// The last sequence that it covers, if it has expired.
+    /// The last sequence that it covers, unless it covers all.
     fn end(&self) -> Option<u64> {
-        self.writes.get(WRITES_MAX - 1).map(|write| write.seqs.1)
+        self.spans.iter().find(|span| span.at.is_none()).map(|span| span.first.saturating_sub(1))
+    }
+
+    fn is_recording(&self) -> bool {
+        self.spans.last().is_none_or(|span| span.last != OPEN)
+    }
+
+    fn record(&mut self, mut span: Span) {
+        if self.spans.len() >= SPANS_MAX && self.spans.last().is_some_and(|latest| latest.at != span.at) {
+            (span.last, span.at) = (OPEN, None);
+        }
+        match self.spans.last_mut() {
+            Some(latest) if latest.at == span.at => latest.last = span.last,
+            Some(_) | None => self.spans.push(span),
+        }
+    }
+
+    fn renew(&mut self, contact_seq: u64, last_seq: u64) {
+        self.spans.retain_mut(|span| {
+            (span.first, span.last) =
+                (span.first.max(contact_seq.saturating_add(1)), span.last.min(last_seq));
+            span.first <= span.last
+        });
+        self.spans.shrink_to(2 * RENEWED_MIN);
     }
 
     /// Whether that sequence was assigned at another time.
     pub(super) fn excludes(&self, MessageStamp { seq, at }: MessageStamp) -> bool {
-        let write = self.writes.iter().find(|Write { seqs, .. }| (seqs.0..=seqs.1).contains(&seq));
-        write.is_some_and(|write| !write.has_time(at))
+        let span = self.spans.iter().find(|span| (span.first..=span.last).contains(&seq));
+        span.and_then(|span| span.at).is_some_and(|recorded| recorded != at)
     }
 }
 
@@ -73,49 +98,68 @@ impl StreamMachine {
         self.site.state.leases.iter().find(|lease| lease.standby == *standby)
     }
 
-    /// The standby follows this copy of the store, so all earlier writes are beyond doubt.
-    pub(super) fn renew_lease(&mut self, standby: &RemoteStream) {
+    /// Applies a [`Registration`], after its command. Sequences after the contact stay in doubt, because a snapshot may have been
+    /// taken since.
+    #[doc(hidden)]
+    pub fn renew_lease(&mut self, Registration { standby, contact_seq }: &Registration) {
+        if self.level < FeatureLevel::V5 || !self.standbys().contains(standby) {
+            return;
+        }
         let SiteState { leases, standbys, .. } = self.site.edit();
         if let Some(lease) = leases.iter_mut().find(|lease| lease.standby == *standby) {
-            return lease.writes.clear();
+            return lease.renew(*contact_seq, self.messages.last);
         }
         // A new standby replaces those that have left its site, which bounds the number of leases.
         leases.retain(|lease| lease.standby.site != standby.site || standbys.contains(&lease.standby));
-        leases.push(Lease { standby: standby.clone(), writes: Vec::new() });
+        let mut lease =
+            Lease { standby: standby.clone(), spans: vec![Span { first: 1, last: OPEN, at: None }] };
+        lease.renew(*contact_seq, self.messages.last);
+        leases.push(lease);
     }
 
     /// Gives a lease to each standby that was registered below feature level 5.
     pub(in crate::stream) fn grant_leases(&mut self) {
         for standby in self.standbys().clone() {
-            self.renew_lease(&standby);
+            self.site.edit().leases.push(Lease { standby, spans: Vec::new() });
         }
     }
 
     /// Notes a command that has assigned the sequences after `after_seq`.
-    pub(super) fn record_in_leases(&mut self, after_seq: u64, command: &StreamCommand) {
-        if self.site.standby().is_some() {
+    pub(super) fn record_in_leases(&mut self, after_seq: u64, command: &StreamCommand, changes: &[Change]) {
+        if self.site.standby().is_some() || !self.site.state.leases.iter().any(Lease::is_recording) {
             return;
         }
-        for lease in self.site.state.leases.iter_mut().filter(|lease| lease.end().is_none()) {
-            let last_time = self.messages.last_time.0;
-            let times = message_times(command).unwrap_or((last_time, last_time));
-            lease.writes.push(Write { seqs: (after_seq + 1, self.messages.last), times });
-            self.site.is_dirty = true;
+        self.site.is_dirty = true;
+        let (leases, mut first) = (&mut self.site.state.leases, after_seq + 1);
+        // A sequence without a message joins a neighbor's span.
+        let mut record_through = |last: u64, Timestamp(at)| {
+            if first <= last {
+                leases.iter_mut().for_each(|lease| lease.record(Span { first, last, at: Some(at) }));
+                first = last + 1;
+            }
+        };
+        // A mirror's messages have the times of its origin.
+        if let StreamCommand::Publish(block) | StreamCommand::Restore(block) = command
+            && block.is_timed()
+        {
+            visit_stored(block, changes, &mut record_through);
+            record_through(self.messages.last, self.messages.last_time);
+        } else {
+            record_through(self.messages.last, command.now());
         }
     }
 
-    /// Whether a standby should renew its lease, which it does by registering again.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_lease_due(&self, standby: &RemoteStream) -> bool {
+    /// Whether a contact at that sequence is worth a renewal.
+    pub(crate) fn is_lease_due(&self, standby: &RemoteStream, contact_seq: u64) -> bool {
         self.level >= FeatureLevel::V5
-            && self.lease(standby).is_none_or(|lease| lease.writes.len() >= WRITES_MAX / 2)
+            && self.lease(standby).is_none_or(|lease| {
+                lease.spans.get(RENEWED_MIN - 1).is_some_and(|span| span.last <= contact_seq)
+                    || lease.end().is_some_and(|end| end < contact_seq)
+            })
     }
 
-    /// The last sequence that a standby's lease covers, if it has expired.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn lease_end(&self, standby: &RemoteStream) -> Option<u64> {
+    /// The last sequence that a standby's lease covers, unless it covers all.
+    pub(crate) fn lease_end(&self, standby: &RemoteStream) -> Option<u64> {
         self.lease(standby)?.end()
     }
 
@@ -135,15 +179,15 @@ impl StreamMachine {
         let Some(Seq(newest)) = self.live_through(last_seq) else {
             return false;
         };
-        let mut writes = self.lease(standby).into_iter().flat_map(|lease| &lease.writes);
+        let mut spans = self.lease(standby).into_iter().flat_map(|lease| &lease.spans);
         self.is_since_contact(standby, newest)
-            && !latest.is_some_and(|at| writes.any(|write| write.seqs.1 >= newest && write.has_time(at)))
+            && !latest.is_some_and(|at| spans.any(|span| span.last >= newest && span.at == Some(at)))
     }
 
     /// Whether a sequence was assigned after the last recorded contact with a standby.
     pub(crate) fn is_since_contact(&self, standby: &RemoteStream, seq: u64) -> bool {
         if let Some(lease) = self.lease(standby) {
-            return lease.writes.first().is_some_and(|write| seq >= write.seqs.0);
+            return lease.spans.first().is_some_and(|span| seq >= span.first);
         }
         // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
         let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
@@ -153,17 +197,16 @@ impl StreamMachine {
     }
 }
 
-/// The earliest and the latest time of a command's messages. A mirror's have those of its origin.
-fn message_times(command: &StreamCommand) -> Option<(i64, i64)> {
-    if let StreamCommand::Publish(block) | StreamCommand::Restore(block) = command
-        && block.is_timed()
-    {
-        // Claims and placeholders have no subject.
-        let messages =
-            (0..block.count()).map(|at| block.record(at)).filter(|record| !record.subject.is_empty());
-        return messages
-            .map(|record| (record.timestamp.0, record.timestamp.0))
-            .reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)));
+/// Visits the sequence and the time of each message that was stored from a block.
+fn visit_stored(block: &Block, changes: &[Change], mut visit: impl FnMut(u64, Timestamp)) {
+    for change in changes {
+        let Change::Stored { first_seq, holes } = change else { continue };
+        let accepted = (0..block.count()).filter(|position| holes.binary_search(position).is_err());
+        for (seq, record) in (first_seq.0..).zip(accepted.map(|position| block.record(position))) {
+            // A placeholder has no subject.
+            if !record.subject.is_empty() {
+                visit(seq, record.timestamp);
+            }
+        }
     }
-    Some((command.now().0, command.now().0))
 }

@@ -19,18 +19,18 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
-        let outcome = self.apply(log_index, command, view);
+        let outcome = self.apply(log_index, command, view)?;
         if self.messages.last <= after_seq {
-            return outcome;
+            return Ok(outcome);
         }
         self.note_write((after_seq, last_time), command, raft_term);
-        self.record_in_leases(after_seq, command);
+        self.record_in_leases(after_seq, command, &outcome.changes);
         if self.is_between_terms(raft_term) {
             let state = self.site.edit();
             state.terms.begin(Term { after_seq, at: self.clock.0 });
             state.raft_term = Some(raft_term);
         }
-        outcome
+        Ok(outcome)
     }
 
     fn is_between_terms(&self, raft_term: u64) -> bool {

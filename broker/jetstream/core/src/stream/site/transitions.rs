@@ -50,9 +50,6 @@ impl StreamMachine {
             SiteCommand::FenceConfirmed(_) | SiteCommand::RolledBack(_) | SiteCommand::RolledBackTo(_) => {}
             SiteCommand::AddStandby(standby) => {
                 self.site.edit().standbys.insert(standby.clone());
-                if self.level >= FeatureLevel::V5 {
-                    self.renew_lease(standby);
-                }
             }
             SiteCommand::RemoveStandby(standby) => {
                 self.site.edit().standbys.remove(standby);
