@@ -30,6 +30,8 @@ use crate::replication::{Replicator, fencing, tunnel};
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a feed that waits for its reader checks that this server still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A feed goes on without a renewal of its lease that takes longer.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Standbys of one stream.
 const STANDBYS_MAX: usize = 64;
 
@@ -256,12 +258,12 @@ async fn keep_lease(
     while progress.changed().await.is_ok() {
         sender.lock().on_progress(&progress.borrow_and_update());
         let Some(renewal) = replica.read(|machine, _| sender.lock().renewal(machine)) else { continue };
-        match replica.register(renewal, server.clock()).await {
-            Ok(()) => {}
-            // A full disk must not keep a standby from catching up.
-            Err(ProposeError::NoSpace) => sender.lock().waive_renewal(),
-            // That logs it, and the next report tries again.
-            Err(error) => drop(replica.failed("renewing a standby's lease", &error)),
+        match tokio::time::timeout(RENEWAL_TIMEOUT, replica.register(renewal, server.clock())).await {
+            Ok(Ok(())) => {}
+            // A full or stalled disk must not keep a standby from catching up.
+            Ok(Err(ProposeError::NoSpace)) | Err(_) => sender.lock().waive_renewal(),
+            // The failure is logged, and the next report tries again.
+            Ok(Err(error)) => drop(replica.failed("renewing a standby's lease", &error)),
         }
         renewed.notify_one();
     }
