@@ -336,11 +336,11 @@ impl Registration {
         framed(number::SITE, &RegistrationBody { now: now.0, standby, contact_seq })
     }
 
-    /// `None` for any other entry of a stream's log.
+    /// `None` for any other entry of a stream's log. One without a contact covers all sequences before it.
     #[must_use]
     pub fn decode(entry: &[u8]) -> Option<Self> {
         let body: RegistrationBody = message(entry.strip_prefix(&[number::SITE])?).ok()?;
-        Some(Self { standby: body.standby?, contact_seq: body.contact_seq? })
+        Some(Self { standby: body.standby?, contact_seq: body.contact_seq.unwrap_or(u64::MAX) })
     }
 }
 

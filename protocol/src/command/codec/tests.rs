@@ -442,6 +442,9 @@ fn a_registration_is_an_added_standby_with_one_more_field() {
     let entry = registration.clone().encode(now);
 
     assert_eq!(entry, [&plain[..], &[0x78, 0]].concat());
-    assert_eq!([&entry, &plain].map(|entry| Registration::decode(entry)), [Some(registration), None]);
+    assert_eq!(Registration::decode(&entry), Some(registration));
+    assert_eq!(Registration::decode(&plain).map(|plain| plain.contact_seq), Some(u64::MAX));
+    let other = StreamCommand::Site { now, command: SiteCommand::Reclaim(true) };
+    assert_eq!(Registration::decode(&other.encode().into_bytes()), None);
     assert_eq!(StreamCommand::decode(entry), Ok(command));
 }
