@@ -4,8 +4,10 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::lead;
 use levee_tests::ports::Port;
 use levee_tests::sites::{Plan, Sites};
+use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use crate::names::{backup, protected, run};
 use crate::stream::{Stream, remote, says};
@@ -26,7 +28,7 @@ async fn has(stream: &Stream, numbers: &[u64]) -> Result<()> {
     Ok(())
 }
 
-/// Publishes until a lease that is not renewed has expired.
+/// Publishes until a lease that is not renewed is full.
 async fn outlast_lease(origin: &Stream, first: u64) -> Result<()> {
     for number in first..first + 1010 {
         origin.fill("a", [number]).await?;
@@ -311,6 +313,26 @@ async fn a_standby_is_verified_after_more_writes_than_its_lease_records() -> Res
     east.fill("c", [301]).await?;
     has(&west, &[301]).await?;
     has(&Stream::named(&west.client, "O_DIVERGED_1"), &[300]).await
+}
+
+#[tokio::test]
+async fn a_standby_catches_up_while_a_stalled_disk_delays_the_renewal_of_its_lease() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let [library, flag] =
+        ["faults.so", "slow"].map(|name| sites.east.cluster.dir().join(name).display().to_string());
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/faults.c");
+    tools::output(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, source])).await?;
+    sites.east.kill()?;
+    sites.east.cluster.start_with(0, &[("LD_PRELOAD", &library), ("SLOW_DISK_FLAG", &flag)])?;
+    sites.east.cluster.ready().await?;
+    let (east, west) = protected(&sites, "O").await?;
+    sites.west.kill()?;
+    outlast_lease(&east, 3).await?;
+
+    std::fs::write(flag, "600000")?;
+    sites.west.restart().await?;
+
+    has(&west, &Vec::from_iter(1..=1012)).await
 }
 
 #[tokio::test]
