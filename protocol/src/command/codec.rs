@@ -7,6 +7,8 @@
 //!
 //! These bytes are in logs on disks: numbers and fields are appended to, never changed, never reused.
 
+mod registration;
+
 use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
@@ -17,7 +19,7 @@ use crate::command::meta::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
 };
-use crate::command::site::{Registration, RegistrationBody, SiteBody};
+use crate::command::site::SiteBody;
 use crate::command::stream::StreamCommand;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
@@ -325,22 +327,6 @@ impl StreamCommand {
                 "unknown stream command {unknown}; it may come from a newer release"
             ))),
         }
-    }
-}
-
-impl Registration {
-    /// The bytes of the log entry.
-    #[must_use]
-    pub fn encode(self, now: Timestamp) -> Bytes {
-        let (standby, contact_seq) = (Some(self.standby), Some(self.contact_seq));
-        framed(number::SITE, &RegistrationBody { now: now.0, standby, contact_seq })
-    }
-
-    /// `None` for any other entry of a stream's log. One without a contact covers all sequences before it.
-    #[must_use]
-    pub fn decode(entry: &[u8]) -> Option<Self> {
-        let body: RegistrationBody = message(entry.strip_prefix(&[number::SITE])?).ok()?;
-        Some(Self { standby: body.standby?, contact_seq: body.contact_seq.unwrap_or(u64::MAX) })
     }
 }
 

@@ -89,17 +89,7 @@ pub struct Registration {
     pub contact_seq: u64,
 }
 
-/// It decodes as a [`SiteBody`] too, so the two share their tags.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct RegistrationBody {
-    #[prost(sfixed64, tag = "1")]
-    pub(super) now: i64,
-    #[prost(message, optional, tag = "6")]
-    pub(super) standby: Option<RemoteStream>,
-    #[prost(uint64, optional, tag = "15")]
-    pub(super) contact_seq: Option<u64>,
-}
-
+/// Tag 15 belongs to a [`Registration`].
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SiteBody {
     #[prost(sfixed64, tag = "1")]

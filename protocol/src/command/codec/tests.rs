@@ -4,7 +4,7 @@ use super::*;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
 use crate::command::meta::NodeRegistration;
-use crate::command::site::{Fence, RemoteStream, SiteCommand};
+use crate::command::site::{Fence, Registration, RemoteStream, SiteCommand};
 use crate::feed::{Changes, Removals, Runs};
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::record::{BlockBuilder, RecordFlags, RecordRef};
