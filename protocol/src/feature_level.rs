@@ -22,10 +22,13 @@ impl FeatureLevel {
     pub const V3: Self = Self(3);
     /// The fourth release (store format 5).
     pub const V4: Self = Self(4);
-    /// The fifth release (store format 6).
+    /// The fifth release, 0.5.0 (store format 6).
     pub const V5: Self = Self(5);
+    /// Not released yet (store format 7).
+    #[doc(hidden)]
+    pub const V6: Self = Self(6);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V5;
+    pub const LATEST: Self = Self::V6;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

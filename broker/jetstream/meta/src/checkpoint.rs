@@ -46,6 +46,7 @@ pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<()
         FeatureLevel::V2 => storage.require_format(3),
         FeatureLevel::V3 => storage.require_format(4),
         FeatureLevel::V4 => storage.require_format(5),
-        _ => storage.require_format(6),
+        FeatureLevel::V5 => storage.require_format(6),
+        _ => storage.require_format(7),
     }
 }
