@@ -1,9 +1,13 @@
 use proptest::prelude::*;
 
+use super::progress::settlement_from;
 use super::*;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
 use crate::command::meta::NodeRegistration;
+use crate::command::progress::{
+    ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement,
+};
 use crate::command::site::{Fence, Registration, RemoteStream, SiteCommand};
 use crate::feed::{Changes, Removals, Runs};
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
