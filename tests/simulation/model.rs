@@ -12,8 +12,9 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use levee_protocol::api::{ConsumerCreateAction, DiscardPolicy, RetentionPolicy, StreamConfig};
+use levee_protocol::command::ConsumerProgress;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::Settlement;
-use levee_protocol::command::{ConsumerProgress, StreamCommand};
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::record::{Block, Record, RecordFlags, RecordRef, stored_bytes};
 use levee_protocol::subject::Filter;
@@ -230,7 +231,10 @@ impl Model {
             | StreamCommand::RaiseLevel { .. }
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),
-            StreamCommand::Site { .. } => Err("a site command in a stream without a standby".to_owned()),
+            StreamCommand::Return { .. } => Err("a return that no operator requested".to_owned()),
+            StreamCommand::Site { .. } | StreamCommand::RenewLease { .. } => {
+                Err("a site command in a stream without a standby".to_owned())
+            }
             StreamCommand::Compact { .. } => Err("a compaction of a stream that is not compacted".to_owned()),
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
             // A restored stream has no model.

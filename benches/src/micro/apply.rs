@@ -3,9 +3,9 @@
 use std::hint::black_box;
 use std::ops::ControlFlow;
 
-use levee_broker_core::stream::{MessageView, PublishReply, ReadFailed, Reply, StreamMachine};
+use levee_broker_core::stream::{EntryId, MessageView, PublishReply, ReadFailed, Reply, StreamMachine};
 use levee_protocol::api::StreamConfig;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -41,7 +41,7 @@ pub(super) fn stream(config: StreamConfig) -> StreamMachine {
     let mut machine = StreamMachine::new();
     let configure =
         StreamCommand::Configure { now: START, created: START, revision: 1, config: Box::new(config) };
-    machine.apply(1, &configure, &Nothing).expect("nothing is read");
+    machine.apply_entry(EntryId::in_first_term(1), &configure, &Nothing).expect("nothing is read");
     machine
 }
 
@@ -99,7 +99,9 @@ fn apply_with_ids() -> Call {
 }
 
 fn publish(machine: &mut StreamMachine, log_index: u64, command: &StreamCommand) {
-    let outcome = machine.apply(log_index, black_box(command), &Nothing).expect("nothing is read");
+    let outcome = machine
+        .apply_entry(EntryId::in_first_term(log_index), black_box(command), &Nothing)
+        .expect("nothing is read");
     let Reply::Publish(replies) = &outcome.reply else { panic!("a publish is answered as one") };
     assert!(replies.iter().all(|reply| matches!(reply, PublishReply::Stored { .. })));
 }

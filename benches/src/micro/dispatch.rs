@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use levee_broker_core::consumer::{Dispatch, Step};
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_broker_core::stream::{EntryId, MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::{
     AckKind, AckPolicy, AckReply, ConsumerConfig, ConsumerCreateAction, PullRequest, StreamConfig,
 };
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -40,8 +40,10 @@ fn fetch(ack_policy: AckPolicy) -> Call {
         action: ConsumerCreateAction::CreateOrUpdate,
         default_max: 0,
     };
-    machine.apply(2, &StreamCommand::Publish(block), &view).expect("memory does not fail");
-    machine.apply(3, &create, &view).expect("memory does not fail");
+    machine
+        .apply_entry(EntryId::in_first_term(2), &StreamCommand::Publish(block), &view)
+        .expect("memory does not fail");
+    machine.apply_entry(EntryId::in_first_term(3), &create, &view).expect("memory does not fail");
     Box::new(move || serve(&machine, &name, &view, ack_policy))
 }
 

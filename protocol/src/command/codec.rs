@@ -8,7 +8,7 @@
 //! These bytes are in logs on disks: numbers and fields are appended to, never changed, never reused.
 
 mod progress;
-mod registration;
+mod site;
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,10 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::{ConsumerCreateAction, PurgeRequest, SpanState};
+use crate::command::entry::StreamCommand;
 use crate::command::meta::MetaCommand;
 use crate::command::progress::Progress;
-use crate::command::site::SiteBody;
-use crate::command::stream::StreamCommand;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
 use crate::feed::Runs;
@@ -82,8 +81,7 @@ impl Encoded {
 pub struct Undecodable(pub String);
 
 impl StreamCommand {
-    /// Whether an encoded command is the progress of consumers.
-    #[doc(hidden)]
+    /// Whether an encoded command is the progress of consumers, or a return.
     #[must_use]
     pub fn is_progress(encoded: &[u8]) -> bool {
         matches!(encoded.first().copied(), Some(number::PROGRESS | number::EXTENDED_PROGRESS))
@@ -134,6 +132,9 @@ impl StreamCommand {
                 },
             ),
             Self::Progress(progress) => progress.encode(),
+            Self::Return { now, name, incarnation, seq } => {
+                Progress::of_return(*now, name.clone(), *incarnation, *seq).encode()
+            }
             Self::PauseConsumer { now, name, until } => framed(
                 number::PAUSE_CONSUMER,
                 &PauseBody { now: now.0, name: name.as_str().to_owned(), until: until.0 },
@@ -154,9 +155,8 @@ impl StreamCommand {
                 &ResetBody { now: now.0, name: name.as_str().to_owned(), seq: seq.0 },
             ),
             Self::RaiseLevel { level } => framed(number::RAISE_LEVEL, &LevelBody { level: level.0 }),
-            Self::Site { now, command } => {
-                framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
-            }
+            Self::Site { now, command } => site::encode(*now, command),
+            Self::RenewLease { now, registration } => site::encode_renewal(*now, registration),
             Self::Tier { now, command } => framed(number::TIER, &TierBody::new(now.0, command)),
             Self::CopyConsumer { now, name, config } => framed(
                 number::COPY_CONSUMER,
@@ -247,7 +247,7 @@ impl StreamCommand {
                     incarnation: (incarnation > 0).then_some(incarnation),
                 })
             }
-            number::PROGRESS | number::EXTENDED_PROGRESS => Progress::decode(body).map(Self::Progress),
+            number::PROGRESS | number::EXTENDED_PROGRESS => Progress::decode(body).map(Self::from_progress),
             number::PAUSE_CONSUMER => {
                 let PauseBody { now, name, until } = message(body)?;
                 Ok(Self::PauseConsumer {
@@ -280,11 +280,7 @@ impl StreamCommand {
                 let LevelBody { level } = message(body)?;
                 Ok(Self::RaiseLevel { level: supported(FeatureLevel(level))? })
             }
-            number::SITE => {
-                let SiteBody { now, command } = message(body)?;
-                let unknown = || Undecodable("unknown site command; it may come from a newer release".into());
-                Ok(Self::Site { now: Timestamp(now), command: command.ok_or_else(unknown)? })
-            }
+            number::SITE => site::decode(body),
             number::TIER => {
                 let body: TierBody = message(body)?;
                 Ok(Self::Tier { now: Timestamp(body.now), command: body.into_command()? })

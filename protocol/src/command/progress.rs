@@ -80,8 +80,8 @@ pub struct DeliveredRun {
     pub first_seq: Seq,
     /// How many deliveries.
     pub count: u32,
-    /// Which attempt this was, 1 for a first delivery; the same for the whole run. From feature level 5 on, 0 is no
-    /// delivery: it returns a settled message to the consumer.
+    /// Which attempt this was, 1 for a first delivery; the same for the whole run. 0 is reserved for the encoding of
+    /// a command that returns a settled message to the consumer.
     pub attempt: u32,
     /// When the leader sent them.
     pub at: Timestamp,

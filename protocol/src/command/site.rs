@@ -78,8 +78,7 @@ pub struct RemoteStream {
     pub stream: String,
 }
 
-/// A log entry of [`SiteCommand::AddStandby`] that also renews the standby's lease, from feature level 5 on. It is no variant of
-/// its own, because that enum is released.
+/// A contact with a standby, which renews its lease.
 #[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Registration {
@@ -87,13 +86,4 @@ pub struct Registration {
     pub standby: RemoteStream,
     /// It has followed this copy of the store after this sequence was assigned.
     pub contact_seq: u64,
-}
-
-/// Tag 15 belongs to a [`Registration`].
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct SiteBody {
-    #[prost(sfixed64, tag = "1")]
-    pub(super) now: i64,
-    #[prost(oneof = "SiteCommand", tags = "2, 3, 4, 5, 6, 7, 8, 12, 13")]
-    pub(super) command: Option<SiteCommand>,
 }

@@ -16,8 +16,9 @@ use std::fmt::Write;
 use std::ops::ControlFlow;
 
 use levee_protocol::api::{ConsumerConfig, PurgeRequest, StreamConfig};
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand, Undecodable};
+use levee_protocol::command::{ConsumerProgress, Progress, Undecodable};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
@@ -27,7 +28,9 @@ use levee_protocol::time::Timestamp;
 use crate::rows::{RowKind, StateRow};
 use crate::stream::publish::counter;
 use crate::stream::view::SCAN_BUDGET;
-use crate::stream::{Change, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine};
+use crate::stream::{
+    Change, EntryId, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine,
+};
 
 /// Stored messages in memory.
 #[derive(Clone, Debug, Default)]
@@ -150,7 +153,10 @@ impl Bench {
     /// Applies a command and its store changes.
     pub fn apply(&mut self, command: &StreamCommand) -> Outcome {
         self.log_index += 1;
-        let outcome = self.machine.apply(self.log_index, command, &self.view).expect("memory does not fail");
+        let outcome = self
+            .machine
+            .apply_entry(EntryId::in_first_term(self.log_index), command, &self.view)
+            .expect("memory does not fail");
         let block = match command {
             StreamCommand::Publish(block) | StreamCommand::Restore(block) => Some(block),
             _ => None,

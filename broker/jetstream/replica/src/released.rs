@@ -1,9 +1,12 @@
-//! Released methods that take the whole subsystem, which this crate cannot name. Levee itself calls the narrower ones that
-//! they wrap.
+//! Released methods that take the whole subsystem, which this crate cannot name, or a frozen type. Levee itself calls the ones
+//! that they wrap.
 
 use std::sync::Arc;
 
+use levee_broker_core::stream::Reply;
 use levee_protocol::api::StreamInfo;
+use levee_protocol::command::StreamCommand;
+use levee_raft::ProposeError;
 
 use crate::stream::ingest::{Ingest, PubAckStream};
 use crate::stream::{Leader, Replica, StreamHost};
@@ -34,6 +37,13 @@ pub trait ReceiverControl: Send + Sync {
 
     /// Fills in the status of each origin.
     fn describe(&self, info: &mut StreamInfo);
+}
+
+impl Replica {
+    /// Proposes a command and waits for its reply. Fails on every node but the leader.
+    pub async fn propose(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
+        self.commit(&command.to_entry()).await
+    }
 }
 
 impl Leader {

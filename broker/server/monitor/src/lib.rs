@@ -565,7 +565,7 @@ mod tests {
             &name,
             ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() },
         );
-        replica.propose(&command).await.unwrap();
+        replica.commit(&command).await.unwrap();
         wait_until("the consumer has begun", || leader.driver(&name).is_some()).await;
         let shown = || -> Vec<(String, u64, bool)> {
             let all = consumers(&jetstream, &replica, &ClusterInfo::default(), clock::monotonic());

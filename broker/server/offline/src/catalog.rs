@@ -175,9 +175,9 @@ impl Catalog {
 fn apply_all(machine: &mut MetaMachine, log: &StoredLog<'_>) -> Result<(), Problem> {
     for index in log.to_apply(LogOptions { checks_all: false, committed_only: false }) {
         let stopped = |cause| log.stopped_at(index, cause);
-        let Some(payload) = log.command(index).map_err(stopped)? else { continue };
+        let Some(entry) = log.command(index).map_err(stopped)? else { continue };
         let command =
-            MetaCommand::decode(&payload).map_err(|error| stopped(Problem::new(error.to_string())))?;
+            MetaCommand::decode(&entry.payload).map_err(|error| stopped(Problem::new(error.to_string())))?;
         machine.apply(index, &command);
     }
     Ok(())

@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use levee_protocol::ids::GroupId;
-use levee_storage::{ReadOnlyStore, kind};
+use levee_storage::{LogEntry, ReadOnlyStore, kind};
 
 use super::report::{LogReport, Problem};
 use super::{after_checkpoint, reason};
@@ -74,10 +73,10 @@ impl<'a> StoredLog<'a> {
         self.unapplied..if options.committed_only { self.unconfirmed } else { self.entries.end }
     }
 
-    /// The command of an entry. `None` for Raft's own entries.
-    pub(super) fn command(&self, index: u64) -> Result<Option<Bytes>, Problem> {
+    /// An entry that has a command. `None` for Raft's own entries.
+    pub(super) fn command(&self, index: u64) -> Result<Option<LogEntry>, Problem> {
         match self.store.log_entry(self.group, index) {
-            Ok(entry) => Ok((!matches!(entry.kind, kind::BLANK | kind::MEMBERSHIP)).then_some(entry.payload)),
+            Ok(entry) => Ok((!matches!(entry.kind, kind::BLANK | kind::MEMBERSHIP)).then_some(entry)),
             Err(error) => Err(Problem {
                 file: self.store.file_of_block(self.group, index, &error),
                 ..Problem::new(reason(&error))

@@ -5,9 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use levee_broker_core::consumer::Ledger;
-use levee_broker_core::stream::{Change, StreamMachine};
+use levee_broker_core::stream::{Change, EntryId, StreamMachine};
 use levee_protocol::api::{StorageType, StreamConfig};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_replica::stream::{StoredMessages, machine};
 use levee_storage::{MessageStore, ReadOnlyStore};
@@ -157,9 +157,11 @@ impl<'a> StoredStream<'a> {
     ) -> Result<(), (u64, Problem)> {
         let mut confirmed = self.machine.last_seq();
         for index in entries {
-            if let Some(payload) = log.command(index).map_err(|cause| (index, cause))? {
-                let command = StreamCommand::decode(payload).map_err(|error| Problem::new(error.to_string()));
-                let applied = command.and_then(|command| self.apply(index, &command));
+            if let Some(entry) = log.command(index).map_err(|cause| (index, cause))? {
+                let id = EntryId { index, raft_term: entry.id.raft_term };
+                let command =
+                    StreamCommand::decode(entry.payload).map_err(|error| Problem::new(error.to_string()));
+                let applied = command.and_then(|command| self.apply(id, &command));
                 applied.map_err(|cause| (index, cause))?;
             }
             if index < log.unconfirmed {
@@ -170,10 +172,10 @@ impl<'a> StoredStream<'a> {
         Ok(())
     }
 
-    fn apply(&mut self, index: u64, command: &StreamCommand) -> Result<(), Problem> {
+    fn apply(&mut self, id: EntryId, command: &StreamCommand) -> Result<(), Problem> {
         // The rules assert that their state is consistent, which one that has lost rows is not. The caller discards the
         // state after a failure.
-        let applying = || self.machine.apply(index, command, &StoredMessages(&self.messages));
+        let applying = || self.machine.apply_entry(id, command, &StoredMessages(&self.messages));
         let outcome = catch_unwind(AssertUnwindSafe(applying))
             .map_err(|_| Problem::new("its state is inconsistent".to_owned()))?;
         for change in outcome.map_err(|error| Problem::new(error.to_string()))?.changes {
@@ -182,7 +184,7 @@ impl<'a> StoredStream<'a> {
                     let (StreamCommand::Publish(block) | StreamCommand::Restore(block)) = command else {
                         unreachable!("only a publish stores messages")
                     };
-                    self.messages.stored(index, block, first_seq, &holes);
+                    self.messages.stored(id.index, block, first_seq, &holes);
                 }
                 Change::Removed { first, last } => {
                     self.messages.removed(first, last).map_err(|error| Problem::new(reason(&error)))?;
@@ -228,7 +230,7 @@ pub(super) fn stored_name(store: &ReadOnlyStore, group: GroupId) -> Option<Strin
     let log = StoredLog::open(store, group, 0).ok()?;
     let entries = log.to_apply(LogOptions { checks_all: false, committed_only: false });
     let mut commands = entries.map_while(|index| log.command(index).ok()).flatten();
-    commands.find_map(|payload| match StreamCommand::decode(payload) {
+    commands.find_map(|entry| match StreamCommand::decode(entry.payload) {
         Ok(StreamCommand::Configure { config, .. }) => Some(config.name.clone()),
         _ => None,
     })

@@ -1,13 +1,16 @@
-//! The encoding of consumers' progress.
+//! The encoding of consumers' progress, and of returns.
+//!
+//! Release 0.5.0 wrote a return as progress whose only delivery has attempt 0, which no dispatcher reports. A return keeps those bytes.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::{Undecodable, consumer_name, framed, message, number};
+use crate::command::entry::StreamCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
 };
-use crate::ids::Seq;
+use crate::ids::{ConsumerName, Seq};
 use crate::time::Timestamp;
 
 impl Progress {
@@ -20,6 +23,39 @@ impl Progress {
     /// Reads what follows the number of its log entry.
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Undecodable> {
         message::<ProgressBody>(body)?.into_progress()
+    }
+
+    /// The progress that encodes a return.
+    pub(crate) fn of_return(now: Timestamp, name: ConsumerName, incarnation: u64, seq: Seq) -> Self {
+        let delivery = DeliveredRun { first_consumer_seq: 0, first_seq: seq, count: 1, attempt: 0, at: now };
+        let row = ConsumerProgress {
+            name,
+            incarnation,
+            delivered: vec![delivery],
+            passed: Vec::new(),
+            through: Seq::NONE,
+            waits: Vec::new(),
+            dead: Vec::new(),
+            settled: Vec::new(),
+        };
+        Self { now, consumers: vec![row] }
+    }
+}
+
+impl StreamCommand {
+    /// The command that this progress encodes.
+    pub(crate) fn from_progress(progress: Progress) -> Self {
+        if let [row] = &progress.consumers[..]
+            && let [DeliveredRun { first_seq: seq, attempt: 0, .. }] = row.delivered[..]
+        {
+            return Self::Return {
+                now: progress.now,
+                name: row.name.clone(),
+                incarnation: row.incarnation,
+                seq,
+            };
+        }
+        Self::Progress(progress)
     }
 }
 

@@ -12,6 +12,7 @@ use crate::command::site::{Fence, Registration, RemoteStream, SiteCommand};
 use crate::feed::{Changes, Removals, Runs};
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::record::{BlockBuilder, RecordFlags, RecordRef};
+use crate::released::StreamCommand as Released;
 use crate::time::Nanos;
 
 fn names() -> impl Strategy<Value = ConsumerName> {
@@ -68,10 +69,15 @@ fn consumers() -> impl Strategy<Value = Box<ConsumerConfig>> {
 }
 
 fn progress() -> impl Strategy<Value = Progress> {
-    let delivered =
-        (any::<(u64, u64, u32, u32)>(), times()).prop_map(|((consumer_seq, seq, count, attempt), at)| {
-            DeliveredRun { first_consumer_seq: consumer_seq, first_seq: Seq(seq), count, attempt, at }
-        });
+    let delivered = (any::<(u64, u64, u32)>(), 1..=u32::MAX, times()).prop_map(
+        |((consumer_seq, seq, count), attempt, at)| DeliveredRun {
+            first_consumer_seq: consumer_seq,
+            first_seq: Seq(seq),
+            count,
+            attempt,
+            at,
+        },
+    );
     let settled = (any::<(u64, u64)>(), 0_u32..4).prop_map(|((first, last), how)| SettledRun {
         first: Seq(first),
         last: Seq(last),
@@ -438,17 +444,32 @@ fn a_level_of_a_newer_release_does_not_decode() {
 }
 
 #[test]
-fn a_registration_is_an_added_standby_with_one_more_field() {
+fn a_renewal_has_the_bytes_of_an_added_standby_with_one_more_field() {
     let (now, standby) = (Timestamp(1), RemoteStream { site: "w".into(), stream: "S".into() });
-    let command = StreamCommand::Site { now, command: SiteCommand::AddStandby(standby.clone()) };
-    let (plain, registration) = (command.encode().into_bytes(), Registration { standby, contact_seq: 0 });
+    let added = Released::Site { now, command: SiteCommand::AddStandby(standby.clone()) };
+    let renewal = StreamCommand::RenewLease { now, registration: Registration { standby, contact_seq: 0 } };
 
-    let entry = registration.clone().encode(now);
+    pinned(&renewal, "4109010000000000000032060a01771201537800");
+    assert_eq!(Released::decode(renewal.encode().into_bytes()), Ok(added));
+}
 
-    assert_eq!(entry, [&plain[..], &[0x78, 0]].concat());
-    assert_eq!(Registration::decode(&entry), Some(registration));
-    assert_eq!(Registration::decode(&plain).map(|plain| plain.contact_seq), Some(u64::MAX));
-    let other = StreamCommand::Site { now, command: SiteCommand::Reclaim(true) };
-    assert_eq!(Registration::decode(&other.encode().into_bytes()), None);
-    assert_eq!(StreamCommand::decode(entry), Ok(command));
+#[test]
+fn a_return_has_the_bytes_of_a_delivery_with_attempt_0() {
+    let name = ConsumerName::parse("c").unwrap();
+    let command = StreamCommand::Return { now: Timestamp(1), name, incarnation: 5, seq: Seq(7) };
+
+    pinned(&command, "1609010000000000000012140a016310051a0d10071801290100000000000000");
+    let released = Released::decode(command.encode().into_bytes()).unwrap();
+    assert_eq!(released.to_entry(), command);
+    assert_eq!(Released::from_entry(command), Some(released));
+}
+
+proptest! {
+    #[test]
+    fn the_released_enum_has_the_same_bytes(command in commands()) {
+        let released = Released::decode(command.encode().into_bytes()).unwrap();
+
+        prop_assert_eq!(released.encode(), command.encode());
+        prop_assert_eq!(released.to_entry(), command);
+    }
 }

@@ -13,7 +13,7 @@ use levee_protocol::api::kept_options::keeps;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, key_token,
 };
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;
@@ -88,7 +88,7 @@ pub(super) async fn create(
         action,
         default_max,
     };
-    let decided = led.replica.propose(&command).await;
+    let decided = led.replica.commit(&command).await;
     drop((claim, guard));
     if matches!(decided, Ok(Reply::Consumer(_))) {
         options.report(cx, led.replica.group().id());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, envelope};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
 
@@ -21,7 +21,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     spanning::refuse_part(&led, &name)?;
     let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation: None };
-    match led.replica.propose(&command).await {
+    match led.replica.commit(&command).await {
         Ok(Reply::ConsumerDeleted) => {
             driver_ended(&led, &name).await;
             Ok(cx.request.endpoint.success(&Done::OK))

@@ -4,7 +4,7 @@ use levee_broker_core::stream::Reply;
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::ConsumerPaused;
 use levee_protocol::api::{ApiError, ConsumerPauseRequest};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_replica::stream::LeaderHandle;
@@ -31,7 +31,7 @@ pub(super) async fn pause(
     // The consumer uses the stream's clock, which may be ahead of the client's.
     let command =
         StreamCommand::PauseConsumer { now, name: name.clone(), until: led.leader.clock().at(until) };
-    let decided = led.replica.propose(&command).await;
+    let decided = led.replica.commit(&command).await;
     // The driver must observe the pause before the response reports it.
     if let Some(driver) = led.leader.driver(name) {
         driver.apply_config(&led.replica);

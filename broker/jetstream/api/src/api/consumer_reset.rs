@@ -6,7 +6,7 @@ use levee_protocol::api::consumer_return::{Original, ReturnRequest, Returned};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::ConsumerReset;
 use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest, MessageSelector};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 
@@ -27,7 +27,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
-    let reset_seq = match led.replica.propose(&command).await {
+    let reset_seq = match led.replica.commit(&command).await {
         Ok(Reply::Reset { seq }) => seq,
         Ok(Reply::Rejected(error)) => return Err(error),
         Ok(_) => return Err(ApiError::not_available()),
@@ -55,7 +55,7 @@ async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
     }
     let now = led.replica.now(cx.jetstream.server.clock());
     let command = led.replica.read(|machine, _| machine.return_command(&name, &record, now))?;
-    let duplicate = match led.replica.propose(&command).await {
+    let duplicate = match led.replica.commit(&command).await {
         Ok(Reply::Reset { .. }) => false,
         Ok(Reply::None) => true,
         Ok(Reply::Rejected(error)) => return Err(error),

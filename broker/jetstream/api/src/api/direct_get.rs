@@ -706,8 +706,9 @@ fn size(record: &Record) -> usize {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{AccountLimits, StreamConfig, StreamSource};
+    use levee_protocol::command::MetaCommand;
+    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::command::meta::NodeRegistration;
-    use levee_protocol::command::{MetaCommand, StreamCommand};
     use levee_protocol::ids::NodeId;
     use levee_protocol::record::BlockBuilder;
     use levee_replica::stream::testing::Logged;

@@ -4,7 +4,7 @@ use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Done, MessageFound};
 use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, MessageSelector, StoredMessage};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_replica::stream::reads::{LookupFailed, check_not_fenced};
@@ -79,7 +79,7 @@ pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     } else {
         StreamCommand::DeleteMessage { now, seq }
     };
-    match led.replica.propose(&command).await {
+    match led.replica.commit(&command).await {
         Ok(Reply::Deleted) => Ok(cx.request.endpoint.success(&Done::OK)),
         Ok(Reply::Rejected(error)) => Err(error),
         Err(error) => Err(removal_failed(&error)),

@@ -9,7 +9,7 @@ use levee_protocol::api::endpoint::Endpoint;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, DeliverPolicy, RetentionPolicy,
 };
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -144,7 +144,7 @@ async fn allow_going_back(
     }
     let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation };
-    led.replica.propose(&command).await.map(drop).map_err(|error| cx.failed(&error))
+    led.replica.commit(&command).await.map(drop).map_err(|error| cx.failed(&error))
 }
 
 /// Rewrites a reader's request, and returns the consumer's name. Other requests are left alone.
@@ -218,7 +218,7 @@ pub(super) async fn restart(
 ) -> Result<(), ApiError> {
     let command =
         StreamCommand::ResetConsumer { now: cx.jetstream.server.clock().now(), name: name.clone(), seq };
-    match led.replica.propose(&command).await {
+    match led.replica.commit(&command).await {
         Ok(Reply::Reset { .. }) => Ok(()),
         Ok(Reply::Rejected(error)) => Err(error),
         Ok(_) => Err(ApiError::not_available()),

@@ -4,7 +4,7 @@ use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::Purged;
 use levee_protocol::api::{ApiError, PurgeRequest};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_replica::stream::Replica;
 use levee_runtime::blocking::run_blocking;
 
@@ -48,7 +48,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 /// Proposes one purge command and returns the number of messages removed.
 async fn purge(cx: &Context<'_>, replica: &Replica, request: PurgeRequest) -> Result<u64, ApiError> {
     let command = StreamCommand::Purge { now: cx.jetstream.server.clock().now(), request };
-    match replica.propose(&command).await {
+    match replica.commit(&command).await {
         Ok(Reply::Purged(purged)) => Ok(purged),
         Ok(Reply::Rejected(error)) => Err(error),
         Err(error) => Err(removal_failed(&error)),

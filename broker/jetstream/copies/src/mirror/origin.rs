@@ -10,7 +10,7 @@ use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::resources;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_replica::stream::{LeaderHandle, Replica, StreamHost};
@@ -124,7 +124,7 @@ async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest
     };
     let now = replica.now(host.server.clock());
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq::NONE };
-    let from = match replica.propose(&command).await.ok()? {
+    let from = match replica.commit(&command).await.ok()? {
         Reply::Reset { seq } => seq,
         Reply::Rejected(error) => return Some(FetchAnswer::refused(&error)),
         _ => return None,
@@ -184,9 +184,9 @@ pub(crate) async fn track_reader(
     // At most four commands: delete a previous stream's consumer, create, settle and reset.
     for _ in 0..4 {
         let now = replica.now(server.clock());
-        let noted = replica.read(|machine, view| readers::tracking_command(machine, view, request, now));
+        let noted = replica.read(|machine, view| readers::tracking_entry(machine, view, request, now));
         let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
-        match replica.propose(&command).await {
+        match replica.commit(&command).await {
             Ok(Reply::Rejected(error)) => return Err(error),
             Ok(_) => {}
             Err(error) => return Err(replica.failed("recording a reader's position", &error)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use levee_broker_core::mirror::pushed::represents_reader;
 use levee_broker_core::mirror::readers;
 use levee_meta::Meta;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{ConsumerName, GroupId, StreamName};
 use levee_protocol::time::Nanos;
 use levee_raft::Group;
@@ -48,9 +48,8 @@ pub async fn run(host: Weak<StreamHost>) {
                         replica.assignment().config.name
                     );
                     // A failure means that leadership is being lost; the next leader runs the same check.
-                    let _ = replica
-                        .propose(&StreamCommand::DeleteConsumer { now, name, incarnation: None })
-                        .await;
+                    let _ =
+                        replica.commit(&StreamCommand::DeleteConsumer { now, name, incarnation: None }).await;
                 }
                 missing.insert(orphan);
             }

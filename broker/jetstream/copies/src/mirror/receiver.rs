@@ -751,7 +751,7 @@ async fn propose(
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
-    use levee_protocol::command::StreamCommand;
+    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
     use levee_replica::testing::{lead, serving};
@@ -790,7 +790,7 @@ mod tests {
         let written = full.group().applied_next() - applied;
         assert!(written <= 2, "{written} entries");
         let now = full.now(host.server.clock());
-        full.propose(&StreamCommand::DeleteMessage { now, seq: Seq(1) }).await.unwrap();
+        full.commit(&StreamCommand::DeleteMessage { now, seq: Seq(1) }).await.unwrap();
         wait_until("there is the other", || last() == Seq(2)).await;
     }
 }

@@ -10,7 +10,7 @@ use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, Rollback, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::StandbyPosition;
@@ -68,7 +68,7 @@ pub(super) async fn check_history(
         SiteCommand::RolledBack(epoch)
     };
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map_err(|error| replica.failed("recording a rollback", &error))?;
+    replica.commit(&command).await.map_err(|error| replica.failed("recording a rollback", &error))?;
     let (name, site) = (&replica.assignment().config.name, &remote.site);
     tracing::error!(
         "stream '{name}' has lost messages that its standby in site {site} has; a new epoch begins"
@@ -85,7 +85,7 @@ pub async fn accept(server: &Server, replica: &Replica, request: FenceRequest) -
     }
     let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map_err(|error| replica.failed("fencing", &error))?;
+    replica.commit(&command).await.map_err(|error| replica.failed("fencing", &error))?;
     if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
         let name = &replica.assignment().config.name;
         tracing::warn!("stream '{name}' is fenced and refuses writes: site {site} takes over");

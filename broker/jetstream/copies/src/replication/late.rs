@@ -10,7 +10,7 @@ use std::time::Duration;
 use levee_broker_core::stream::{LateArrivals, ReadFailed};
 use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, PromoteRequest, standby_config};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig, StreamInfo, code};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::{Changes, ImportPart, Lineage, OriginState, Update};
 use levee_protocol::ids::AccountName;
@@ -83,7 +83,7 @@ impl Mover<'_> {
         let now = self.replica.now(self.replicator.host.server.clock());
         let release = StreamCommand::Site { now, command: SiteCommand::ReleaseLate(self.late.last_seq) };
         self.replica
-            .propose(&release)
+            .commit(&release)
             .await
             .map(drop)
             .map_err(|error| self.replica.failed("releasing late messages", &error))

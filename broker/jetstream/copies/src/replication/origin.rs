@@ -10,7 +10,7 @@ use levee_cluster::site::{Channel, ChannelReceiver, Incoming};
 use levee_meta::server::Server;
 use levee_protocol::api::site::DIVERGED_FROM_KEY;
 use levee_protocol::api::{ApiError, StreamConfig};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::{Registration, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe, Update};
@@ -239,12 +239,13 @@ async fn register(
     let standby = standby.clone();
     if leaves {
         let (now, command) = (replica.now(server.clock()), SiteCommand::RemoveStandby(standby));
-        let removed = replica.propose(&StreamCommand::Site { now, command }).await;
+        let removed = replica.commit(&StreamCommand::Site { now, command }).await;
         return removed.map(drop).map_err(|error| replica.failed("removing a standby", &error));
     }
     let contact_seq = subscribe.standby.as_ref().map_or(0, |position| position.last_seq);
-    let added = replica.register(Registration { standby, contact_seq }, server.clock()).await;
-    added.map_err(|error| replica.failed("adding a standby", &error))
+    let (now, registration) = (replica.now(server.clock()), Registration { standby, contact_seq });
+    let added = replica.commit(&StreamCommand::RenewLease { now, registration }).await;
+    added.map(drop).map_err(|error| replica.failed("adding a standby", &error))
 }
 
 /// Renews a standby's lease while it reports progress. This runs beside the updates, so that they do not wait for the disk.
@@ -257,9 +258,10 @@ async fn keep_lease(
 ) -> Ended {
     while progress.changed().await.is_ok() {
         sender.lock().on_progress(&progress.borrow_and_update());
-        let Some(renewal) = replica.read(|machine, _| sender.lock().renewal(machine)) else { continue };
-        match tokio::time::timeout(RENEWAL_TIMEOUT, replica.register(renewal, server.clock())).await {
-            Ok(Ok(())) => {}
+        let Some(registration) = replica.read(|machine, _| sender.lock().renewal(machine)) else { continue };
+        let renewal = StreamCommand::RenewLease { now: replica.now(server.clock()), registration };
+        match tokio::time::timeout(RENEWAL_TIMEOUT, replica.commit(&renewal)).await {
+            Ok(Ok(_)) => {}
             // A full or stalled disk must not keep a standby from catching up.
             Ok(Err(ProposeError::NoSpace)) | Err(_) => sender.lock().waive_renewal(),
             // The failure is logged, and the next report tries again.

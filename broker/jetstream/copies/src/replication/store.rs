@@ -5,7 +5,7 @@ use std::fmt::Display;
 use levee_broker_core::feed::{seed, standby};
 use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::{Runs, Update};
 use levee_protocol::record::Block;
@@ -53,7 +53,7 @@ pub(super) async fn store(
     if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
         let (now, command) = (replica.now(host.server.clock()), SiteCommand::Follow(changes));
         if let Reply::Rejected(error) = replica
-            .propose(&StreamCommand::Site { now, command })
+            .commit(&StreamCommand::Site { now, command })
             .await
             .map_err(|error| failed(replica, &error))?
         {

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use levee_broker_core::stream::tier::{UploadPlan, object_path};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use levee_protocol::ids::Seq;
 use levee_raft::ProposeError;
@@ -271,6 +271,6 @@ impl Uploader {
 
     async fn propose(&self, command: TierCommand) -> Result<Reply, UploadFailed> {
         let command = StreamCommand::Tier { now: self.replica.now(self.host.server.clock()), command };
-        Ok(self.replica.propose(&command).await?)
+        Ok(self.replica.commit(&command).await?)
     }
 }

@@ -29,14 +29,15 @@ use levee_protocol::api::{
     AckKind, AckPolicy, AckReply, ConsumerConfig, ConsumerCreateAction, ConsumerInfo, PullRequest,
     StreamConfig,
 };
-use levee_protocol::command::{Progress, StreamCommand};
+use levee_protocol::command::Progress;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::*;
-use crate::stream::{Event, MessageView, Outcome, Reply, StreamMachine};
+use crate::stream::{EntryId, Event, MessageView, Outcome, Reply, StreamMachine};
 use crate::testing::MemoryView;
 
 pub(super) const START: Timestamp = Timestamp(1_000_000_000_000);
@@ -106,7 +107,8 @@ impl World {
 
     pub(super) fn apply(&mut self, command: StreamCommand) -> Outcome {
         self.log_index += 1;
-        let outcome = self.machine.apply(self.log_index, &command, &self.view).unwrap();
+        let outcome =
+            self.machine.apply_entry(EntryId::in_first_term(self.log_index), &command, &self.view).unwrap();
         let block = if let StreamCommand::Publish(block) = &command { Some(block) } else { None };
         self.view.change(block, &outcome.changes);
         if let Some(dispatch) = &mut self.dispatch {

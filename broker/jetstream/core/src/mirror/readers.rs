@@ -16,15 +16,17 @@ use levee_protocol::api::{
     AckPolicy, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, ReplayPolicy, RetentionPolicy,
     StreamConfig, StreamSource,
 };
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::progress::{SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
+use levee_protocol::command::{ConsumerProgress, Progress};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{FetchMode, Puller, identity_of, position, server};
 use crate::consumer::Ledger;
+pub use crate::released::{preregister_command, tracking_command};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// The value that nats-server uses for such a consumer.
@@ -72,7 +74,8 @@ pub fn identify(reader: &mut Reader, site: &str, origin_site: &str) {
 
 /// Returns the next command that the origin must apply to track a reader before it responds, or `None` if it
 /// is up to date. Applying the command can make another one necessary.
-pub fn tracking_command(
+#[doc(hidden)]
+pub fn tracking_entry(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
@@ -196,7 +199,8 @@ pub fn initial_requests(stream: &StreamAssignment, origin: &str, domain: &str) -
 /// Returns the command that registers a reader before the origin leaves limits retention, under which it
 /// tracks no readers. The consumer starts at the reader's configured start, and the reader's next request
 /// settles what it has stored.
-pub fn preregister_command(
+#[doc(hidden)]
+pub fn preregister_entry(
     machine: &StreamMachine,
     view: &dyn MessageView,
     question: &FetchRequest,

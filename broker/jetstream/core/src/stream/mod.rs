@@ -1,7 +1,7 @@
 //! The stream state machine.
 //!
 //! Every replica applies the same commands in the same order and reaches the same state. Time is supplied by
-//! the command and never runs backward. A rejection is a [`Reply`]; an `Err` from [`StreamMachine::apply`]
+//! the command and never runs backward. A rejection is a [`Reply`]; an `Err` from applying an entry
 //! means that this node cannot read its stored messages.
 //!
 //! | file | contents |
@@ -30,7 +30,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy, StreamConfig};
-use levee_protocol::command::{Progress, StreamCommand};
+use levee_protocol::command::Progress;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::compressed::Codec;
@@ -92,6 +93,24 @@ pub use view::{MessageView, ReadFailed};
 /// The minimum interval between ticks for `max_age`. In between, publishes expire messages themselves.
 const TICK_INTERVAL: Nanos = Nanos::from_millis(250);
 
+/// The position of an entry in its Raft log.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct EntryId {
+    /// Its index, which also identifies anything that it creates.
+    pub index: u64,
+    /// The Raft term of the leader that appended it.
+    pub raft_term: u64,
+}
+
+impl EntryId {
+    /// An entry of a log that has had only one leader.
+    #[must_use]
+    pub const fn in_first_term(index: u64) -> Self {
+        Self { index, raft_term: 1 }
+    }
+}
+
 /// The replicated state machine of one stream.
 #[derive(Debug)]
 pub struct StreamMachine {
@@ -143,9 +162,28 @@ impl StreamMachine {
         Self::default()
     }
 
-    /// Applies one committed command. `log_index` is its log index, which also identifies anything it
-    /// creates.
-    pub fn apply(
+    /// Applies one committed entry. The server, the offline tools and the tests all apply entries here.
+    #[doc(hidden)]
+    pub fn apply_entry(
+        &mut self,
+        EntryId { index, raft_term }: EntryId,
+        command: &StreamCommand,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
+        let outcome = self.apply_command(index, command, view)?;
+        if self.messages.last > after_seq {
+            self.note_write((after_seq, last_time), command, raft_term);
+            self.record_in_leases(after_seq, command, &outcome.changes);
+            self.record_term(after_seq, raft_term);
+        }
+        self.renew_lease(command);
+        debug_assert_eq!(self.check_invariants(&outcome.changes), Ok(()), "after entry {index}");
+        Ok(outcome)
+    }
+
+    /// Everything but the terms and leases.
+    pub(crate) fn apply_command(
         &mut self,
         log_index: u64,
         command: &StreamCommand,
@@ -168,7 +206,6 @@ impl StreamMachine {
             self.messages.last >= last || matches!(command, StreamCommand::RestoreBegin { .. }),
             "a sequence is never assigned twice"
         );
-        debug_assert_eq!(self.check_invariants(&outcome.changes), Ok(()), "after entry {log_index}");
         Ok(outcome)
     }
 
@@ -233,6 +270,7 @@ impl StreamMachine {
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
             StreamCommand::Site { command, .. } => self.apply_site(log_index, command, view),
+            StreamCommand::RenewLease { registration, .. } => Ok(self.add_standby(&registration.standby)),
             StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
             | StreamCommand::EraseMessage { .. }
@@ -282,10 +320,10 @@ impl StreamMachine {
             StreamCommand::DeleteConsumer { name, incarnation, .. } => {
                 self.delete_consumer(&settings, (name, *incarnation), view)
             }
-            StreamCommand::Progress(progress) => match self.apply_return(progress) {
-                Some(outcome) => Ok(outcome),
-                None => self.progress(&settings, progress, view),
-            },
+            StreamCommand::Progress(progress) => self.progress(&settings, progress, view),
+            StreamCommand::Return { name, incarnation, seq, .. } => {
+                Ok(self.apply_return(name, *incarnation, *seq))
+            }
             StreamCommand::PauseConsumer { name, until, .. } => Ok(self.pause_consumer(name, *until)),
             StreamCommand::RestoreBegin { first, .. } => Ok(self.restore_begin(*first)),
             StreamCommand::Restore(_)

@@ -1,11 +1,8 @@
 //! Returns a settled message to one consumer, which then delivers it as if for the first time
 //! (broker/design/consumers.md). Feature level 5.
-//!
-//! The command is a progress entry whose only content is one delivery with attempt 0, which no dispatcher reports.
 
 use levee_protocol::api::{AckPolicy, ApiError};
-use levee_protocol::command::progress::DeliveredRun;
-use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Record;
@@ -39,43 +36,23 @@ impl StreamMachine {
         if !ledger.wants(&record.subject) {
             return Err(ApiError::invalid_reset("the consumer's filters do not match the message"));
         }
-        let row = ConsumerProgress {
-            name: name.clone(),
-            incarnation: ledger.incarnation(),
-            delivered: vec![DeliveredRun {
-                first_consumer_seq: 0,
-                first_seq: seq,
-                count: 1,
-                attempt: 0,
-                at: now,
-            }],
-            passed: Vec::new(),
-            through: Seq::NONE,
-            waits: Vec::new(),
-            dead: Vec::new(),
-            settled: Vec::new(),
-        };
-        Ok(StreamCommand::Progress(Progress { now, consumers: vec![row] }))
+        Ok(StreamCommand::Return { now, name: name.clone(), incarnation: ledger.incarnation(), seq })
     }
 
-    /// Applies the entry if it is a return.
-    pub(super) fn apply_return(&mut self, progress: &Progress) -> Option<Outcome> {
-        let [row] = &progress.consumers[..] else { return None };
-        let [DeliveredRun { first_seq: seq, attempt: 0, .. }] = row.delivered[..] else { return None };
-        if self.level < FeatureLevel::V5 {
-            return None;
-        }
-        let ledger = self.consumer(&row.name).filter(|ledger| ledger.incarnation() == row.incarnation);
+    pub(super) fn apply_return(&mut self, name: &ConsumerName, incarnation: u64, seq: Seq) -> Outcome {
+        let ledger = self
+            .consumer(name)
+            .filter(|ledger| ledger.incarnation() == incarnation && self.level >= FeatureLevel::V5);
         match ledger.ok_or_else(ApiError::not_available).and_then(|ledger| self.needs_return(ledger, seq)) {
             Ok(true) => {}
-            Ok(false) => return Some(Outcome::reply(Reply::None)),
-            Err(error) => return Some(Outcome::reply(Reply::Rejected(error))),
+            Ok(false) => return Outcome::reply(Reply::None),
+            Err(error) => return Outcome::reply(Reply::Rejected(error)),
         }
-        let marks = &mut self.consumers.get_mut(&row.name)?.ack_state;
+        let marks = &mut self.consumers.get_mut(name).expect("it was found above").ack_state;
         marks.reopen(seq, self.clock.0.unsigned_abs().max(marks.last_return.saturating_add(1)));
         let mut outcome = Outcome::reply(Reply::Reset { seq });
-        outcome.events.push(Event::ConsumerUpdated { name: row.name.clone() });
-        Some(outcome)
+        outcome.events.push(Event::ConsumerUpdated { name: name.clone() });
+        outcome
     }
 
     fn needs_return(&self, ledger: &Ledger, seq: Seq) -> Result<bool, ApiError> {

@@ -473,13 +473,14 @@ impl Default for StreamMachine {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::StreamCommand;
+    use levee_protocol::command::entry::StreamCommand;
 
     use super::*;
+    use crate::stream::EntryId;
     use crate::testing::MemoryView;
 
     fn apply(machine: &mut StreamMachine, command: &StreamCommand) {
-        machine.apply(1, command, &MemoryView::default()).unwrap();
+        machine.apply_entry(EntryId::in_first_term(1), command, &MemoryView::default()).unwrap();
     }
 
     fn reloaded(rows: Vec<StateRow>) -> StreamMachine {

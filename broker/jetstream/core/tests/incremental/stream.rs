@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use levee_broker_core::rows::{RowKind, StateRow};
-use levee_broker_core::stream::{Loading, MessageView, ReadFailed, Reply, StreamMachine};
+use levee_broker_core::stream::{EntryId, Loading, MessageView, ReadFailed, Reply, StreamMachine};
 use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
-use levee_protocol::command::{StreamCommand, Undecodable};
+use levee_protocol::command::Undecodable;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::{BlockBuilder, Record, RecordRef};
@@ -41,7 +42,7 @@ impl Stream {
     pub(crate) fn apply(&mut self, command: &StreamCommand) -> Reply {
         self.log_index += 1;
         let messages = Messages { last: self.machine.last_seq() };
-        self.machine.apply(self.log_index, command, &messages).unwrap().reply
+        self.machine.apply_entry(EntryId::in_first_term(self.log_index), command, &messages).unwrap().reply
     }
 
     pub(crate) fn configure(&mut self, retention: RetentionPolicy) {

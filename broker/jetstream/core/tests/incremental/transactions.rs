@@ -10,10 +10,10 @@ use levee_broker_core::mirror::server;
 use levee_broker_core::rows::RowKind;
 use levee_broker_core::stream::topic::Compactor;
 use levee_broker_core::stream::{
-    Change, Event, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine,
+    Change, EntryId, Event, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine,
 };
 use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig, code};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::FetchRequest;
@@ -72,7 +72,8 @@ impl Stream {
 
     fn apply(&mut self, command: &StreamCommand) -> Outcome {
         self.log_index += 1;
-        let outcome = self.machine.apply(self.log_index, command, &self.store).unwrap();
+        let outcome =
+            self.machine.apply_entry(EntryId::in_first_term(self.log_index), command, &self.store).unwrap();
         if let (StreamCommand::Publish(block), Some(Change::Stored { first_seq, holes })) =
             (command, outcome.changes.first())
         {

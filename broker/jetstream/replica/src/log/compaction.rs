@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use levee_broker_core::stream::topic::Compactor;
 use levee_broker_core::stream::{Reply, StreamMachine};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::Compaction;
 use levee_runtime::tasks;
@@ -65,7 +65,7 @@ async fn compact(host: &StreamHost, replica: &Replica, mut compactor: Compactor)
             Ok(None) => tokio::time::sleep(POLL_INTERVAL).await,
             Ok(Some(runs)) if runs.is_empty() => tokio::task::yield_now().await,
             Ok(Some(runs)) => {
-                if !matches!(replica.propose(&StreamCommand::Compact { now, runs }).await, Ok(Reply::Deleted))
+                if !matches!(replica.commit(&StreamCommand::Compact { now, runs }).await, Ok(Reply::Deleted))
                 {
                     return;
                 }

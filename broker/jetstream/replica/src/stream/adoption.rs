@@ -15,8 +15,9 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::api::{RetentionPolicy, code};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::mirror::FetchRequest;
 use serde::{Deserialize, Serialize};
@@ -131,7 +132,7 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
     });
     // First, because the configuration may use features of that level.
     let raise = StreamCommand::RaiseLevel { level: assignment.level };
-    if level < assignment.level && replica.propose(&raise).await.is_err() {
+    if level < assignment.level && replica.commit(&raise).await.is_err() {
         return false;
     }
     if !role::reclaim(server, replica, assignment).await {
@@ -155,9 +156,9 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
     let is_promoted = has_interest && is_frozen && assignment.config.standby_of().is_none();
     let registrations = if is_promoted { registrations(server, replica) } else { Some(Vec::new()) };
     let Some(registrations) = registrations else { return false };
-    let registered = join_all(registrations.iter().map(|command| replica.propose(command)));
+    let registered = join_all(registrations.iter().map(|command| replica.commit(command)));
     // A reader whose registration fails repeats it with its next request, and gets the error then.
-    let (reply, _) = join(replica.propose(&command), registered).await;
+    let (reply, _) = join(replica.commit(&command), registered).await;
     if let Ok(Reply::Rejected(error)) = &reply {
         if error.err_code == code::TRANSACTIONS_OPEN {
             return false;
@@ -212,7 +213,7 @@ pub async fn preregister_readers(server: &Server, replica: &Replica) -> bool {
     let Some(registrations) = registrations(server, replica) else { return false };
     for command in &registrations {
         // If the consumer is rejected, its reader gets the error on its next request.
-        if replica.propose(command).await.is_err() {
+        if replica.commit(command).await.is_err() {
             return false;
         }
     }
@@ -232,7 +233,7 @@ fn registrations(server: &Server, replica: &Replica) -> Option<Vec<StreamCommand
     });
     let now = replica.now(server.clock());
     let commands = requests.iter().filter_map(|request| {
-        replica.read(|machine, view| readers::preregister_command(machine, view, request, now)).transpose()
+        replica.read(|machine, view| readers::preregister_entry(machine, view, request, now)).transpose()
     });
     commands
         .collect::<Result<_, _>>()

@@ -17,8 +17,7 @@ use levee_meta::server::Server;
 use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::StreamInfo;
-use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::Registration;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Leadership, ProposeError};
@@ -437,15 +436,10 @@ impl Drop for RestartGuard {
 
 impl Replica {
     /// Proposes a command and waits for its reply. Fails on every node but the leader.
-    pub async fn propose(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
+    #[doc(hidden)]
+    pub async fn commit(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         let (_, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<Reply>().expect("a stream machine answers with a Reply"))
-    }
-
-    /// Commits a standby's registration, which renews its lease.
-    #[doc(hidden)]
-    pub async fn register(&self, registration: Registration, clock: &Clock) -> Result<(), ProposeError> {
-        self.group().propose(INLINE, registration.encode(self.now(clock))).await.map(drop)
     }
 
     /// [`unavailable::failed`] for a proposal to this stream.

@@ -9,12 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_broker_core::stream::{
-    Change, Event, Loading, MessageView, ReadFailed, StreamMachine, SubjectSpans,
+    Change, EntryId, Event, Loading, MessageView, ReadFailed, StreamMachine, SubjectSpans,
 };
 pub use levee_meta::checkpoint::{read_rows, write_rows};
 use levee_meta::checkpoint::{require_store_format, undecodable};
-use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::{Registration, SiteCommand};
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -171,27 +170,19 @@ fn write_lock(replica: &Replica) -> RwLockWriteGuard<'_, StreamMachine> {
 }
 
 /// Applies a command to the state machine, then to the message store. Also returns whether it erased messages.
-fn apply(
-    replica: &Replica,
-    (log_index, raft_term): (u64, u64),
-    command: &StreamCommand,
-    registration: Option<&Registration>,
-) -> Result<(Reply, bool), Error> {
+fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Reply, bool), Error> {
+    let log_index = id.index;
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
     }
     let mut machine = write_lock(replica);
-    let outcome = machine
-        .apply_in_term((log_index, raft_term), command, &BlockingScanView(&RepairedMessages(replica)))
-        .map_err(|error| {
+    let outcome =
+        machine.apply_entry(id, command, &BlockingScanView(&RepairedMessages(replica))).map_err(|error| {
             if let ReadFailed::Lost(..) | ReadFailed::Repairing(..) = error {
                 replica.storage.set_stopped_at(replica.group_id, Some(log_index));
             }
             Error::Engine(error.to_string())
         })?;
-    if let Some(registration) = registration {
-        machine.renew_lease(registration);
-    }
     let readings = replica.archive_cursors();
     for reading in &readings {
         reading.follow_manifest(&machine);
@@ -249,26 +240,51 @@ fn remove(messages: &MessageStore, (mut first, last): (Seq, Seq), erased: &[Seq]
     if first <= last { messages.removed(first, last) } else { Ok(()) }
 }
 
+/// Whether a command is frequent and fast. The others may scan the whole stream.
+const fn is_routine(command: &StreamCommand) -> bool {
+    match command {
+        StreamCommand::Publish(_)
+        | StreamCommand::Progress(_)
+        | StreamCommand::Return { .. }
+        | StreamCommand::Tick { .. }
+        | StreamCommand::RenewLease { .. } => true,
+        StreamCommand::Configure { .. }
+        | StreamCommand::Purge { .. }
+        | StreamCommand::DeleteMessage { .. }
+        | StreamCommand::EraseMessage { .. }
+        | StreamCommand::SkipLost { .. }
+        | StreamCommand::CreateConsumer { .. }
+        | StreamCommand::DeleteConsumer { .. }
+        | StreamCommand::PauseConsumer { .. }
+        | StreamCommand::RestoreBegin { .. }
+        | StreamCommand::RestoreConsumer { .. }
+        | StreamCommand::RestoreEnd { .. }
+        | StreamCommand::ResetConsumer { .. }
+        | StreamCommand::RaiseLevel { .. }
+        | StreamCommand::Site { .. }
+        | StreamCommand::Tier { .. }
+        | StreamCommand::UnconfirmedCopies { .. }
+        | StreamCommand::Compact { .. }
+        | StreamCommand::CopyConsumer { .. }
+        | StreamCommand::AdvanceConsumer { .. }
+        | StreamCommand::EndTransaction { .. }
+        | StreamCommand::Restore(_) => false,
+    }
+}
+
 impl ReplicatedMachine for Machine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
         let replica = &*self.replica;
-        let registration = Registration::decode(&entry.payload);
+        let id = EntryId { index: entry.index, raft_term: entry.raft_term };
         let command = StreamCommand::decode(entry.payload).map_err(|error| {
             Error::Undecodable(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
         })?;
         if let Some(skip) = replica.skips.before(entry.index) {
             self.routine_since_bytes = None;
-            run_blocking(|| apply(replica, (entry.index, entry.raft_term), &skip, None))?;
+            run_blocking(|| apply(replica, id, &skip))?;
         }
-        // These are frequent and fast. Others may scan the whole stream.
-        let is_routine = matches!(
-            command,
-            StreamCommand::Publish(_)
-                | StreamCommand::Progress(_)
-                | StreamCommand::Tick { .. }
-                | StreamCommand::Site { command: SiteCommand::AddStandby(_), .. }
-        );
-        let applying = || apply(replica, (entry.index, entry.raft_term), &command, registration.as_ref());
+        let is_routine = is_routine(&command);
+        let applying = || apply(replica, id, &command);
         let (reply, has_erased) = if is_routine { applying() } else { run_blocking(applying) }?;
         if has_erased || !is_routine {
             self.routine_since_bytes = None;

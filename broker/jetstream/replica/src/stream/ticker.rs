@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_broker_core::stream::PublishReply;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::record::Block;
 use levee_protocol::time::Nanos;
 use levee_router::RouteBatch;
@@ -55,7 +55,7 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
         let permit = replica.leader().and_then(|leader| leader.ingest.begin_tick());
         has_more = permit.is_some()
             && replica.read(|machine, _| machine.next_tick().is_some_and(|due| due <= now))
-            && replica.propose(&StreamCommand::Tick { now: replica.now(&clock) }).await.is_ok()
+            && replica.commit(&StreamCommand::Tick { now: replica.now(&clock) }).await.is_ok()
             && replica.read(|machine, _| machine.left_some_due());
     }
 }
@@ -65,7 +65,7 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
 async fn remove_overdue(replica: &Replica, clock: &Clock) {
     let now = replica.now(clock);
     while replica.read(|machine, _| machine.has_overdue(now))
-        && replica.propose(&StreamCommand::Tick { now: replica.now(clock) }).await.is_ok()
+        && replica.commit(&StreamCommand::Tick { now: replica.now(clock) }).await.is_ok()
         && replica.read(|machine, _| machine.left_some_due())
     {}
 }
@@ -271,7 +271,7 @@ mod tests {
             let (host, replica) = leading(&account).await;
             let config = ConsumerConfig { deliver_subject: "d".into(), ..ConsumerConfig::default() };
             let create = create_consumer(replica.now(host.server.clock()), &name, config);
-            replica.propose(&create).await.unwrap();
+            replica.commit(&create).await.unwrap();
             assert!(replica.read(|machine, _| machine.consumer(&name).is_some()));
             schedule(&host, &replica).await;
             let has_driver = || replica.leader().is_some_and(|leader| leader.driver(&name).is_some());

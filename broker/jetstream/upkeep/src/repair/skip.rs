@@ -16,7 +16,7 @@ use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::skip::{SeqRange, SkipResponse, name_sequences};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_replica::stream::skips::SkipsBeforeEntries;
@@ -277,7 +277,7 @@ enum SkipFailed {
 async fn propose(host: &StreamHost, group: GroupId, ranges: Vec<(Seq, Seq)>) -> Result<(), SkipFailed> {
     let led = host.local_leader(group).ok_or(SkipFailed::NotLeader)?;
     let command = StreamCommand::SkipLost { now: led.replica.now(host.server.clock()), ranges };
-    match led.replica.propose(&command).await? {
+    match led.replica.commit(&command).await? {
         Reply::Rejected(error) => Err(error.into()),
         _ => Ok(()),
     }

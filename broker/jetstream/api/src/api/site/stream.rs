@@ -6,7 +6,7 @@ use levee_protocol::api::site::inventory::InventoryRequest;
 use levee_protocol::api::site::terms::TermRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
 use levee_protocol::api::{ApiError, Endpoint};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::ingest::drain;
@@ -64,10 +64,7 @@ pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
     }
     if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
         let (now, command) = (led.replica.now(cx.jetstream.server.clock()), SiteCommand::Reclaim(true));
-        led.replica
-            .propose(&StreamCommand::Site { now, command })
-            .await
-            .map_err(|error| cx.failed(&error))?;
+        led.replica.commit(&StreamCommand::Site { now, command }).await.map_err(|error| cx.failed(&error))?;
     }
     respond(cx, &led, &InfoRequest::default())
 }

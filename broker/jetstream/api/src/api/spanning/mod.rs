@@ -31,7 +31,7 @@ use levee_protocol::api::{
     ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
     Endpoint, Request, RetentionPolicy, SpanState, StreamConfig, kept_options,
 };
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
@@ -188,7 +188,7 @@ async fn delete(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     let (now, incarnation) = (cx.jetstream.server.clock().now(), incarnation(&led, &name)?);
     let command =
         StreamCommand::AdvanceConsumer { now, name: name.clone(), incarnation, state: SpanState::Deleting };
-    let decided = led.replica.propose(&command).await;
+    let decided = led.replica.commit(&command).await;
     let _ = duty::propagate(&led, &name).await;
     match decided {
         Ok(Reply::Rejected(error)) => Err(error),

@@ -14,7 +14,7 @@ use levee_protocol::api::{
     ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, Endpoint, Request,
     SpanState, StreamConfig,
 };
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
 use levee_protocol::time::Timestamp;
@@ -385,7 +385,7 @@ pub(super) async fn confirm(led: &LeaderHandle) -> Result<(), ApiError> {
 }
 
 pub(super) async fn propose(led: &LeaderHandle, command: &StreamCommand) -> Result<(), ApiError> {
-    match led.replica.propose(command).await {
+    match led.replica.commit(command).await {
         Ok(Reply::Rejected(error)) => Err(error),
         Ok(_) => Ok(()),
         Err(error) => Err(led.replica.failed("changing a spanning consumer", &error)),

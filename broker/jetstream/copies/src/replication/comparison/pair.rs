@@ -9,7 +9,7 @@ use levee_meta::remote_request::{notify_through_gateway, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Replication};
 use levee_protocol::api::{ApiError, Endpoint};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::ids::{AccountName, ConsumerName};
@@ -246,7 +246,7 @@ impl Pair {
                 let (now, incarnation) = (replica.now(server.clock()), Some(reader.incarnation));
                 let command = StreamCommand::DeleteConsumer { now, name, incarnation };
                 replica
-                    .propose(&command)
+                    .commit(&command)
                     .await
                     .map_err(|error| replica.failed("dropping a reader", &error))?;
             }
@@ -276,5 +276,5 @@ fn if_found(response: Result<Replication, ApiError>) -> Result<Option<Replicatio
 
 async fn propose(server: &Server, replica: &Replica, command: SiteCommand) -> Result<(), ApiError> {
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map(drop).map_err(|error| replica.failed("comparing sites", &error))
+    replica.commit(&command).await.map(drop).map_err(|error| replica.failed("comparing sites", &error))
 }

@@ -21,9 +21,7 @@ fn write(origin: &mut Bench, times: impl Iterator<Item = i64>) {
 }
 
 fn store(origin: &mut Bench, block: &Block) {
-    let (command, index) = (StreamCommand::Publish(block.clone()), origin.machine.last_seq().0);
-    let outcome = origin.machine.apply_in_term((index, 1), &command, &origin.view).unwrap();
-    origin.view.change(Some(block), &outcome.changes);
+    origin.apply(&StreamCommand::Publish(block.clone()));
     origin.checkpoint();
 }
 
@@ -32,8 +30,7 @@ fn each_second(from: i64, count: i64) -> impl Iterator<Item = i64> {
 }
 
 fn commit(origin: &mut Bench, registration: &Registration) {
-    site(origin, SiteCommand::AddStandby(registration.standby.clone()));
-    origin.machine.renew_lease(registration);
+    origin.apply(&StreamCommand::RenewLease { now: NOW, registration: registration.clone() });
     origin.checkpoint();
 }
 

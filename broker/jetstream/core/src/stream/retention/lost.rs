@@ -50,13 +50,14 @@ mod tests {
     use std::ops::ControlFlow;
 
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::StreamCommand;
+    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::record::{BlockBuilder, Record, RecordRef};
     use levee_protocol::subject::Filter;
     use levee_protocol::time::Timestamp;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::stream::EntryId;
     use crate::testing::Bench;
 
     const NOW: Timestamp = Timestamp(1);
@@ -127,7 +128,7 @@ mod tests {
             let live: Vec<_> = ranges.iter().filter_map(|range| bench.machine.live_within(*range)).collect();
 
             let skip = StreamCommand::SkipLost { now: NOW, ranges };
-            let outcome = bench.machine.apply(100, &skip, &Lossy(&bench.view, &live)).unwrap();
+            let outcome = bench.machine.apply_entry(EntryId::in_first_term(100), &skip, &Lossy(&bench.view, &live)).unwrap();
 
             prop_assert_eq!(outcome.reply, Reply::Purged(before - expected.state().messages));
             bench.checkpoint();

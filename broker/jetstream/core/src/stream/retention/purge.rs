@@ -287,7 +287,7 @@ pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64)
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::StreamCommand;
+    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;

@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
+use levee_protocol::feed::Changes;
 use levee_protocol::ids::ConsumerName;
 
 use crate::feed::retained::Retained;
@@ -139,17 +140,49 @@ impl StreamMachine {
                 self.site.journal.names_version = self.site.journal.version;
             }
         }
-        if let StreamCommand::Progress(progress) = command {
-            progress.consumers.iter().for_each(|row| self.record_consumer(&row.name));
-        }
-        if let StreamCommand::Site { command: SiteCommand::Follow(changes), .. } = command {
-            let names = changes.consumers.iter().filter_map(|state| ConsumerName::parse(&state.name).ok());
-            names.for_each(|name| self.record_consumer(&name));
-            if changes.consumer_names.is_some() {
-                let site = &mut self.site;
-                site.journal.names_version = site.journal.version;
-                site.journal.consumers.retain(|name, _| site.parked.contains_key(name));
+        match command {
+            StreamCommand::Progress(progress) => {
+                progress.consumers.iter().for_each(|row| self.record_consumer(&row.name));
             }
+            StreamCommand::Site { command: SiteCommand::Follow(changes), .. } => {
+                self.record_followed(changes)
+            }
+            // If these change a consumer, they report it with an event.
+            StreamCommand::Configure { .. }
+            | StreamCommand::Purge { .. }
+            | StreamCommand::DeleteMessage { .. }
+            | StreamCommand::EraseMessage { .. }
+            | StreamCommand::SkipLost { .. }
+            | StreamCommand::Tick { .. }
+            | StreamCommand::CreateConsumer { .. }
+            | StreamCommand::DeleteConsumer { .. }
+            | StreamCommand::PauseConsumer { .. }
+            | StreamCommand::RestoreBegin { .. }
+            | StreamCommand::RestoreConsumer { .. }
+            | StreamCommand::RestoreEnd { .. }
+            | StreamCommand::ResetConsumer { .. }
+            | StreamCommand::RaiseLevel { .. }
+            | StreamCommand::Site { .. }
+            | StreamCommand::Tier { .. }
+            | StreamCommand::UnconfirmedCopies { .. }
+            | StreamCommand::Compact { .. }
+            | StreamCommand::CopyConsumer { .. }
+            | StreamCommand::AdvanceConsumer { .. }
+            | StreamCommand::EndTransaction { .. }
+            | StreamCommand::Publish(_)
+            | StreamCommand::Restore(_)
+            | StreamCommand::Return { .. }
+            | StreamCommand::RenewLease { .. } => {}
+        }
+    }
+
+    fn record_followed(&mut self, changes: &Changes) {
+        let names = changes.consumers.iter().filter_map(|state| ConsumerName::parse(&state.name).ok());
+        names.for_each(|name| self.record_consumer(&name));
+        if changes.consumer_names.is_some() {
+            let site = &mut self.site;
+            site.journal.names_version = site.journal.version;
+            site.journal.consumers.retain(|name, _| site.parked.contains_key(name));
         }
     }
 

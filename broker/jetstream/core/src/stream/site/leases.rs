@@ -5,8 +5,8 @@
 //! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. A message for which it
 //! had no room is not sent until there has been a later contact.
 
-use levee_protocol::command::StreamCommand;
-use levee_protocol::command::site::{Registration, RemoteStream};
+use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
@@ -98,22 +98,29 @@ impl StreamMachine {
         self.site.state.leases.iter().find(|lease| lease.standby == *standby)
     }
 
-    /// Applies a [`Registration`], after its command. Sequences after the contact stay in doubt, because a snapshot may have been
-    /// taken since.
-    #[doc(hidden)]
-    pub fn renew_lease(&mut self, Registration { standby, contact_seq }: &Registration) {
+    /// Renews a lease if the command has registered its standby. Sequences after the contact stay in doubt, because a snapshot may
+    /// have been taken since.
+    pub(in crate::stream) fn renew_lease(&mut self, command: &StreamCommand) {
+        let (standby, contact_seq) = match command {
+            StreamCommand::RenewLease { registration, .. } => {
+                (&registration.standby, registration.contact_seq)
+            }
+            // A registration without a contact covers all sequences before it.
+            StreamCommand::Site { command: SiteCommand::AddStandby(standby), .. } => (standby, u64::MAX),
+            _ => return,
+        };
         if self.level < FeatureLevel::V5 || !self.standbys().contains(standby) {
             return;
         }
         let SiteState { leases, standbys, .. } = self.site.edit();
         if let Some(lease) = leases.iter_mut().find(|lease| lease.standby == *standby) {
-            return lease.renew(*contact_seq, self.messages.last);
+            return lease.renew(contact_seq, self.messages.last);
         }
         // A new standby replaces those that have left its site, which bounds the number of leases.
         leases.retain(|lease| lease.standby.site != standby.site || standbys.contains(&lease.standby));
         let mut lease =
             Lease { standby: standby.clone(), spans: vec![Span { first: 1, last: OPEN, at: None }] };
-        lease.renew(*contact_seq, self.messages.last);
+        lease.renew(contact_seq, self.messages.last);
         leases.push(lease);
     }
 
@@ -125,7 +132,12 @@ impl StreamMachine {
     }
 
     /// Notes a command that has assigned the sequences after `after_seq`.
-    pub(super) fn record_in_leases(&mut self, after_seq: u64, command: &StreamCommand, changes: &[Change]) {
+    pub(in crate::stream) fn record_in_leases(
+        &mut self,
+        after_seq: u64,
+        command: &StreamCommand,
+        changes: &[Change],
+    ) {
         if self.site.standby().is_some() || !self.site.state.leases.iter().any(Lease::is_recording) {
             return;
         }

@@ -4,7 +4,7 @@
 //! would be a new format.
 
 use levee_protocol::api::site::Role;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::time::Nanos;
 
@@ -56,7 +56,12 @@ impl Pauses {
 
 impl StreamMachine {
     /// Notes a command that has assigned sequences. `before` has the stream's last sequence and time until then.
-    pub(super) fn note_write(&mut self, before: (u64, i64), command: &StreamCommand, raft_term: u64) {
+    pub(in crate::stream) fn note_write(
+        &mut self,
+        before: (u64, i64),
+        command: &StreamCommand,
+        raft_term: u64,
+    ) {
         if self.role() == Role::Origin
             && matches!(command, StreamCommand::Publish(block) if !block.is_timed())
         {

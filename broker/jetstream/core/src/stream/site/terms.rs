@@ -1,36 +1,21 @@
 //! Records the [`Terms`] in which a stream assigns its sequences. A standby has those of its origin. Feature level 5.
 
 use levee_protocol::api::site::terms::{Term, TermReport, Terms};
-use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Changes;
 
-use crate::stream::{MessageView, Outcome, ReadFailed, StreamMachine};
+use crate::stream::StreamMachine;
 
 impl StreamMachine {
-    /// Like [`apply`](Self::apply), and begins a term if the entry is the first of its Raft term to assign a sequence. That covers
-    /// every start of a server, because none resumes its leadership without an election.
-    #[doc(hidden)]
+    /// Begins a term if an entry is the first of its Raft term to assign a sequence. That covers every start of a server, because
+    /// none resumes its leadership without an election.
     #[inline]
-    pub fn apply_in_term(
-        &mut self,
-        (log_index, raft_term): (u64, u64),
-        command: &StreamCommand,
-        view: &dyn MessageView,
-    ) -> Result<Outcome, ReadFailed> {
-        let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
-        let outcome = self.apply(log_index, command, view)?;
-        if self.messages.last <= after_seq {
-            return Ok(outcome);
-        }
-        self.note_write((after_seq, last_time), command, raft_term);
-        self.record_in_leases(after_seq, command, &outcome.changes);
+    pub(in crate::stream) fn record_term(&mut self, after_seq: u64, raft_term: u64) {
         if self.is_between_terms(raft_term) {
             let state = self.site.edit();
             state.terms.begin(Term { after_seq, at: self.clock.0 });
             state.raft_term = Some(raft_term);
         }
-        Ok(outcome)
     }
 
     fn is_between_terms(&self, raft_term: u64) -> bool {

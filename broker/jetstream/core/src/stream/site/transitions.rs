@@ -48,15 +48,18 @@ impl StreamMachine {
                 return self.record_older_store(log_index, *shared_seq, view);
             }
             SiteCommand::FenceConfirmed(_) | SiteCommand::RolledBack(_) | SiteCommand::RolledBackTo(_) => {}
-            SiteCommand::AddStandby(standby) => {
-                self.site.edit().standbys.insert(standby.clone());
-            }
+            SiteCommand::AddStandby(standby) => return Ok(self.add_standby(standby)),
             SiteCommand::RemoveStandby(standby) => {
                 self.site.edit().standbys.remove(standby);
                 self.site.journal.restart();
             }
         }
         Ok(Outcome::reply(Reply::None))
+    }
+
+    pub(in crate::stream) fn add_standby(&mut self, standby: &RemoteStream) -> Outcome {
+        self.site.edit().standbys.insert(standby.clone());
+        Outcome::reply(Reply::None)
     }
 
     /// Begins a history because the stream runs on an older copy of its store.

@@ -2,6 +2,7 @@
 //! index must know the first and last message of every subject.
 
 use super::*;
+use crate::stream::EntryId;
 use crate::testing::Watched;
 
 /// The operation of one log entry.
@@ -158,7 +159,7 @@ fn the_message_before_one_that_expires_is_found_by_outlines() {
 
     let tick = StreamCommand::Tick { now: Timestamp(1).plus(Nanos::from_secs(3)) };
     let outlined = Watched(&bench.view, |seq| panic!("all of message {seq} was read"));
-    let outcome = bench.machine.apply(9, &tick, &outlined).unwrap();
+    let outcome = bench.machine.apply_entry(EntryId::in_first_term(9), &tick, &outlined).unwrap();
 
     bench.view.change(None, &outcome.changes);
     assert_eq!(bench.machine.state().messages, 1002);

@@ -185,7 +185,7 @@ mod tests {
             ..ConsumerConfig::default()
         };
         let command = create_consumer(replica.now(host.server.clock()), &name, config);
-        replica.propose(&command).await.unwrap();
+        replica.commit(&command).await.unwrap();
         let built = Driver::build(&leader.consumers, &*replica, &name, StartReason::TakenOver, None);
         let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
         (host, replica, driver)

@@ -34,7 +34,7 @@ async fn driver(deliver_subject: &str) -> (Arc<StreamHost>, Arc<Replica>, Arc<Dr
         ..ConsumerConfig::default()
     };
     let command = create_consumer(replica.now(host.server.clock()), &name, config);
-    replica.propose(&command).await.unwrap();
+    replica.commit(&command).await.unwrap();
     let built = Driver::build(&leader.consumers, &*replica, &name, StartReason::TakenOver, None);
     let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
     (host, replica, driver)
@@ -127,7 +127,7 @@ async fn a_clock_that_is_set_forward_deletes_no_consumer_in_use() {
         action: ConsumerCreateAction::Update,
         default_max: 0,
     };
-    replica.propose(&command).await.unwrap();
+    replica.commit(&command).await.unwrap();
     driver.apply_config(&replica);
     assert!(driver.dispatch.lock().next_timer(driver.cx.clock.now()).is_some(), "it has a threshold");
     let (mut route, mut scratch) = (host.server.router().batch(), Vec::new());

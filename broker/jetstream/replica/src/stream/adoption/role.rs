@@ -6,7 +6,7 @@ use std::sync::Arc;
 use levee_broker_core::stream::StreamMachine;
 use levee_meta::server::Server;
 use levee_protocol::api::site::FenceRequest;
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::site::{Fence, SiteCommand};
 
@@ -32,7 +32,7 @@ pub(super) async fn reclaim(server: &Server, replica: &Replica, assignment: &Str
         && replica.read(|machine, _| lacks_reclaim(machine, assignment) && machine.fenced_by().is_some());
     let command =
         StreamCommand::Site { now: replica.now(server.clock()), command: SiteCommand::Reclaim(true) };
-    !is_due || replica.propose(&command).await.is_ok()
+    !is_due || replica.commit(&command).await.is_ok()
 }
 
 /// False if it must be retried.
@@ -47,7 +47,7 @@ pub(super) async fn fence(host: &Arc<StreamHost>, replica: &Replica, assignment:
     let FenceRequest { site, identity, epoch, planned } = request;
     let command = SiteCommand::Fence(Fence { site, identity, epoch, planned });
     let fenced =
-        replica.propose(&StreamCommand::Site { now: replica.now(host.server.clock()), command }).await;
+        replica.commit(&StreamCommand::Site { now: replica.now(host.server.clock()), command }).await;
     if let Ok(drained) = drained {
         drained.finish().await;
     }

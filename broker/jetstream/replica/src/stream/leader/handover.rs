@@ -192,7 +192,7 @@ mod tests {
         let config =
             ConsumerConfig { durable_name: "C".into(), deliver_subject, ..ConsumerConfig::default() };
         let create = create_consumer(replica.now(jetstream.server.clock()), &name, config);
-        replica.propose(&create).await.unwrap();
+        replica.commit(&create).await.unwrap();
         let publish = async || {
             let mut block = BlockBuilder::default();
             block.push(b"S", b"", b"x");

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use levee_broker_core::stream::{MessageView, Reply, StreamMachine};
 use levee_protocol::api::{PurgeRequest, StreamConfig};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::summary::RecordSummary;
@@ -317,7 +317,7 @@ async fn a_replica_builds_its_spans_in_the_background_and_again_if_one_is_unread
     let replica = lead(&host, &AccountName::global(), config()).await.replica;
     let block = block(1..=1500, replica.now(host.server.clock()));
     replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
-    replica.propose(&RAISE).await.unwrap();
+    replica.commit(&RAISE).await.unwrap();
     wait_until("there is a span", || replica.span_from(0).is_some()).await;
     replica.messages.wait_for_subject_spans().unwrap();
     let span = replica.span_from(0).unwrap();
@@ -326,7 +326,7 @@ async fn a_replica_builds_its_spans_in_the_background_and_again_if_one_is_unread
         replica.part(span, 1).is_none() && replica.messages.subject_span_deletions() > 0
     })
     .await;
-    replica.propose(&StreamCommand::Tick { now: replica.now(host.server.clock()) }).await.unwrap();
+    replica.commit(&StreamCommand::Tick { now: replica.now(host.server.clock()) }).await.unwrap();
 
     wait_until("it is back", || replica.part(span, 0).is_some()).await;
 }

@@ -1,10 +1,12 @@
 //! Commands of a stream's group. All but `RaiseLevel` carry the leader's time; apply clamps it to be
 //! non-decreasing.
+//!
+//! This module is internal, so the enum can grow. `released.rs` has the frozen copy that other programs see.
 
 use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, SpanState, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
-use crate::command::site::SiteCommand;
+use crate::command::site::{Registration, SiteCommand};
 use crate::command::tier::TierCommand;
 use crate::feature_level::FeatureLevel;
 use crate::feed::Runs;
@@ -198,6 +200,24 @@ pub enum StreamCommand {
         /// Its coordinator's decision.
         verdict: Verdict,
     },
+    /// Return a settled message to one consumer, which delivers it as if for the first time. Feature level 5.
+    Return {
+        /// The leader's time.
+        now: Timestamp,
+        /// The consumer.
+        name: ConsumerName,
+        /// Only if it is still the one with this incarnation.
+        incarnation: u64,
+        /// The message.
+        seq: Seq,
+    },
+    /// Register a standby and, from feature level 5 on, renew its lease. Feature level 2.
+    RenewLease {
+        /// The leader's time.
+        now: Timestamp,
+        /// The standby, and its last contact.
+        registration: Registration,
+    },
 }
 
 impl StreamCommand {
@@ -227,6 +247,8 @@ impl StreamCommand {
             | Self::CopyConsumer { now, .. }
             | Self::AdvanceConsumer { now, .. }
             | Self::UnconfirmedCopies { now, .. }
+            | Self::Return { now, .. }
+            | Self::RenewLease { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }
