@@ -1,6 +1,6 @@
 //! What the state machines' checks of their invariants share.
 //!
-//! With debug assertions, `apply` ends with its machine's `check_invariants`, and panics on a violation. A release build never
+//! With debug assertions, applying an entry ends with its machine's `check_invariants`, and panics on a violation. A release build never
 //! checks, because the same entry would stop every replica at every start.
 
 use std::cell::Cell;

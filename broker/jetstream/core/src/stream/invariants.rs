@@ -21,6 +21,8 @@ impl StreamMachine {
         messages.transactions.check(messages.last)?;
         self.window.check(self.last_seq(), self.clock)?;
         self.check_role()?;
+        self.check_terms()?;
+        self.check_leases()?;
         if may_scan(self.consumers.len()) {
             self.consumers.check()?;
             self.consumers.values().try_for_each(|ledger| self.check_deliveries(ledger))?;

@@ -15,6 +15,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::SiteState;
+use crate::invariants::{Checked, may_scan, require};
 use crate::stream::{Change, StreamMachine};
 
 /// A lease with so many spans records no more times. A feed never waits if its reports lag by fewer writes than fit.
@@ -84,6 +85,20 @@ impl Lease {
             span.first <= span.last
         });
         self.spans.shrink_to(2 * RENEWED_MIN);
+    }
+
+    fn check(&self, last_seq: u64) -> Checked {
+        require(self.spans.len() <= SPANS_MAX + 1, "a lease is bounded")?;
+        require(
+            self.spans
+                .last()
+                .is_none_or(|span| span.last <= last_seq || (span.last, span.at) == (OPEN, None)),
+            "a lease records only assigned sequences",
+        )?;
+        require(
+            !may_scan(self.spans.len()) || self.spans.is_sorted_by(|one, next| one.last < next.first),
+            "the spans of a lease do not overlap",
+        )
     }
 
     /// Whether that sequence was assigned at another time.
@@ -207,6 +222,19 @@ impl StreamMachine {
             && self.site.standby().is_none()
             && seq > fork.map_or(0, |fork| fork.after_seq)
     }
+
+    pub(in crate::stream) fn check_leases(&self) -> Checked {
+        let leases = &self.site.state.leases;
+        require(leases.is_empty() || self.level >= FeatureLevel::V5, "leases need feature level 5")?;
+        for (at, lease) in leases.iter().enumerate() {
+            require(
+                leases[..at].iter().all(|other| other.standby != lease.standby),
+                "a standby has one lease",
+            )?;
+            lease.check(self.messages.last)?;
+        }
+        Ok(())
+    }
 }
 
 /// Visits the sequence and the time of each message that was stored from a block.
@@ -220,5 +248,40 @@ fn visit_stored(block: &Block, changes: &[Change], mut visit: impl FnMut(u64, Ti
                 visit(seq, record.timestamp);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_noticed;
+    use crate::stream::invariants::tests::{check, valid};
+
+    const WRITE: Span = Span { first: 1, last: 4, at: Some(1) };
+
+    fn add_lease(stream: &mut StreamMachine) {
+        stream.site.state.leases.push(Lease { standby: RemoteStream::default(), spans: vec![WRITE] });
+    }
+
+    fn with_a_lease() -> StreamMachine {
+        let mut stream = valid();
+        stream.level = FeatureLevel::V5;
+        add_lease(&mut stream);
+        stream
+    }
+
+    #[test]
+    fn faults_in_the_leases_are_noticed() {
+        assert_noticed(
+            with_a_lease,
+            check,
+            &[
+                ("leases need", |it| it.level = FeatureLevel::V4),
+                ("one lease", add_lease),
+                ("bounded", |it| it.site.state.leases[0].spans.resize(SPANS_MAX + 2, WRITE)),
+                ("assigned", |it| it.site.state.leases[0].spans[0].last = 5),
+                ("overlap", |it| it.site.state.leases[0].spans.push(WRITE)),
+            ],
+        );
     }
 }

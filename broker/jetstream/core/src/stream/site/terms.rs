@@ -1,9 +1,10 @@
 //! Records the [`Terms`] in which a stream assigns its sequences. A standby has those of its origin. Feature level 5.
 
-use levee_protocol::api::site::terms::{Term, TermReport, Terms};
+use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Changes;
 
+use crate::invariants::{Checked, require};
 use crate::stream::StreamMachine;
 
 impl StreamMachine {
@@ -49,5 +50,48 @@ impl StreamMachine {
         if self.level >= FeatureLevel::V5 && (changes.origin.is_some() || !terms.is_empty()) {
             self.site.edit().terms = terms;
         }
+    }
+
+    pub(in crate::stream) fn check_terms(&self) -> Checked {
+        let terms = self.terms().as_slice();
+        let Some(latest) = terms.last() else { return Ok(()) };
+        require(self.level >= FeatureLevel::V5, "terms need feature level 5")?;
+        require(
+            terms.len() <= TERMS_MAX && terms.is_sorted_by(|one, next| one.after_seq < next.after_seq),
+            "the terms are ascending and bounded",
+        )?;
+        // A standby may not have reached its origin's last terms, and keeps them until its first write after a promotion.
+        require(
+            self.site.state.raft_term.is_none() || latest.after_seq <= self.messages.last,
+            "a stream has reached the term that it began",
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_noticed;
+    use crate::stream::invariants::tests::{check, valid};
+
+    fn with_a_term() -> StreamMachine {
+        let mut stream = valid();
+        stream.level = FeatureLevel::V5;
+        stream.record_term(0, 1);
+        stream
+    }
+
+    #[test]
+    fn faults_in_the_terms_are_noticed() {
+        const DESCENDING: &str = r#"[{"after_seq":2,"at":1},{"after_seq":1,"at":2}]"#;
+        assert_noticed(
+            with_a_term,
+            check,
+            &[
+                ("terms need", |it| it.level = FeatureLevel::V4),
+                ("ascending", |it| it.site.state.terms = serde_json::from_str(DESCENDING).unwrap()),
+                ("has reached", |it| it.record_term(9, 2)),
+            ],
+        );
     }
 }
