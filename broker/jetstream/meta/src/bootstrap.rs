@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Rpc};
 use levee_cluster::{Peers, Routes};
 use levee_protocol::ids::NodeId;
@@ -457,7 +457,7 @@ async fn keep_counting(mut routes: Routes<'_>, nodes: &AtomicUsize) {
 pub struct AdoptRpc;
 
 impl Rpc for AdoptRpc {
-    const KIND: Call = Call::Adopt;
+    const CALL: Call = Call::Adopt;
     const IF_MALFORMED: &'static [u8] = rpc::NO;
     type Request = String;
     type Response = bool;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use levee_broker_core::meta::MetaReply;
 pub use levee_broker_core::meta::backups::BACKUPS;
 pub use levee_broker_core::resource_copies::RECEIPTS;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::MetaCommand;
@@ -70,7 +70,7 @@ enum Request {
 }
 
 impl Rpc for ResourcesRpc {
-    const KIND: Call = Call::Resources;
+    const CALL: Call = Call::Resources;
     type Request = Json<Request>;
     type Response = Option<Json<Result<u64, ApiError>>>;
 }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_cluster::Peers;
-use levee_cluster::kinds::{Call, Forward};
+use levee_cluster::calls::Call;
+use levee_cluster::kinds::Forward;
 use levee_cluster::rpc::{self, Body, Malformed, Rpc};
 use levee_meta::Meta;
 use levee_meta::advisory;
@@ -286,7 +287,7 @@ async fn call_leave(peers: &Peers, node: NodeId, what: u8, uid: &str) -> bool {
 struct LeaveRpc;
 
 impl Rpc for LeaveRpc {
-    const KIND: Call = Call::Leave;
+    const CALL: Call = Call::Leave;
     const IF_MALFORMED: &'static [u8] = rpc::NO;
     type Request = LeaveRequest;
     type Response = bool;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_broker_core::meta::Touched;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Body, Malformed, Rpc};
 use levee_meta::Meta;
 use levee_meta::server::Server;
@@ -418,7 +418,7 @@ async fn is_removed_from_group(
 struct IsRemovedRpc;
 
 impl Rpc for IsRemovedRpc {
-    const KIND: Call = Call::IsRemoved;
+    const CALL: Call = Call::IsRemoved;
     type Request = IsRemovedRequest;
     type Response = bool;
 }

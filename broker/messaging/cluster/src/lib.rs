@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`kinds`] | the kinds of forwards and calls |
+//! | [`kinds`], `calls` | the kinds of forwards and calls |
 //! | [`rpc`] | typed calls and their encodings |
 //! | `levels` | which builds may join at the cluster's feature level |
 //! | `generation` | which nodes belong to this cluster, across recoveries |
@@ -29,6 +29,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod binding;
+#[doc(hidden)]
+pub mod calls;
 mod clock_skew;
 mod connect;
 mod connection;
@@ -41,6 +43,7 @@ mod levels;
 mod outgoing;
 mod receive;
 mod refusal;
+mod released;
 mod round_trip;
 pub mod routes;
 pub mod rpc;

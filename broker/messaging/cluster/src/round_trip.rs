@@ -9,7 +9,7 @@ use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 
 use crate::Peers;
-use crate::kinds::Call;
+use crate::calls::Call;
 use crate::rpc::Rpc;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 struct Echo;
 
 impl Rpc for Echo {
-    const KIND: Call = Call::Echo;
+    const CALL: Call = Call::Echo;
     type Request = ();
     type Response = ();
 }

@@ -15,8 +15,8 @@ use levee_protocol::ids::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::kinds::Call;
-use crate::{CallError, Peers};
+use crate::calls::Call;
+use crate::{CallError, Peers, released};
 
 /// The encoding of `true`.
 pub const YES: &[u8] = b"yes";
@@ -25,11 +25,11 @@ pub const NO: &[u8] = b"no";
 
 /// One kind of RPC, implemented by a unit struct.
 pub trait Rpc: Send + 'static {
-    /// The kind's number on the wire.
-    const KIND: Call = panic!("an RPC has a KIND or a NUMBER");
-    /// Set in place of `KIND` for a [`LaterCall`](crate::kinds::LaterCall).
+    /// The kind's number on the wire. An implementation must set it.
+    const KIND: released::Call = released::Call::from_current(Self::CALL).expect("a later RPC has no KIND");
+    /// Levee's own RPCs set this in place of `KIND`, whose type is frozen.
     #[doc(hidden)]
-    const NUMBER: u8 = Self::KIND as u8;
+    const CALL: Call = Self::KIND.to_current();
     /// The response to a request that does not decode. The handler is not called then.
     const IF_MALFORMED: &'static [u8] = b"";
     /// The caller's message.
@@ -67,7 +67,7 @@ impl Peers {
         request: R::Request,
         timeout: Duration,
     ) -> Result<R::Response, CallError> {
-        let response = self.call_raw(node, R::NUMBER, request.into_wire(), timeout).await?;
+        let response = self.call_raw(node, R::CALL as u8, request.into_wire(), timeout).await?;
         R::Response::from_wire(response).map_err(CallError::Malformed)
     }
 
@@ -100,7 +100,7 @@ impl Peers {
         F: Future<Output = R::Response> + Send + 'static,
     {
         self.on_call_raw(
-            R::NUMBER,
+            R::CALL as u8,
             Arc::new(move |from, request| {
                 match R::Request::from_wire(request).map(|request| handler(from, request)) {
                     Ok(Some(response)) => response.map(Body::into_wire).boxed(),
@@ -233,6 +233,24 @@ mod tests {
         assert_encoding("uid".to_owned(), b"uid");
         assert_eq!(Proto(2_u32).into_wire(), &b"\x08\x02"[..]);
         assert_eq!(Json([1, 2]).into_wire(), "[1,2]");
+    }
+
+    #[test]
+    fn an_rpc_may_name_its_kind_in_either_table() {
+        struct Released;
+        impl Rpc for Released {
+            const KIND: released::Call = released::Call::Echo;
+            type Request = ();
+            type Response = ();
+        }
+        struct Current;
+        impl Rpc for Current {
+            const CALL: Call = Call::Echo;
+            type Request = ();
+            type Response = ();
+        }
+
+        assert_eq!((Released::CALL, Released::KIND), (Current::CALL, Current::KIND));
     }
 
     #[test]

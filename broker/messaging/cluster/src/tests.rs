@@ -20,7 +20,8 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
-use crate::kinds::{Call, Forward};
+use crate::calls::Call;
+use crate::kinds::Forward;
 use crate::proto::{Frame, Identity, Welcome};
 use crate::rpc::{Json, Rpc};
 use crate::testing::{Node, Settings};
@@ -369,7 +370,7 @@ async fn garbage_from_a_peer_ends_its_link_and_harms_nothing() {
 async fn a_malformed_request_and_a_dropped_handler_get_fixed_responses() {
     struct Multiply;
     impl Rpc for Multiply {
-        const KIND: Call = Call::Api;
+        const CALL: Call = Call::Api;
         const IF_MALFORMED: &'static [u8] = b"malformed";
         type Request = Json<u32>;
         type Response = Json<u32>;

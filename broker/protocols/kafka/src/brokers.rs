@@ -8,7 +8,7 @@ use futures::future::join_all;
 use kafka_protocol::messages::BrokerId;
 use kafka_protocol::protocol::StrBytes;
 use levee_cluster::Connection;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_jetstream::JetStream;
 use levee_protocol::feature_level::FeatureLevel;
@@ -54,7 +54,7 @@ struct Peer {
 struct AddressRpc;
 
 impl Rpc for AddressRpc {
-    const KIND: Call = Call::LogAddress;
+    const CALL: Call = Call::LogAddress;
     type Request = ();
     type Response = Json<Address>;
 }
@@ -62,7 +62,7 @@ impl Rpc for AddressRpc {
 struct AddressesRpc;
 
 impl Rpc for AddressesRpc {
-    const KIND: Call = Call::LogAddresses;
+    const CALL: Call = Call::LogAddresses;
     type Request = ();
     type Response = Json<Addresses>;
 }

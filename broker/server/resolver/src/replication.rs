@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_cluster::{PeerEvent, Peers};
 use levee_config::operator::Resolver;
@@ -193,7 +193,7 @@ impl Replication {
 struct PushAccounts;
 
 impl Rpc for PushAccounts {
-    const KIND: Call = Call::PushAccounts;
+    const CALL: Call = Call::PushAccounts;
     type Request = Proto<Accounts>;
     type Response = Proto<Pushed>;
 }
@@ -201,7 +201,7 @@ impl Rpc for PushAccounts {
 struct PullAccounts;
 
 impl Rpc for PullAccounts {
-    const KIND: Call = Call::PullAccounts;
+    const CALL: Call = Call::PullAccounts;
     type Request = Proto<Pull>;
     type Response = Proto<Accounts>;
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::stream::StreamMachine;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_config::account::Accounts;
 use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
@@ -91,7 +91,7 @@ pub(super) async fn counts(jetstream: &JetStream, groups: Vec<GroupId>) -> BTree
 struct ConsumerTiersRpc;
 
 impl Rpc for ConsumerTiersRpc {
-    const KIND: Call = Call::ConsumerTiers;
+    const CALL: Call = Call::ConsumerTiers;
     type Request = Json<Vec<GroupId>>;
     type Response = Json<Vec<(GroupId, Counts)>>;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_cluster::CallError;
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
 use levee_protocol::api::Endpoint;
 use levee_protocol::api::advisory::ClientInfo;
@@ -22,7 +22,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 struct ApiRpc;
 
 impl Rpc for ApiRpc {
-    const KIND: Call = Call::Api;
+    const CALL: Call = Call::Api;
     type Request = PackedRequest;
     type Response = Bytes;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use levee_broker_core::meta::MetaMachine;
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::command::meta::StreamAssignment;
@@ -30,7 +30,7 @@ pub(super) struct Catalog(Mutex<BTreeMap<GroupId, Version>>);
 struct CatalogRpc;
 
 impl Rpc for CatalogRpc {
-    const KIND: Call = Call::Catalog;
+    const CALL: Call = Call::Catalog;
     type Request = Json<Vec<(GroupId, Version)>>;
     type Response = Option<Json<Difference>>;
 }

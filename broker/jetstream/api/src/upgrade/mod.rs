@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_config::LEVEE_VERSION;
 use levee_meta::nodes::Nodes;
@@ -88,7 +88,7 @@ pub(crate) async fn finalize(nodes: &Nodes) -> Result<UpgradeFinalized, ApiError
 struct LevelAppliedRpc;
 
 impl Rpc for LevelAppliedRpc {
-    const KIND: Call = Call::LevelApplied;
+    const CALL: Call = Call::LevelApplied;
     type Request = Proto<u32>;
     type Response = ();
 }

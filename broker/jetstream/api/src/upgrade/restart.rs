@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::StreamInfo;
@@ -29,7 +29,7 @@ const LAG_MAX: u64 = 1024;
 struct HealthRpc;
 
 impl Rpc for HealthRpc {
-    const KIND: Call = Call::Health;
+    const CALL: Call = Call::Health;
     type Request = ();
     type Response = Proto<HealthReport>;
 }

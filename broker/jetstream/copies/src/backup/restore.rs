@@ -22,7 +22,7 @@ use futures::FutureExt as _;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::restore::GAP_MAX;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use levee_cluster::{CallError, Peers};
 use levee_meta::advisory::{publish_one, stream_action};
@@ -88,7 +88,7 @@ pub(crate) fn join(spanning: &Spanning, name: &str, consumer: &mut ArchivedConsu
 struct RestoreRpc;
 
 impl Rpc for RestoreRpc {
-    const KIND: Call = Call::Restore;
+    const CALL: Call = Call::Restore;
     type Request = Json<Request>;
     type Response = Response;
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_broker_core::mirror::{readers, server, terms, witness};
 use levee_broker_core::stream::{ReadFailed, Reply};
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::resources;
 use levee_meta::server::Server;
@@ -23,7 +23,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(super) struct OriginRpc;
 
 impl Rpc for OriginRpc {
-    const KIND: Call = Call::Origin;
+    const CALL: Call = Call::Origin;
     type Request = Proto<FetchRequest>;
     type Response = Option<Proto<FetchAnswer>>;
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe};
@@ -34,7 +34,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 struct FeedTunnelRpc;
 
 impl Rpc for FeedTunnelRpc {
-    const KIND: Call = Call::FeedTunnel;
+    const CALL: Call = Call::FeedTunnel;
     type Request = Request;
     type Response = Option<Update>;
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use levee_broker_core::consumer::{CarriedPin, Dispatch};
 use levee_cluster::Peers;
-use levee_cluster::kinds::LaterCall;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId, NodeId};
@@ -93,7 +93,7 @@ pub(crate) async fn send(peers: &Peers, to: &[NodeId], group: GroupId, raft_term
 struct PinsRpc;
 
 impl Rpc for PinsRpc {
-    const NUMBER: u8 = LaterCall::Pins as u8;
+    const CALL: Call = Call::Pins;
     type Request = Proto<Pins>;
     type Response = ();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::stream::StreamMachine;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::site::Role;
 use levee_protocol::feature_level::FeatureLevel;
@@ -76,7 +76,7 @@ impl Log {
 struct PositionsRpc;
 
 impl Rpc for PositionsRpc {
-    const KIND: Call = Call::LogPositions;
+    const CALL: Call = Call::LogPositions;
     type Request = Json<Vec<GroupId>>;
     type Response = Json<Vec<(GroupId, Position)>>;
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::topic::ProducerState;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::directory::Directory;
 use levee_meta::unavailable::{self, Failure as _};
@@ -159,7 +159,7 @@ async fn leader_of(host: &StreamHost, group: GroupId) -> Result<NodeId, ApiError
 struct EndRpc;
 
 impl Rpc for EndRpc {
-    const KIND: Call = Call::EndTransaction;
+    const CALL: Call = Call::EndTransaction;
     type Request = Json<EndRequest>;
     type Response = Json<Result<Ended, ApiError>>;
 }

@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, join, join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::mirror::readers;
 use levee_broker_core::stream::Reply;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::api::{RetentionPolicy, code};
@@ -35,7 +35,7 @@ const MOVE_COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 struct MoveCompleteRpc;
 
 impl Rpc for MoveCompleteRpc {
-    const KIND: Call = Call::MoveComplete;
+    const CALL: Call = Call::MoveComplete;
     type Request = Json<MoveCompleteRequest>;
     type Response = Option<bool>;
 }

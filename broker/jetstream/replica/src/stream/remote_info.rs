@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
@@ -80,7 +80,7 @@ pub async fn decided(host: &StreamHost, assignment: &StreamAssignment) -> Result
 struct StreamInfosRpc;
 
 impl Rpc for StreamInfosRpc {
-    const KIND: Call = Call::StreamInfos;
+    const CALL: Call = Call::StreamInfos;
     type Request = Json<StreamInfosRequest>;
     type Response = StreamInfos;
 }
@@ -295,7 +295,7 @@ async fn reachable_here(server: &Server, group: GroupId, revision: u64) {
 pub struct ReachableRpc;
 
 impl Rpc for ReachableRpc {
-    const KIND: Call = Call::Reachable;
+    const CALL: Call = Call::Reachable;
     type Request = ReachableRequest;
     type Response = ();
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::tiering::{OtherTierUser, TierAccess};
 use levee_protocol::feature_level::FeatureLevel;
@@ -98,7 +98,7 @@ impl Report {
 struct ReportRpc;
 
 impl Rpc for ReportRpc {
-    const KIND: Call = Call::TierReport;
+    const CALL: Call = Call::TierReport;
     type Request = Json<Report>;
     type Response = Json<Report>;
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use levee_broker_core::balance::leaders::{Reason, Transfer, improves_balance};
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_replica::stream::StreamHost;
@@ -29,7 +29,7 @@ const INCOMING_TIMEOUT: Duration = Duration::from_secs(4);
 struct OfferLeadersRpc;
 
 impl Rpc for OfferLeadersRpc {
-    const KIND: Call = Call::OfferLeaders;
+    const CALL: Call = Call::OfferLeaders;
     type Request = Proto<Offer>;
     type Response = Proto<Acceptance>;
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use levee_broker_core::balance::replicas::{Capacity, Layout, Limit, Measurements, Move};
 use levee_broker_core::meta::MetaMachine;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
@@ -37,7 +37,7 @@ const SCANS_MAX: usize = 1_000_000;
 struct CapacityRpc;
 
 impl Rpc for CapacityRpc {
-    const KIND: Call = Call::Capacity;
+    const CALL: Call = Call::Capacity;
     type Request = ();
     type Response = Proto<Report>;
 }

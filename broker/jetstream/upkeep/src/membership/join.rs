@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Rpc};
 use levee_meta::bootstrap::{AdoptRpc, Bootstrap, JoinRequester};
 use levee_meta::server::Server;
@@ -12,7 +12,7 @@ use levee_protocol::ids::NodeId;
 pub(super) struct InviteRpc;
 
 impl Rpc for InviteRpc {
-    const KIND: Call = Call::Invite;
+    const CALL: Call = Call::Invite;
     const IF_MALFORMED: &'static [u8] = rpc::NO;
     type Request = String;
     type Response = bool;

@@ -11,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use levee_broker_core::meta::{Fate, MetaReply};
-use levee_cluster::kinds::{Call, Forward};
+use levee_cluster::calls::Call;
+use levee_cluster::kinds::Forward;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::advisory;
 use levee_meta::server::Server;
@@ -210,7 +211,7 @@ fn list(streams: &[String]) -> String {
 struct LastContactRpc;
 
 impl Rpc for LastContactRpc {
-    const KIND: Call = Call::LastContact;
+    const CALL: Call = Call::LastContact;
     type Request = Json<NodeId>;
     type Response = Json<LastContact>;
 }

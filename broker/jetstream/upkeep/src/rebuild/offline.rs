@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::api::ApiError;
 use levee_protocol::feature_level::FeatureLevel;
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_millis(300);
 struct OfflineReasonRpc;
 
 impl Rpc for OfflineReasonRpc {
-    const KIND: Call = Call::OfflineReason;
+    const CALL: Call = Call::OfflineReason;
     type Request = Proto<Question>;
     type Response = Option<String>;
 }

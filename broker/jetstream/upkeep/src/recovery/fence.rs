@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::ids::NodeId;
@@ -41,7 +41,7 @@ pub(super) struct Record {
 pub(super) struct FenceRpc;
 
 impl Rpc for FenceRpc {
-    const KIND: Call = Call::RecoveryFence;
+    const CALL: Call = Call::RecoveryFence;
     type Request = Json<FenceRequest>;
     type Response = Response<()>;
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use levee_cluster::calls::Call;
 use levee_cluster::generation::next_uid;
-use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::command::MetaCommand;
@@ -34,7 +34,7 @@ const FORCED_TOGETHER: usize = 64;
 struct ForceRpc;
 
 impl Rpc for ForceRpc {
-    const KIND: Call = Call::RecoveryForce;
+    const CALL: Call = Call::RecoveryForce;
     type Request = Json<ForceRequest>;
     type Response = Response<()>;
 }
@@ -49,7 +49,7 @@ struct ForceRequest {
 struct RemoveRpc;
 
 impl Rpc for RemoveRpc {
-    const KIND: Call = Call::RecoveryRemove;
+    const CALL: Call = Call::RecoveryRemove;
     type Request = Json<RemoveRequest>;
     type Response = Response<()>;
 }

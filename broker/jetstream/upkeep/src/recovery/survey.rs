@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::Rpc;
 use levee_meta::bootstrap::MembershipAdvert;
 use levee_meta::nodes::Nodes;
@@ -98,7 +98,7 @@ pub(super) struct ReplicaState {
 struct SurveyRpc;
 
 impl Rpc for SurveyRpc {
-    const KIND: Call = Call::RecoverySurvey;
+    const CALL: Call = Call::RecoverySurvey;
     type Request = ();
     type Response = Response<Survey>;
 }

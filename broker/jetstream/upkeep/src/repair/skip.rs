@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use levee_broker_core::stream::Reply;
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
@@ -126,7 +126,7 @@ async fn plan(peers: &Peers, stream: &StreamAssignment) -> Result<Plan, ApiError
 struct StatusRpc;
 
 impl Rpc for StatusRpc {
-    const KIND: Call = Call::LostMessages;
+    const CALL: Call = Call::LostMessages;
     type Request = Proto<u64>;
     type Response = Proto<Status>;
 }
@@ -135,7 +135,7 @@ impl Rpc for StatusRpc {
 struct SkipRpc;
 
 impl Rpc for SkipRpc {
-    const KIND: Call = Call::SkipLost;
+    const CALL: Call = Call::SkipLost;
     type Request = Proto<Order>;
     type Response = bool;
 }

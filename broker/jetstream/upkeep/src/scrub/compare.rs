@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
@@ -219,7 +219,7 @@ fn newest_position(digests: &[(NodeId, Digest)]) -> u64 {
 struct RebuildOutlierRpc;
 
 impl Rpc for RebuildOutlierRpc {
-    const KIND: Call = Call::RebuildOutlier;
+    const CALL: Call = Call::RebuildOutlier;
     type Request = Proto<Outlier>;
     type Response = bool;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use levee_broker_core::meta::MetaMachine;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 struct ScrubRpc;
 
 impl Rpc for ScrubRpc {
-    const KIND: Call = Call::Scrub;
+    const CALL: Call = Call::Scrub;
     type Request = Json<Command>;
     type Response = Json<ServerScrub>;
 }

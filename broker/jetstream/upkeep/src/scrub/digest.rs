@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::RecordRef;
@@ -35,7 +35,7 @@ const MISSING: u64 = 0;
 pub(super) struct DigestRpc;
 
 impl Rpc for DigestRpc {
-    const KIND: Call = Call::Digest;
+    const CALL: Call = Call::Digest;
     type Request = Proto<DigestRequest>;
     type Response = Proto<DigestResponse>;
 }

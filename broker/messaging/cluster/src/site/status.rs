@@ -16,7 +16,7 @@ use super::bandwidth::{self, UNLIMITED_DEMAND};
 use super::relay::{Advert, SiteAdvert};
 use super::remote::Remote;
 use super::{Links, Service};
-use crate::kinds::Call;
+use crate::calls::Call;
 use crate::rpc::{Json, Rpc};
 
 const UP: &str = "levee_link_up";
@@ -123,7 +123,7 @@ impl Meter {
 struct LinkStatusRpc;
 
 impl Rpc for LinkStatusRpc {
-    const KIND: Call = Call::LinkStatus;
+    const CALL: Call = Call::LinkStatus;
     type Request = ();
     type Response = Json<Vec<LinkStatus>>;
 }

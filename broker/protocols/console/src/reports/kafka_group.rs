@@ -8,7 +8,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use http::StatusCode;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{self, Rpc};
 use levee_events::resource::Start;
 use levee_gateway::{Problem, Source};
@@ -32,7 +32,7 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 struct GroupRpc;
 
 impl Rpc for GroupRpc {
-    const KIND: Call = Call::ConsumerGroup;
+    const CALL: Call = Call::ConsumerGroup;
     type Request = rpc::Json<GroupRequest>;
     type Response = rpc::Json<GroupResponse>;
 }

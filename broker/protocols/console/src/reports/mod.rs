@@ -28,7 +28,7 @@ use axum::extract::FromRequestParts;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::request::Parts;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_gateway::{Client, Problem};
 use levee_monitor::Monitor;
@@ -172,7 +172,7 @@ impl Query {
 struct ReportRpc;
 
 impl Rpc for ReportRpc {
-    const KIND: Call = Call::ConsoleReport;
+    const CALL: Call = Call::ConsoleReport;
     type Request = Json<Query>;
     type Response = Bytes;
 }

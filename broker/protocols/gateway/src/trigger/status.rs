@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_cluster::CallError;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::time::Timestamp;
@@ -207,7 +207,7 @@ struct Report {
 struct StatusRpc;
 
 impl Rpc for StatusRpc {
-    const KIND: Call = Call::TriggerStatus;
+    const CALL: Call = Call::TriggerStatus;
     type Request = Json<Key>;
     type Response = Option<Json<Report>>;
 }

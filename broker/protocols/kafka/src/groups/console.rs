@@ -8,7 +8,7 @@ use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::protocol::StrBytes;
-use levee_cluster::kinds;
+use levee_cluster::calls;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_kafka_groups::{Request, Response};
 use levee_kafka_wire::report::{GroupRequest, GroupResponse};
@@ -24,7 +24,7 @@ const MOVING: &str = "the group's coordinator is moving; try again";
 struct GroupRpc;
 
 impl Rpc for GroupRpc {
-    const KIND: kinds::Call = kinds::Call::ConsumerGroup;
+    const CALL: calls::Call = calls::Call::ConsumerGroup;
     type Request = Json<GroupRequest>;
     type Response = Json<GroupResponse>;
 }

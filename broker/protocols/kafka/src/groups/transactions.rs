@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
-use levee_cluster::kinds;
+use levee_cluster::calls;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_kafka_groups::{Decision, Enlist, Request, Resolve, Response};
 use levee_protocol::ids::{AccountName, GroupId};
@@ -58,7 +58,7 @@ impl Answer {
 struct TransactionRpc;
 
 impl Rpc for TransactionRpc {
-    const KIND: kinds::Call = kinds::Call::TransactionCoordinator;
+    const CALL: calls::Call = calls::Call::TransactionCoordinator;
     type Request = Json<(String, Question)>;
     type Response = Json<Answer>;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use levee_broker_core::consumer::CreateRequest;
 use levee_broker_core::stream::Reply;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::unavailable;
 use levee_protocol::api::advisory::ClientInfo;
@@ -202,7 +202,7 @@ pub(super) async fn call_once<T: DeserializeOwned>(
 struct PartsRpc;
 
 impl Rpc for PartsRpc {
-    const KIND: Call = Call::ConsumerParts;
+    const CALL: Call = Call::ConsumerParts;
     type Request = Json<(GroupId, Operation)>;
     type Response = Json<Result<Value, ApiError>>;
 }

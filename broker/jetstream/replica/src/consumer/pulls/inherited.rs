@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_broker_core::consumer::{Closed, Served};
-use levee_cluster::kinds::LaterCall;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -128,7 +128,7 @@ async fn watch(pulls: Weak<Pulls>) {
 pub(super) struct PassPullsRpc;
 
 impl Rpc for PassPullsRpc {
-    const NUMBER: u8 = LaterCall::PassPulls as u8;
+    const CALL: Call = Call::PassPulls;
     type Request = Proto<PassedPulls>;
     type Response = bool;
 }

@@ -19,7 +19,7 @@ use foldhash::fast::RandomState;
 use futures::future::join_all;
 use levee_broker_core::consumer::{Closed, Notice};
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
@@ -175,7 +175,7 @@ pub(crate) async fn drop_served(
 pub struct ServedPullsRpc;
 
 impl Rpc for ServedPullsRpc {
-    const KIND: Call = Call::ServedPulls;
+    const CALL: Call = Call::ServedPulls;
     type Request = Proto<ServedPulls>;
     type Response = bool;
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::Rpc;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
@@ -22,7 +22,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 struct StoppingRpc;
 
 impl Rpc for StoppingRpc {
-    const KIND: Call = Call::Stopping;
+    const CALL: Call = Call::Stopping;
     type Request = ();
     type Response = ();
 }

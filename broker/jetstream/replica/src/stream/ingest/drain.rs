@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
 use levee_meta::unavailable;
@@ -166,7 +166,7 @@ fn upstream_of(nodes: &Nodes, replica: &Replica) -> Vec<GroupId> {
 struct DrainRpc;
 
 impl Rpc for DrainRpc {
-    const KIND: Call = Call::DrainRepublish;
+    const CALL: Call = Call::DrainRepublish;
     type Request = Proto<Request>;
     type Response = Option<Proto<Response>>;
 }

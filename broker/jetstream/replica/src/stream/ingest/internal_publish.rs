@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_broker_core::stream::{Composition, PublishReply, StreamMachine};
-use levee_cluster::kinds::Call;
+use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
@@ -72,7 +72,7 @@ pub async fn publish(
 struct PublishRpc;
 
 impl Rpc for PublishRpc {
-    const KIND: Call = Call::Publish;
+    const CALL: Call = Call::Publish;
     type Request = Request;
     type Response = Option<Outcome>;
 }
