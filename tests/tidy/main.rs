@@ -5,6 +5,7 @@
 
 mod endpoints;
 mod frontends;
+mod frozen;
 mod manual;
 
 use std::collections::BTreeMap;
