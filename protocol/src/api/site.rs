@@ -40,6 +40,8 @@ mod config;
 pub mod inventory;
 pub mod resources;
 #[doc(hidden)]
+pub mod stop_reason;
+#[doc(hidden)]
 pub mod terms;
 
 use std::collections::BTreeMap;
@@ -56,6 +58,7 @@ pub use self::config::{
     diverged_config, diverged_name, localized, may_protect, promoted_config, refreshed_config,
     standby_config,
 };
+use self::stop_reason::{REJOIN, RIVAL, StopReason};
 use crate::api::StreamConfig;
 use crate::api::stream_config::is_zero;
 use crate::feed::{Home, Lineage, TransactionSummary};
@@ -330,26 +333,19 @@ pub struct Lag {
 }
 
 impl Lag {
-    /// Whether the origin refuses this standby until it rejoins. Only the text says that, in every release.
+    /// Whether the origin refuses this standby until it rejoins.
     #[doc(hidden)]
     #[must_use]
     pub fn needs_rejoin(&self) -> bool {
-        self.error.contains("levee site rejoin")
-            || OriginLoss::of_refusal(&self.error) == Some(OriginLoss::Recreated)
+        StopReason::parse(&self.error).is_some_and(StopReason::needs_rejoin)
     }
-}
-
-impl Lag {
-    /// Begins the error of a [`rival`](Self::rival). Commands of other releases recognize it.
-    const RIVAL: &str = "both sites accept writes";
 
     /// The entry in [`Replication::standbys`] of the site `here` for a stream that accepts writes instead of following.
     #[doc(hidden)]
     #[must_use]
     pub fn rival(here: &str, site: String, stream: String) -> Self {
         let error = format!(
-            "{}; to keep the stream of {site}, run `levee site rejoin --from {site}` in {here}, or else the reverse",
-            Self::RIVAL
+            "{RIVAL}; to keep the stream of {site}, run `{REJOIN} --from {site}` in {here}, or else the reverse"
         );
         Self { site, stream, error, ..Self::default() }
     }
@@ -358,7 +354,7 @@ impl Lag {
     #[doc(hidden)]
     #[must_use]
     pub fn is_rival(&self) -> bool {
-        self.error.starts_with(Self::RIVAL)
+        StopReason::parse(&self.error) == Some(StopReason::Rival)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::{ApiError, StreamConfig};
+use super::stop_reason::StopReason;
+use crate::api::StreamConfig;
 
 /// Streams in one [`CheckRequest`].
 pub const CHECK_STREAMS_MAX: usize = 2048;
@@ -118,14 +119,13 @@ pub enum OriginLoss {
 }
 
 impl OriginLoss {
-    /// What the description of the error with which an origin's site refused a standby says. The text is all that releases
-    /// have in common here: every refusal has the same code, and a status has no code at all.
+    /// What the description of the error with which an origin's site refused a standby says.
     #[must_use]
     pub fn of_refusal(description: &str) -> Option<Self> {
-        if description == ApiError::stream_not_found().description {
-            return Some(Self::Deleted);
+        match StopReason::parse(description)? {
+            StopReason::OriginLost(loss) => Some(loss),
+            StopReason::Rival | StopReason::Diverged => None,
         }
-        description.contains("deleted and created again").then_some(Self::Recreated)
     }
 
     /// The value of [`ORIGIN_LOSS_KEY`](super::ORIGIN_LOSS_KEY).

@@ -6,6 +6,7 @@ use levee_broker_core::mirror::{readers, terms, witness};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_meta::resources;
 use levee_protocol::api::endpoint::Endpoint;
+use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, DeliverPolicy, RetentionPolicy,
 };
@@ -186,7 +187,7 @@ pub(super) fn adapt(
     {
         return Err(ApiError::replication_refused(format_args!(
             "a copy of this stream was promoted in another site, at epoch {epoch}, and has taken over the origin's consumer \
-             {name}; run `levee site rejoin`, or delete that consumer if the site is gone for good"
+             {name}; run `{REJOIN}`, or delete that consumer if the site is gone for good"
         )));
     }
     if is_named_reader {

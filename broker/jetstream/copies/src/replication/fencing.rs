@@ -8,6 +8,7 @@ use futures::future::join_all;
 use levee_broker_core::feed::standby;
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
+use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::entry::StreamCommand;
@@ -39,9 +40,9 @@ pub(super) async fn check_history(
     let (is_of_other_term, role) =
         replica.read(|machine, _| (standby::is_of_other_term(machine, standby, last_term), machine.role()));
     if is_of_other_term && role != Role::Origin {
-        return Err(ApiError::replication_refused(
-            "this standby has diverged from its origin, because the origin has lost messages; run `levee site rejoin`",
-        ));
+        return Err(ApiError::replication_refused(format_args!(
+            "this standby has diverged from its origin, because the origin has lost messages; run `{REJOIN}`"
+        )));
     }
     let rolled_back = replica.read(|machine, view| {
         (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| {
@@ -53,7 +54,7 @@ pub(super) async fn check_history(
             replica.read(|machine, view| standby::doubt(machine, view, (standby, last_term), remote))
     {
         return Err(ApiError::replication_refused(format_args!(
-            "this standby may have diverged from its origin, which {why}; run `levee site rejoin`"
+            "this standby may have diverged from its origin, which {why}; run `{REJOIN}`"
         )));
     }
     let Some((level, epoch, shared_seq)) = rolled_back else { return Ok(()) };

@@ -30,6 +30,7 @@ pub mod writers;
 mod tests;
 
 use levee_protocol::api::ApiError;
+use levee_protocol::api::site::stop_reason::{RECREATED, REJOIN};
 
 pub use reader::{FeedReader, OutOfOrder};
 pub use retained::CopyBudget;
@@ -37,7 +38,8 @@ pub use sender::{FeedSender, Next};
 
 /// The origin is not the stream that the standby is a copy of.
 pub(crate) fn another_stream() -> ApiError {
-    ApiError::replication_refused(
-        "the origin is another stream than this standby has copied: it was deleted and created again, or restored. Promote or delete the standby, or run `levee site rejoin`",
-    )
+    ApiError::replication_refused(format_args!(
+        "the origin is another stream than this standby has copied: it was {RECREATED}, or restored. Promote or delete the \
+         standby, or run `{REJOIN}`"
+    ))
 }

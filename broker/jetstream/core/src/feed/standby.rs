@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use levee_protocol::api::ApiError;
+use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::command::site::RemoteStream;
@@ -171,21 +172,21 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
     if origin.config().is_some_and(|config| config.standby_of() == Some(IMPORT_SITE))
         && lineage.promotions.last().is_some_and(|mark| mark.is_rollback)
     {
-        return refuse("the origin is being restored; run `levee site rejoin` afterwards".to_owned());
+        return refuse(format!("the origin is being restored; run `{REJOIN}` afterwards"));
     }
     if let Some((followed, position)) = standby.lineage.as_ref().zip(standby.position()) {
         match lineage.locate(&position) {
             Verdict::Unrelated => return Err(super::another_stream()),
             verdict if predates_restore(origin, &lineage, standby) => {
                 return refuse(format!(
-                    "this standby has diverged from its origin after sequence {}, because of a restore from a backup; run `levee site rejoin`",
+                    "this standby has diverged from its origin after sequence {}, because of a restore from a backup; run `{REJOIN}`",
                     verdict.resume_after(last)
                 ));
             }
             _ if lineage.is_behind(followed) => {
                 let (own, other) = (lineage.epoch(), followed.epoch());
                 return refuse(format!(
-                    "the origin is at epoch {own}, behind this standby at epoch {other}; run `levee site rejoin`, or promote the standby"
+                    "the origin is at epoch {own}, behind this standby at epoch {other}; run `{REJOIN}`, or promote the standby"
                 ));
             }
             Verdict::GoBack { seq, fork } => {
@@ -196,7 +197,7 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
                     ""
                 };
                 return refuse(format!(
-                    "this standby has diverged from its origin after sequence {seq}{cause}; run `levee site rejoin`"
+                    "this standby has diverged from its origin after sequence {seq}{cause}; run `{REJOIN}`"
                 ));
             }
             Verdict::Valid => {}
@@ -205,7 +206,7 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
     if let Some(seq) = standby.before_missed_commits(&lineage) {
         return refuse(format!(
             "this standby has diverged from its origin after sequence {seq}, because the origin has lost the commit of a \
-             transaction; run `levee site rejoin`"
+             transaction; run `{REJOIN}`"
         ));
     }
     if last > origin.last_seq().0 {

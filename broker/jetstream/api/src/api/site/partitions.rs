@@ -7,6 +7,7 @@ use futures::future::{join, join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
+use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig, code};
 use levee_protocol::command::MetaCommand;
@@ -172,7 +173,7 @@ pub(in crate::api) async fn check_new_standby(
     match sibling {
         Some(sibling) if has_lost_origin(cx, &sibling, site).await => {
             Err(ApiError::replication_refused(format_args!(
-                "the standby {whole} is a copy of a stream that site {site} has deleted; delete the standby, or run `levee site rejoin --from {site}`"
+                "the standby {whole} is a copy of a stream that site {site} has deleted; delete the standby, or run `{REJOIN} --from {site}`"
             )))
         }
         Some(_) | None => Ok(()),
