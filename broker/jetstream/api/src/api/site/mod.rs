@@ -2,6 +2,7 @@
 
 mod accounts;
 mod check;
+mod info_query;
 mod inventory;
 mod leases;
 mod partitions;

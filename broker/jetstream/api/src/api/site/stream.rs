@@ -2,8 +2,6 @@
 
 use levee_broker_core::feed::rejoin::Witnesses;
 use levee_copies::replication::{self, RoleTasks, fencing, import};
-use levee_protocol::api::site::inventory::InventoryRequest;
-use levee_protocol::api::site::terms::TermRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::entry::StreamCommand;
@@ -14,29 +12,30 @@ use levee_runtime::blocking::run_blocking;
 use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::leases::LeaseRequest;
+use crate::api::site::info_query::InfoQuery;
 use crate::api::site::rejoin::WitnessRequest;
 use crate::api::site::{body, inventory, require_link};
 use crate::api::spanning;
 
 pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
-    if let InventoryRequest { inventory: Some(ends), after_seq } = body(cx)? {
-        return inventory::respond(cx, &led.replica, ends, after_seq).await;
+    match body(cx)? {
+        InfoQuery::Inventory { ends, after_seq } => {
+            inventory::respond(cx, &led.replica, ends, after_seq).await
+        }
+        InfoQuery::Terms => {
+            let raft_term = led.replica.group().leadership().borrow().raft_term;
+            let report = led.replica.read(|machine, _| machine.term_report(raft_term));
+            Ok(cx.request.endpoint.success(&report))
+        }
+        InfoQuery::Witnesses(WitnessRequest { witnesses_around }) => {
+            let witnesses =
+                led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
+            Ok(cx.request.endpoint.success(&witnesses))
+        }
+        InfoQuery::Lease(request) => Ok(cx.request.endpoint.success(&request.check(&led.replica))),
+        InfoQuery::Replication(request) => respond(cx, &led, &request),
     }
-    if let Ok(TermRequest { terms: true }) = serde_json::from_slice(cx.body) {
-        let raft_term = led.replica.group().leadership().borrow().raft_term;
-        let report = led.replica.read(|machine, _| machine.term_report(raft_term));
-        return Ok(cx.request.endpoint.success(&report));
-    }
-    if let Ok(WitnessRequest { witnesses_around }) = serde_json::from_slice(cx.body) {
-        let witnesses = led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
-        return Ok(cx.request.endpoint.success(&witnesses));
-    }
-    if let Ok(request) = serde_json::from_slice::<LeaseRequest>(cx.body) {
-        return Ok(cx.request.endpoint.success(&request.check(&led.replica)));
-    }
-    respond(cx, &led, &body(cx)?)
 }
 
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
