@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+//! The store of a server.
+#![cfg_attr(doc, doc = include_str!("../README.md"))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod background;

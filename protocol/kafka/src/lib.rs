@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+//! The Kafka wire format.
+#![cfg_attr(doc, doc = include_str!("../README.md"))]
 
 pub mod batch;
 #[doc(hidden)]

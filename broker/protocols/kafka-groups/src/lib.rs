@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+//! Kafka's groups, offsets and transactions.
+#![cfg_attr(doc, doc = include_str!("../README.md"))]
 
 mod admin;
 mod classic;
