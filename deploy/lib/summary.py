@@ -24,14 +24,18 @@ class Results:
     failed: list[str] = field(default_factory=list)
     # The reason and the remedy for each test.
     skipped: dict[str, tuple[str, str]] = field(default_factory=dict)
+    # The seconds of the tests of each suite, added up.
+    suites: dict[str, float] = field(default_factory=dict)
 
     def add_junit(self, report: str) -> None:
         try:
-            cases = ElementTree.fromstring(report).iter("testcase")
+            root = ElementTree.fromstring(report)
         except ElementTree.ParseError as error:
             self.failed.append(f"its report is unreadable: {error}")
             return
-        for case in cases:
+        for suite in root.iter("testsuite"):
+            self.suites[suite.get("name", "")] = sum(float(case.get("time", 0)) for case in suite)
+        for case in root.iter("testcase"):
             test = f"{case.get('classname')} {case.get('name')}"
             if case.find("failure") is not None or case.find("error") is not None:
                 # pytest reports a test again if its teardown fails too.
@@ -80,6 +84,10 @@ def main(steps: Path) -> int:
             "FAILED" if results.failed else "skipped" if results.skipped and not results.passed else "ok"
         )
         print(f"{outcome:7} {seconds:>5} s  {name}")
+        if len(results.suites) > 1:
+            for suite, time in sorted(results.suites.items(), key=lambda each: -each[1]):
+                if time >= 1:
+                    print(f"{time:22.0f} s in the tests of {suite}")
         total.passed += results.passed
         total.failed += [f"{name}: {test}" for test in results.failed]
         total.skipped |= results.skipped
