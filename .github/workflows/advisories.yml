@@ -19,4 +19,10 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/cache@v4
+        with:
+          key: advisories-${{ hashFiles('Cargo.lock', '.ci/lint-dependencies') }}
+          path: |
+            ~/.cache/levee/deny
+            ~/.cargo/registry
       - run: .ci/lint-dependencies advisories

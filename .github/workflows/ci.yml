@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: rustup component add clippy rustfmt
+      - uses: ./.github/actions/prepare-tests
       - run: .ci/run
+      - name: Leave only the dependencies for the caches
+        run: cargo clean --release --workspace && rm -r ~/.cache/levee/interface

@@ -21,6 +21,13 @@ jobs:
       - name: Check that the tag names the version
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      # Only downloads, so that all of a release is compiled from source.
+      - uses: actions/cache@v4
+        with:
+          key: downloads-${{ hashFiles('Cargo.lock', 'deploy/lib/go-tools') }}
+          path: |
+            /usr/local/cargo/registry/cache
+            ~/go/pkg/mod
       - run: deploy/release --output target/files
       - run: deploy/nats-cli
       - run: tests/admin/installed target/files/*.tar.gz
