@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
@@ -37,9 +40,29 @@ jobs:
           name: release
           path: target/files
 
+  # The binary that ships has other optimizations and another build of RocksDB than the one that CI tests.
+  recovery:
+    needs: [ci, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare-tests
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: target/files
+      - run: tar --extract --file target/files/*.tar.gz --directory target/files --strip-components 1
+      - run: LEVEE_SUBJECT="$PWD/target/files/bin/levee" deploy/test --test recovery
+
   draft:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [ci, recovery]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
