@@ -49,10 +49,18 @@ class RedisSource:
             pipeline.execute()
 
 
-@pytest.fixture(params=["kafka", "postgres", "redis"])
+SOURCES = {"kafka": KafkaSource, "postgres": OutboxSource, "redis": RedisSource}
+
+
+def mainly(name):
+    """Leaves the other sources to `deploy/test --all`."""
+    cases = [pytest.param(each, marks=() if each == name else pytest.mark.slow) for each in SOURCES]
+    return pytest.mark.parametrize("source", cases, indirect=True)
+
+
+@pytest.fixture(params=SOURCES)
 def source(request):
-    kind = {"kafka": KafkaSource, "postgres": OutboxSource, "redis": RedisSource}[request.param]
-    return kind(request.getfixturevalue(request.param))
+    return SOURCES[request.param](request.getfixturevalue(request.param))
 
 
 class Load:
@@ -133,6 +141,7 @@ async def test_through_kills_a_suspended_holder_and_a_lost_stream_leader(source,
     await load.verify(streams)
 
 
+@mainly("redis")
 async def test_beside_another_publisher(source, streams, connect):
     await streams.add()
     others = 0
@@ -170,6 +179,7 @@ async def test_a_full_stream_neither_reorders_nor_repeats_records(source, stream
     await instance.reaches("running")
 
 
+@mainly("postgres")
 async def test_a_clean_stop_hands_over_at_once_and_needs_no_duplicate_window(source, streams, connect):
     await streams.add(duplicate_window=0.1)
     instances = [connect(**source.config, subject="in.records", lease="1h") for _ in range(2)]

@@ -124,7 +124,7 @@ def test_a_standby_follows_a_growth_and_all_partitions_change_their_role_togethe
     assert diverged(east) == 0
 
 
-@pytest.mark.parametrize(("own_count", "lost"), [(2, 0), (3, len(KEYS))])
+@pytest.mark.parametrize(("own_count", "lost"), [pytest.param(2, 0, marks=pytest.mark.slow), (3, len(KEYS))])
 def test_a_site_that_missed_a_growth_takes_over_all_keys(servers, own_count, lost):
     east, west = servers.start_sites()
     create(east, 2)
@@ -224,7 +224,7 @@ def test_a_restore_gives_the_count_of_its_time(servers, backup):
     assert json.loads(backup(node, "create", "--json", "--exclude", "COPY"))["messages"] == len(KEYS)
 
 
-@pytest.mark.parametrize("tool", ["levee", "nats"])
+@pytest.mark.parametrize("tool", ["levee", pytest.param("nats", marks=pytest.mark.slow)])
 def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_back(
     servers, backup, tmp_path, tool
 ):

@@ -169,7 +169,12 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
 
 
 @pytest.mark.parametrize(
-    "loss", ["promotion", "restore", pytest.param("older store", marks=pytest.mark.slow)]
+    "loss",
+    [
+        "promotion",
+        pytest.param("restore", marks=pytest.mark.slow),
+        pytest.param("older store", marks=pytest.mark.slow),
+    ],
 )
 def test_a_copy_keeps_a_commit_that_the_origin_has_lost_although_no_message_follows(servers, backup, loss):
     east, west = servers.start_sites()

@@ -83,6 +83,6 @@ class Broker:
             listening.probe(publishing, subject)
 
 
-@pytest.fixture(params=["levee", "cluster", "mosquitto"])
+@pytest.fixture(params=["levee", "cluster", pytest.param("mosquitto", marks=pytest.mark.slow)])
 def broker(request, shared, paho):
     return Broker(shared(request.param), paho)

@@ -51,7 +51,10 @@ class Roaming:
         self.thread.join()
 
 
-@pytest.mark.parametrize(("version", "stream"), [(V3, "$MQTT_messages"), (V5, "$MQTT_sessions")])
+@pytest.mark.parametrize(
+    ("version", "stream"),
+    [pytest.param(V3, "$MQTT_messages", marks=pytest.mark.slow), (V5, "$MQTT_sessions")],
+)
 def test_qos_2_is_delivered_exactly_once_through_a_leader_kill(start, version, stream):
     nodes = start(3)
     Raw.connected(nodes[0].mqtt, "creates the streams")

@@ -554,7 +554,7 @@ def test_a_full_account_refuses_a_publish_instead_of_acknowledging_it(start, pah
     assert len(resumed.payloads(acknowledged)) > 5
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("how", [pytest.param(signal.SIGTERM, marks=pytest.mark.slow), signal.SIGKILL])
 def test_sessions_and_retained_messages_survive_a_restart(start, paho, how):
     (node,) = start()
     subscriber, transient = Raw.connected(node.mqtt, "s", flags=0), paho(node.mqtt, V5)

@@ -35,7 +35,12 @@ class Mesh:
         return [*self.east, *self.west, *self.north]
 
 
-@pytest.fixture(scope="module", params=LAYOUTS)
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(name, marks=() if name.startswith("levee") else pytest.mark.slow) for name in LAYOUTS
+    ],
+)
 async def mesh(request, new_servers):
     async with new_servers("mesh") as servers:
         east, west, north = map(servers.cluster, ("east", "west", "north"), LAYOUTS[request.param], (2, 2, 1))

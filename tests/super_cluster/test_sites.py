@@ -176,7 +176,9 @@ async def replace(running, stopped):
     await stopped.ready()
 
 
-@pytest.mark.parametrize("stored", ["before the promotion", "by the cut-off origin"])
+@pytest.mark.parametrize(
+    "stored", [pytest.param("before the promotion", marks=pytest.mark.slow), "by the cut-off origin"]
+)
 async def test_a_late_ack_of_a_lost_message_does_not_settle_its_successor(nodes, stored):
     east, west, north = nodes
     client = await north.client()
