@@ -15,6 +15,20 @@ pub struct ReturnRequest {
     pub seq: Original,
 }
 
+/// The body of a request that changes nothing, and gets the response that a return would get.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct CheckRequest {
+    /// The message.
+    pub seq: Checked,
+}
+
+/// Nests the message once more, so that a server which knows only returns refuses the request.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Checked {
+    /// The message.
+    pub check: Original,
+}
+
 /// A stored message.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Original {

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::{Call, command, decode, json, typed};
-use crate::api::consumer_return::{Original, ReturnRequest, Returned};
+use crate::api::consumer_return::{CheckRequest, Checked, Original, ReturnRequest, Returned};
 use crate::api::endpoint::Endpoint;
 use crate::api::recovery::{RescueRequest, Rescued};
 use crate::api::response::{
@@ -199,6 +199,13 @@ pub fn consumer_reset(stream: &str, consumer: &str, seq: u64) -> Call<ConsumerIn
 #[must_use]
 pub fn consumer_return(stream: &str, consumer: &str, seq: Original) -> Call<Returned> {
     typed(Endpoint::ConsumerReset, &[stream, consumer], json(&ReturnRequest { seq }))
+}
+
+/// Asks what [`consumer_return`] would respond.
+#[doc(hidden)]
+#[must_use]
+pub fn consumer_return_check(stream: &str, consumer: &str, check: Original) -> Call<Returned> {
+    typed(Endpoint::ConsumerReset, &[stream, consumer], json(&CheckRequest { seq: Checked { check } }))
 }
 
 /// Transfers the meta group's leadership.

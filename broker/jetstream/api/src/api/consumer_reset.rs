@@ -1,14 +1,15 @@
-//! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor. Another form returns one message.
+//! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor. Other forms return one message, or check that.
 
 use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::Reply;
-use levee_protocol::api::consumer_return::{Original, ReturnRequest, Returned};
+use levee_protocol::api::consumer_return::{CheckRequest, Original, ReturnRequest, Returned};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::ConsumerReset;
 use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest, MessageSelector};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
+use levee_protocol::record::Record;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{consumer_info, message, sourcing};
@@ -16,6 +17,9 @@ use crate::api::{consumer_info, message, sourcing};
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Ok(ReturnRequest { seq }) = serde_json::from_slice(cx.body) {
         return return_one(cx, seq).await;
+    }
+    if let Ok(CheckRequest { seq }) = serde_json::from_slice(cx.body) {
+        return check_return(cx, seq.check).await;
     }
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
     let led = cx.local_leader()?;
@@ -45,14 +49,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
     let (led, name) = (cx.local_leader()?, cx.consumer()?);
-    cx.jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("returning a message to one consumer", FeatureLevel::V5))?;
-    let record = message::find(cx, MessageSelector::Seq(original.only)).await?;
-    if record.timestamp != original.time {
-        return Err(ApiError::no_message_found());
-    }
+    let record = find_original(cx, original).await?;
     let now = led.replica.now(cx.jetstream.server.clock());
     let command = led.replica.read(|machine, _| machine.return_command(&name, &record, now))?;
     let duplicate = match led.replica.commit(&command).await {
@@ -63,6 +60,27 @@ async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
         Err(error) => return Err(non_idempotent_failure(&error, "the message may have been returned")),
     };
     Ok(cx.request.endpoint.success(&Returned { duplicate }))
+}
+
+async fn check_return(cx: &Context<'_>, original: Original) -> ApiResult {
+    let (led, name) = (cx.local_leader()?, cx.consumer()?);
+    let record = find_original(cx, original).await?;
+    // The time is read under the lock, so it is not before that of anything that the consumer has settled.
+    let now = || led.replica.now(cx.jetstream.server.clock());
+    let is_settled = led.replica.read(|machine, _| machine.would_return(&name, &record, now()))?;
+    Ok(cx.request.endpoint.success(&Returned { duplicate: !is_settled }))
+}
+
+async fn find_original(cx: &Context<'_>, original: Original) -> Result<Record, ApiError> {
+    cx.jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.require_level("returning a message to one consumer", FeatureLevel::V5))?;
+    let record = message::find(cx, MessageSelector::Seq(original.only)).await?;
+    if record.timestamp != original.time {
+        return Err(ApiError::no_message_found());
+    }
+    Ok(record)
 }
 
 #[cfg(test)]

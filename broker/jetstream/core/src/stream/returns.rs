@@ -39,6 +39,22 @@ impl StreamMachine {
         Ok(StreamCommand::Return { now, name: name.clone(), incarnation: ledger.incarnation(), seq })
     }
 
+    /// Whether a return would reopen the message now, or why it would fail.
+    #[doc(hidden)]
+    pub fn would_return(
+        &self,
+        name: &ConsumerName,
+        record: &Record,
+        now: Timestamp,
+    ) -> Result<bool, ApiError> {
+        self.return_command(name, record, now)?;
+        // A consumer settles an expired message without delivering it.
+        if self.is_expired(record.seq, &record.borrowed(), now) {
+            return Err(ApiError::no_message_found());
+        }
+        self.needs_return(self.consumer(name).ok_or_else(ApiError::consumer_not_found)?, record.seq)
+    }
+
     pub(super) fn apply_return(&mut self, name: &ConsumerName, incarnation: u64, seq: Seq) -> Outcome {
         let ledger = self
             .consumer(name)
