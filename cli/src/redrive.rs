@@ -1,12 +1,13 @@
 //! `levee redrive`: returns dead letters to their consumers or their original subjects, and deletes them from their stream.
 //!
 //! It is an ordinary client that follows [`levee_stream_handle::redrive`]: it reads a dead letter, publishes the message, waits for
-//! the PubAck, deletes the dead letter, and only then continues. So it may be stopped at any moment and run again.
+//! the PubAck, deletes the dead letter, and only then continues. So it may be stopped at any moment and run again. Only
+//! the dead letters whose originals a limit could remove are deleted later, once workers have finished those.
 
 mod bystanders;
 mod publisher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use levee_protocol::api::{
     GetRequest, MessageDeleteRequest, StoredMessage, StreamConfig, StreamInfo, call, code,
 };
 use levee_protocol::ids::StreamName;
-use levee_stream_handle::redrive::{self, DeadLetter, Skip};
+use levee_stream_handle::redrive::{self, DeadLetter, Skip, Unfinished};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
@@ -31,6 +32,11 @@ use crate::connection::Connection;
 const CLIENT_NAME: &str = "levee redrive";
 /// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The wait for workers ends when none has finished the next returned job for this long.
+const WORKER_PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// With this many awaited jobs, the command waits for workers before it returns more.
+const AWAITED_MAX: usize = 5000;
 
 /// Send dead letters back to their consumers or subjects.
 #[derive(Debug, clap::Args)]
@@ -73,6 +79,10 @@ struct Run<'a> {
     stream: StreamInfo,
     /// The streams that dead letters came from. `None` if a stream no longer exists.
     origins: BTreeMap<StreamName, Option<Arc<StreamConfig>>>,
+    /// Returned jobs whose dead letters are deleted when they are done: the letter's stream and sequence, and the check.
+    awaited: VecDeque<(String, u64, Call<Returned>)>,
+    /// Dead letters that were redriven, and stay because their jobs may be unfinished.
+    kept: usize,
     published: u64,
     duplicates: u64,
     skipped: u64,
@@ -83,11 +93,8 @@ struct Run<'a> {
 enum Outcome {
     Published,
     Duplicate,
-    Skipped(Skip),
-    /// The failed consumer cannot get the original, for this reason.
-    NotReturned(String),
-    /// Only a connection without WebSocket can send the message unchanged.
-    NeedsTcp,
+    /// The dead letter stays, for this reason.
+    Skipped(String),
 }
 
 impl Redrive {
@@ -121,6 +128,8 @@ impl Redrive {
             bystanders: Bystanders::new(client.clone(), !self.yes && !self.dry_run),
             client,
             origins: BTreeMap::new(),
+            awaited: VecDeque::new(),
+            kept: 0,
             published: 0,
             duplicates: 0,
             skipped: 0,
@@ -134,7 +143,11 @@ impl Redrive {
                 break;
             }
         }
+        if result.is_ok() {
+            result = run.delete_finished(&mut signals).await;
+        }
         println!("{}", run.summary());
+        run.report_kept();
         if run.skipped > 0 {
             println!(
                 "Skipped dead letters stay in their stream. To see them: nats stream view {}",
@@ -157,15 +170,14 @@ impl Redrive {
 }
 
 impl Run<'_> {
-    async fn redrive_all(&mut self, [interrupt, terminate]: &mut [Signal; 2]) -> anyhow::Result<()> {
+    async fn redrive_all(&mut self, signals: &mut [Signal; 2]) -> anyhow::Result<()> {
         let newest = self.stream.state.last_seq.0;
         let last = self.options.last.map_or(newest, |last| last.min(newest));
         let (mut next, mut progress_shown) = (self.options.first.max(1), Instant::now());
         while next <= last {
             let message = tokio::select! {
                 biased;
-                _ = interrupt.recv() => bail!("interrupted"),
-                _ = terminate.recv() => bail!("interrupted"),
+                () = interrupted(signals) => bail!("interrupted"),
                 message = self.read_from(next) => message?,
             };
             let Some(message) = message.filter(|message| message.seq.0 <= last) else { break };
@@ -173,6 +185,9 @@ impl Run<'_> {
             let outcome = self.redrive_one(message).await.with_context(|| format!("dead letter {seq}"))?;
             self.record(seq, outcome);
             next = seq + 1;
+            if self.awaited.len() == AWAITED_MAX {
+                self.delete_finished(signals).await?;
+            }
             if progress_shown.elapsed() >= PROGRESS_INTERVAL {
                 progress_shown = Instant::now();
                 eprintln!("{seq} of {last}: {}", self.summary());
@@ -196,37 +211,92 @@ impl Run<'_> {
         let StoredMessage { seq, header, payload, .. } = message;
         let letter = match DeadLetter::parse(&header) {
             Ok(letter) => letter,
-            Err(reason) => return Ok(Outcome::Skipped(reason)),
+            Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
         };
         let origin = self.origin_of(&letter).await?;
         let origin = origin.as_deref();
-        let outcome = match letter.return_call(origin).filter(|_| self.options.failed_consumer) {
+        let Redrive { failed_consumer, dry_run, keep, .. } = *self.options;
+        let call = if dry_run { letter.check_call(origin) } else { letter.return_call(origin) };
+        let outcome = match call.filter(|_| failed_consumer) {
             Some(call) => self.return_original(call).await?,
             None => {
                 let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
                 self.publish(&letter, origin, &id, payload.into()).await?
             }
         };
-        let is_redriven = matches!(outcome, Outcome::Published | Outcome::Duplicate);
-        if is_redriven && self.options.dry_run {
+        if dry_run && matches!(outcome, Outcome::Published) {
             println!("{} -> {}", seq.0, letter.subject_text());
-        } else if is_redriven && !self.options.keep {
-            let request = MessageDeleteRequest { seq: seq.0, ..MessageDeleteRequest::default() };
-            if let Err(error) =
-                self.client.call(call::message_delete(&self.stream.config.name, &request)).await
-            {
-                // The summary counts every message that was published.
-                self.count(&outcome);
-                return Err(error).context("its message was sent back, but it could not be deleted");
-            }
+        }
+        if keep || matches!(outcome, Outcome::Skipped(_)) {
+            return Ok(outcome);
+        }
+        let stream = &self.stream.config;
+        let is_at_risk = failed_consumer && origin.is_none_or(redrive::may_remove_unfinished);
+        let check = letter.check_call(origin).filter(|_| is_at_risk);
+        if dry_run {
+            ensure!(!stream.deny_delete, "its stream denies deletes, so a redrive needs --keep");
+            self.kept += usize::from(check.is_some());
+        } else if let Some(check) = check {
+            self.awaited.push_back((stream.name.clone(), seq.0, check));
+        } else if let Err(error) = self.delete(&stream.name, seq.0).await {
+            // The summary counts every message that was published.
+            self.count(&outcome);
+            return Err(error).context("its message was sent back, but it could not be deleted");
         }
         Ok(outcome)
     }
 
-    async fn return_original(&self, call: Call<Returned>) -> anyhow::Result<Outcome> {
-        if self.options.dry_run {
-            return Ok(Outcome::Published);
+    async fn delete(&self, stream: &str, seq: u64) -> Result<(), Error> {
+        let request = MessageDeleteRequest { seq, ..MessageDeleteRequest::default() };
+        self.client.call(call::message_delete(stream, &request)).await.map(drop)
+    }
+
+    /// Deletes the dead letters of the awaited jobs that workers finish, and reports the others.
+    async fn delete_finished(&mut self, signals: &mut [Signal; 2]) -> anyhow::Result<()> {
+        let mut progressed = Instant::now();
+        while let Some((stream, seq, check)) = self.awaited.front() {
+            let checked = tokio::select! {
+                biased;
+                () = interrupted(signals) => bail!("interrupted"),
+                checked = self.client.call(check.clone()) => checked,
+            };
+            // Without a response, each of the other checks would time out too.
+            if checked.as_ref().is_err_and(|error| error.api().is_none()) {
+                return checked.map(drop).context("check whether a returned job is done");
+            }
+            match Unfinished::after_check(checked) {
+                Some(Unfinished::Pending) if progressed.elapsed() < WORKER_PATIENCE => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                Some(reason) => {
+                    eprintln!("{seq} of {stream}: kept: {reason}");
+                    self.kept += 1;
+                }
+                None => {
+                    self.delete(stream, *seq).await.with_context(|| format!("delete dead letter {seq}"))?;
+                    progressed = Instant::now();
+                }
+            }
+            self.awaited.pop_front();
         }
+        Ok(())
+    }
+
+    fn report_kept(&self) {
+        match self.kept + self.awaited.len() {
+            0 => {}
+            kept if self.options.dry_run => {
+                println!("{kept} would be deleted only if workers finish them while the command waits.")
+            }
+            kept => println!(
+                "{kept} kept in {}. Delete those once their jobs are done, or another redrive repeats them.",
+                self.options.stream
+            ),
+        }
+    }
+
+    async fn return_original(&self, call: Call<Returned>) -> anyhow::Result<Outcome> {
         let error = match self.client.call(call).await {
             Ok(Returned { duplicate: false }) => return Ok(Outcome::Published),
             Ok(Returned { duplicate: true }) => return Ok(Outcome::Duplicate),
@@ -234,12 +304,13 @@ impl Run<'_> {
         };
         ensure!(
             !error.has_code(code::INVALID_JSON),
-            "--failed-consumer needs a later release on the servers"
+            "--failed-consumer{} needs a later release on the servers",
+            if self.options.dry_run { " with --dry-run" } else { "" }
         );
         if let Some(reason) =
             error.api().and_then(|it| redrive::skip_after_return(it.err_code, &it.description))
         {
-            return Ok(Outcome::NotReturned(reason.to_owned()));
+            return Ok(Outcome::Skipped(reason.to_owned()));
         }
         Err(error).context("return its original")
     }
@@ -254,28 +325,70 @@ impl Run<'_> {
         if let Some(origin) = origin {
             if let Some((consumer, reason)) = letter.required_consumer(origin.retention) {
                 let info = self.client.find(call::consumer_info(&origin.name, consumer.as_str())).await;
-                if info.with_context(|| format!("get the info of consumer {consumer}"))?.is_none() {
+                let info = info.with_context(|| format!("get the info of consumer {consumer}"))?;
+                if let Some(reason) =
+                    info.map_or_else(|| Some(reason.to_string()), |info| letter.skip_for(&info))
+                {
                     return Ok(Outcome::Skipped(reason));
                 }
             }
             self.bystanders.check(letter, origin).await?;
         }
+        if !self.publisher.can_send(letter.subject(), &letter.header(id, None))? {
+            let reason = "its subject or headers are not UTF-8, so it needs a nats:// or tls:// server";
+            return Ok(Outcome::Skipped(reason.to_owned()));
+        }
         if self.options.dry_run {
-            return Ok(Outcome::Published);
+            return self.predict_publish(letter, origin).await;
         }
         for expected in redrive::expected_streams(origin) {
             let header = letter.header(id, expected.as_ref());
             let error = match self.publisher.publish(letter.subject(), header, payload.clone()).await {
-                Ok(outcome) => return Ok(outcome),
+                Ok(None) => return Ok(Outcome::Published),
+                Ok(Some((stream, seq))) if origin.is_none_or(redrive::may_remove_unfinished) => {
+                    return Ok(self.confirm_copy(&stream, seq).await);
+                }
+                Ok(Some(_)) => return Ok(Outcome::Duplicate),
                 Err(error) => error,
             };
             match self.skip_reason(letter, &error).await? {
                 Some(Skip::OtherStream(_)) => {}
-                Some(reason) => return Ok(Outcome::Skipped(reason)),
+                Some(reason) => return Ok(Outcome::Skipped(reason.to_string())),
                 None => return Err(error.context(format!("publish to {}", letter.subject_text()))),
             }
         }
-        Ok(Outcome::Skipped(Skip::OtherStream(letter.subject_text())))
+        Ok(Outcome::Skipped(Skip::OtherStream(letter.subject_text()).to_string()))
+    }
+
+    async fn predict_publish(
+        &self,
+        letter: &DeadLetter<'_>,
+        origin: Option<&StreamConfig>,
+    ) -> anyhow::Result<Outcome> {
+        let subject = letter.subject_text();
+        let streams = self.streams_of(&subject).await?;
+        let reason = match origin {
+            _ if streams.is_empty() => Skip::NoStream(subject),
+            Some(origin) if !streams.iter().any(|name| origin.is_named(name)) => Skip::OtherStream(subject),
+            Some(origin) if origin.sealed => bail!("stream {} is sealed", origin.name),
+            _ => return Ok(Outcome::Published),
+        };
+        Ok(Outcome::Skipped(reason.to_string()))
+    }
+
+    async fn streams_of(&self, subject: &str) -> anyhow::Result<Vec<String>> {
+        self.client.stream_names(Some(subject)).await.with_context(|| format!("find the stream of {subject}"))
+    }
+
+    /// A stream remembers the id of a message that its limits have removed, so a duplicate does not prove that there is a copy.
+    async fn confirm_copy(&self, stream: &str, seq: u64) -> Outcome {
+        let request = GetRequest { seq, ..GetRequest::default() };
+        match self.client.find(call::message_get(stream, &request)).await {
+            Ok(Some(_)) => Outcome::Duplicate,
+            Ok(None) => Outcome::Skipped(redrive::COPY_IS_GONE.to_owned()),
+            // The user may lack the permission, which a redrive does not need otherwise.
+            Err(error) => Outcome::Skipped(format!("its earlier copy cannot be read: {error}")),
+        }
     }
 
     /// The stream that a dead letter came from, if it still exists. Otherwise another stream may capture
@@ -301,8 +414,7 @@ impl Run<'_> {
             // A stream that has no leader at the moment does not respond either.
             Some(Error::NoStream) => {
                 let subject = letter.subject_text();
-                let streams = self.client.stream_names(Some(&subject)).await;
-                let streams = streams.with_context(|| format!("find the stream of {subject}"))?;
+                let streams = self.streams_of(&subject).await?;
                 Ok(streams.is_empty().then_some(Skip::NoStream(subject)))
             }
             _ => Ok(None),
@@ -315,10 +427,6 @@ impl Run<'_> {
         match outcome {
             Outcome::Published | Outcome::Duplicate => {}
             Outcome::Skipped(reason) => eprintln!("{seq}: skipped: {reason}"),
-            Outcome::NotReturned(reason) => eprintln!("{seq}: skipped: {reason}"),
-            Outcome::NeedsTcp => eprintln!(
-                "{seq}: skipped: its subject or headers are not UTF-8, so it needs a nats:// or tls:// server"
-            ),
         }
     }
 
@@ -326,7 +434,7 @@ impl Run<'_> {
         match outcome {
             Outcome::Published => self.published += 1,
             Outcome::Duplicate => self.duplicates += 1,
-            Outcome::Skipped(_) | Outcome::NotReturned(_) | Outcome::NeedsTcp => self.skipped += 1,
+            Outcome::Skipped(_) => self.skipped += 1,
         }
     }
 
@@ -334,5 +442,13 @@ impl Run<'_> {
         let verb = if self.options.dry_run { "would be redriven" } else { "redriven" };
         let Self { published, duplicates, skipped, .. } = self;
         format!("{published} {verb}, {duplicates} already redriven, {skipped} skipped")
+    }
+}
+
+/// Cancel safe.
+async fn interrupted([interrupt, terminate]: &mut [Signal; 2]) {
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
     }
 }

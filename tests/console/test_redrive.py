@@ -54,18 +54,35 @@ async def test_headers_return_byte_for_byte_and_in_order(node, nats, program):
     assert (await count(node, "S"), await count(node, "FAILED")) == (3, 0)
 
 
+async def test_a_duplicate_stays_if_a_limit_has_removed_its_copy(node, program):
+    await store_dead_letters(node, *[b"Levee-Dead-Stream: S\r\nLevee-Dead-Subject: s\r\n"] * 2)
+    await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "max_msgs": 1})
+    await node.levee("redrive", "FAILED", "--keep")
+
+    assert "that copy is no longer stored" in await redrive(node, program, 2)
+
+    state = (await node.api.jetstream("STREAM.INFO.FAILED"))["state"]
+    assert (state["messages"], state["first_seq"]) == (1, 1)
+
+
 async def test_a_dead_letter_that_would_be_lost_or_do_harm_stays(node, program):
     of_trigger = b"Levee-Dead-Stream: S\r\nLevee-Dead-Consumer: gone\r\nLevee-Trigger: gone\r\n"
+    of_interest = b"Levee-Dead-Stream: I\r\nLevee-Dead-Consumer: c\r\n"
     letters = {
+        "no longer match": of_interest + b"Levee-Dead-Subject: i.old\r\n",
         "only its trigger would take it": of_trigger + b"Levee-Dead-Subject: s\r\n",
         "not a subject that a stream stores": b"Levee-Dead-Subject: $JS.API.STREAM.PURGE.FAILED\r\n",
         "no stream": NOT_UTF8 + b"Levee-Dead-Subject: nowhere\r\n",
         "another stream": NOT_UTF8 + b"Levee-Dead-Stream: FAILED\r\nLevee-Dead-Subject: s\r\n",
     }
     await store_dead_letters(node, *letters.values())
+    await node.api.create_stream("I", "i.*", retention="interest")
+    await node.api.create_consumer("I", "c", filter_subject="i.new")
 
-    reasons = (await redrive(node, program, 4)).splitlines()
+    planned = await node.levee("redrive", "FAILED", "--dry-run")
+    reasons = (await redrive(node, program, 5)).splitlines()
 
+    assert "0 would be redriven, 0 already redriven, 5 skipped" in planned
     for reason in letters:
         assert any(reason in line for line in reasons), reasons
-    assert (await count(node, "S"), await count(node, "FAILED")) == (0, 4)
+    assert (await count(node, "S"), await count(node, "FAILED")) == (0, 5)

@@ -78,6 +78,51 @@ async def test_the_console_returns_to_the_failed_consumer_by_default(node, nats,
     assert await pending(node, "billing", "shipping") == [1, 1]
 
 
+@pytest.mark.parametrize(
+    ("program", "limit"), [("command", {"max_msgs": 5}), ("console", {"max_age": 3600 * 10**9})], ids=str
+)
+async def test_under_a_limit_only_the_dead_letters_of_finished_jobs_are_deleted(node, nats, program, limit):
+    client = await nats(node)
+    await failed_orders(node, client, 2, **limit)
+    worked = []
+
+    async def redrive():
+        if program == "command":
+            return await node.levee("redrive", "DEAD", "--failed-consumer")
+        return str(
+            await node.api.post("redrive", {"stream": "DEAD", "seqs": [1, 2], "to": "failed_consumer"})
+        )
+
+    async def work_on_the_first_order(message):
+        worked.append(message.subject)
+        if message.subject == "s.0":
+            await message.ack()
+
+    async def one_is_deleted():
+        # A slow worker can miss the wait, and then gets its job again.
+        assert "no worker has finished it yet" in await redrive()
+        return (await node.api.jetstream("STREAM.INFO.DEAD"))["state"]["messages"] == 1
+
+    await client.subscribe("worker", cb=work_on_the_first_order)
+    await client.publish("$JS.API.CONSUMER.MSG.NEXT.S.billing", b"100", "worker")
+    await until(one_is_deleted)
+
+    kept = await client.jetstream().get_last_msg("DEAD", "dead")
+    assert (kept.headers["Levee-Dead-Subject"], set(worked)) == ("s.1", {"s.0", "s.1"})
+
+
+async def test_a_dry_run_predicts_each_return_and_makes_none(node, nats):
+    client = await nats(node)
+    await failed_orders(node, client, 3)
+    command = ["redrive", "DEAD", "--failed-consumer"]
+    await node.levee(*command, "--keep", "--last", "1")
+    letter = await client.jetstream().get_msg("DEAD", 2)
+    await node.api.jetstream("STREAM.MSG.DELETE.S", {"seq": int(letter.headers["Levee-Dead-Sequence"])})
+
+    assert "1 would be redriven, 1 already redriven, 1 skipped" in await node.levee(*command, "--dry-run")
+    assert "1 redriven, 1 already redriven, 1 skipped" in await node.levee(*command)
+
+
 async def test_a_work_queue_gets_a_copy(node, nats):
     await failed_orders(node, await nats(node), retention="workqueue")
 

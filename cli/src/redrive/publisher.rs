@@ -14,7 +14,7 @@ use levee_protocol::api::call::PubAckResponse;
 use levee_protocol::wire::headers::HeaderBlock;
 use tokio::time::Instant;
 
-use super::{CLIENT_NAME, Outcome};
+use super::CLIENT_NAME;
 use crate::connection::Connection;
 use crate::connection::raw::RawClient;
 
@@ -41,18 +41,22 @@ impl Publisher {
         Self { client, connection, raw: None }
     }
 
-    /// Waits for the PubAck. A rejection and a missing stream are errors of [`levee_client`].
+    /// False if only a connection without WebSocket could send the message unchanged.
+    pub(super) fn can_send(&self, subject: &[u8], header: &[u8]) -> anyhow::Result<bool> {
+        let is_text = str::from_utf8(subject).is_ok() && str::from_utf8(header).is_ok();
+        Ok(is_text || !self.connection.servers()?.iter().all(ServerAddr::is_websocket))
+    }
+
+    /// Waits for the PubAck, and returns the stream and the sequence of the earlier copy if it is a duplicate.
+    /// A rejection and a missing stream are errors of [`levee_client`].
     pub(super) async fn publish(
         &mut self,
         subject: &[u8],
         header: Vec<u8>,
         payload: Bytes,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Option<(String, u64)>> {
         if let (Ok(subject), Ok(_)) = (str::from_utf8(subject), str::from_utf8(&header)) {
-            return Ok(outcome(&self.client.publish(subject.to_owned(), header, payload).await?));
-        }
-        if self.connection.servers()?.iter().all(ServerAddr::is_websocket) {
-            return Ok(Outcome::NeedsTcp);
+            return Ok(earlier_copy(&self.client.publish(subject.to_owned(), header, payload).await?));
         }
         let mut raw = match self.raw.take().filter(|raw| raw.last_used.elapsed() < IDLE_MAX) {
             Some(raw) => raw,
@@ -71,7 +75,7 @@ impl Publisher {
         if matches!(HeaderBlock(&response.header).status(), Some((NO_RESPONDERS, _))) {
             return Err(Error::NoStream.into());
         }
-        Ok(outcome(&PubAck::decode(&response.payload).map_err(Error::from)?))
+        Ok(earlier_copy(&PubAck::decode(&response.payload).map_err(Error::from)?))
     }
 
     async fn open_raw(&self) -> anyhow::Result<RawConnection> {
@@ -82,6 +86,6 @@ impl Publisher {
     }
 }
 
-const fn outcome(ack: &PubAckResponse<'_>) -> Outcome {
-    if ack.duplicate { Outcome::Duplicate } else { Outcome::Published }
+fn earlier_copy(ack: &PubAckResponse<'_>) -> Option<(String, u64)> {
+    ack.duplicate.then(|| (ack.stream.to_string(), ack.seq.0))
 }

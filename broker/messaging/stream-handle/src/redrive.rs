@@ -3,11 +3,12 @@
 //! A redrive publishes the message, waits for the PubAck, and then deletes the dead letter. The message's id depends only on the
 //! dead letter, so a redrive that was interrupted before the deletion may be repeated, by any program.
 //!
-//! A redrive for the failed consumer publishes nothing: that consumer delivers the stored original again.
+//! A redrive for the failed consumer publishes nothing: that consumer delivers the stored original again. The original
+//! keeps its age, so if its stream has limits, the dead letter is deleted only when the consumer is done with it.
 
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
-use levee_protocol::api::{ConsumerInfo, RetentionPolicy, StreamConfig, code};
+use levee_protocol::api::{ConsumerConfig, ConsumerInfo, DiscardPolicy, RetentionPolicy, StreamConfig, code};
 use levee_protocol::ids::{ConsumerName, Seq, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -23,6 +24,10 @@ const TRIGGER: &str = "Levee-Trigger";
 const ADDED: [&str; 2] = ["Levee-Dead-", "Nats-"];
 /// The code of a refused reset.
 const INVALID_RESET: u16 = 10204;
+
+/// The reason to skip a dead letter whose publish was a duplicate of a message that is gone.
+#[doc(hidden)]
+pub const COPY_IS_GONE: &str = "it was published before, but that copy is no longer stored; it can be published again after the duplicate window";
 
 /// A stored message that names its original subject.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +93,39 @@ pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
     }
 }
 
+/// Whether a stream can remove a message by itself that a consumer still needs.
+#[doc(hidden)]
+#[must_use]
+pub fn may_remove_unfinished(config: &StreamConfig) -> bool {
+    let evicts = config.discard == DiscardPolicy::Old && (config.max_msgs > 0 || config.max_bytes > 0);
+    let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
+    let expires = !config.max_age.is_zero() || config.allow_msg_ttl;
+    evicts || replaces || expires || config.allow_rollup_hdrs || config.is_compacted()
+}
+
+/// The state of a job whose original was returned. Its dead letter stays unless it is done.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum Unfinished {
+    /// The consumer still has it.
+    #[error("no worker has finished it yet, and its stream's limits can remove the original")]
+    Pending,
+    /// The [check](DeadLetter::check_call) has failed, as it does once the original is gone.
+    #[error("it is not known whether a worker has finished the original: {0}")]
+    Unknown(String),
+}
+
+impl Unfinished {
+    /// Reads the result of a check. `None` if the consumer has settled the original, which was still stored.
+    #[must_use]
+    pub fn after_check(result: Result<Returned, impl std::fmt::Display>) -> Option<Self> {
+        match result {
+            Ok(Returned { duplicate }) => duplicate.then_some(Self::Pending),
+            Err(error) => Some(Self::Unknown(error.to_string())),
+        }
+    }
+}
+
 impl<'a> DeadLetter<'a> {
     /// Reads the header block of a stored message.
     pub fn parse(header: &'a [u8]) -> Result<Self, Skip> {
@@ -134,6 +172,19 @@ impl<'a> DeadLetter<'a> {
     #[doc(hidden)]
     #[must_use]
     pub fn return_call(&self, origin: Option<&StreamConfig>) -> Option<Call<Returned>> {
+        let (stream, consumer, original) = self.original(origin)?;
+        Some(call::consumer_return(&stream, consumer.as_str(), original))
+    }
+
+    /// The request that gets the same response as the [return](Self::return_call), and changes nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn check_call(&self, origin: Option<&StreamConfig>) -> Option<Call<Returned>> {
+        let (stream, consumer, original) = self.original(origin)?;
+        Some(call::consumer_return_check(&stream, consumer.as_str(), original))
+    }
+
+    fn original(&self, origin: Option<&StreamConfig>) -> Option<(String, ConsumerName, Original)> {
         let (stream, consumer) = (self.origin()?, ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?);
         let stream = match origin {
             Some(origin) if origin.retention == RetentionPolicy::WorkQueue => return None,
@@ -143,7 +194,20 @@ impl<'a> DeadLetter<'a> {
         };
         let only = Seq(self.header.get_str("Levee-Dead-Sequence")?.parse().ok()?);
         let time = Timestamp::parse(self.header.get_str("Levee-Dead-Time")?).ok()?;
-        Some(call::consumer_return(&stream, consumer.as_str(), Original { only, time }))
+        Some((stream, consumer, Original { only, time }))
+    }
+
+    /// The reason to skip this dead letter if its [required consumer](Self::required_consumer) would not get it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn skip_for(&self, consumer: &ConsumerInfo) -> Option<String> {
+        (!self.matches(consumer.config.as_ref()?))
+            .then(|| format!("the filters of consumer '{}' no longer match its subject", consumer.name))
+    }
+
+    fn matches(&self, config: &ConsumerConfig) -> bool {
+        config.filters().next().is_none()
+            || config.filters().any(|filter| subject::matches(filter.as_bytes(), self.subject))
     }
 
     /// The names of those consumers, other than the failed one, that would get the published message.
@@ -157,9 +221,7 @@ impl<'a> DeadLetter<'a> {
         for info in consumers.iter().filter(|info| self.header.get_str(CONSUMER) != Some(info.name.as_str()))
         {
             let Some(config) = &info.config else { continue };
-            let matches = config.filters().next().is_none()
-                || config.filters().any(|filter| subject::matches(filter.as_bytes(), self.subject));
-            if matches && of_triggers != Some(&config.description) {
+            if self.matches(config) && of_triggers != Some(&config.description) {
                 names.push(info.name.clone());
             }
         }

@@ -2,6 +2,8 @@
 //!
 //! It follows [`levee_stream_handle::redrive`], as `levee redrive` does.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::body::{Body, Bytes};
 use http::StatusCode;
@@ -10,16 +12,24 @@ use levee_protocol::api::call::Call;
 use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, StreamConfig, call};
 use levee_protocol::ids::{Seq, StreamName};
+use levee_runtime::clock;
 use levee_stream_handle::Message;
-use levee_stream_handle::redrive::{DeadLetter, Skip, expected_streams, message_id, skip_after_return};
+use levee_stream_handle::redrive::{
+    COPY_IS_GONE, DeadLetter, Skip, Unfinished, expected_streams, may_remove_unfinished, message_id,
+    skip_after_return,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::publish::store;
 use crate::access::User;
 use crate::input::{self, LIMIT_MAX};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
+/// How long one request waits for workers to finish the returned jobs.
+const WORKER_PATIENCE: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,36 +66,45 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     }
     client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
-    let mut results = Vec::new();
+    let (mut results, mut awaited) = (Vec::new(), Vec::new());
     for seq in seqs {
         let id = message_id(stream.as_str(), created, Seq(seq));
-        let outcome = match redrive(&client, &stream, seq, &id, to).await {
+        let (outcome, check) = match redrive(&client, &stream, seq, &id, to).await {
             Err(problem) if results.is_empty() => return Err(problem),
-            outcome => outcome.unwrap_or_else(|problem| Outcome::Failed(problem.detail)),
+            outcome => outcome.unwrap_or_else(|problem| (Outcome::Failed(problem.detail), None)),
         };
         let mut result = json!(outcome);
         result["seq"] = seq.into();
+        awaited.extend(check.map(|check| (results.len(), seq, check)));
         results.push(result);
         if matches!(outcome, Outcome::Failed(_)) {
             break;
         }
     }
+    let deadline = clock::monotonic() + WORKER_PATIENCE;
+    for (index, seq, check) in awaited {
+        match wait_for_worker(&client, &check, deadline).await? {
+            Some(reason) => results[index]["kept"] = reason.to_string().into(),
+            None => delete(&client, &stream, seq).await?,
+        }
+    }
     Ok(Json(json!({ "results": results })))
 }
 
+/// Also returns a check if the dead letter must stay until a worker has finished the job.
 async fn redrive(
     client: &Client,
     stream: &StreamName,
     seq: u64,
     id: &str,
     to: Destination,
-) -> Result<Outcome, Problem> {
+) -> Result<(Outcome, Option<Call<Returned>>), Problem> {
     let Some(stored) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
-        return Ok(Outcome::Skipped("there is no such message".to_owned()));
+        return Ok((Outcome::Skipped("there is no such message".to_owned()), None));
     };
     let letter = match DeadLetter::parse(&stored.header) {
         Ok(letter) => letter,
-        Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
+        Err(reason) => return Ok((Outcome::Skipped(reason.to_string()), None)),
     };
     let info = match letter.origin() {
         Some(name) => client.streams.call_if_exists(&call::stream_info(name.as_str())).await?,
@@ -96,11 +115,41 @@ async fn redrive(
         Some(call) => return_original(client, &call).await?,
         None => publish(client, &letter, origin, id, &stored.payload).await?,
     };
-    if matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
-        let request = MessageDeleteRequest { seq, no_erase: false };
-        client.streams.call(&call::message_delete(stream.as_str(), &request)).await?;
+    if !matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
+        return Ok((outcome, None));
     }
-    Ok(outcome)
+    let is_at_risk = to == Destination::FailedConsumer && origin.is_none_or(may_remove_unfinished);
+    let check = letter.check_call(origin).filter(|_| is_at_risk);
+    if check.is_none() {
+        delete(client, stream, seq).await?;
+    }
+    Ok((outcome, check))
+}
+
+async fn delete(client: &Client, stream: &StreamName, seq: u64) -> Result<(), Problem> {
+    let request = MessageDeleteRequest { seq, no_erase: false };
+    client.streams.call(&call::message_delete(stream.as_str(), &request)).await?;
+    Ok(())
+}
+
+async fn wait_for_worker(
+    client: &Client,
+    check: &Call<Returned>,
+    deadline: Instant,
+) -> Result<Option<Unfinished>, Problem> {
+    loop {
+        let checked = match client.streams.call(check).await.map_err(Problem::from) {
+            // Without a response, each of the other checks would time out too.
+            Err(problem) if problem.err_code.is_none() => return Err(problem),
+            checked => checked.map_err(|problem| problem.detail),
+        };
+        match Unfinished::after_check(checked) {
+            Some(Unfinished::Pending) if clock::monotonic() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            unfinished => return Ok(unfinished),
+        }
+    }
 }
 
 async fn return_original(client: &Client, call: &Call<Returned>) -> Result<Outcome, Problem> {
@@ -123,8 +172,9 @@ async fn publish(
         && let Some((consumer, reason)) = letter.required_consumer(origin.retention)
     {
         let request = call::consumer_info(&origin.name, consumer.as_str());
-        if client.streams.call_if_exists(&request).await?.is_none() {
-            return Ok(Outcome::Skipped(reason.to_string()));
+        let info = client.streams.call_if_exists(&request).await?;
+        if let Some(reason) = info.map_or_else(|| Some(reason.to_string()), |info| letter.skip_for(&info)) {
+            return Ok(Outcome::Skipped(reason));
         }
     }
     for expected in expected_streams(origin) {
@@ -134,6 +184,14 @@ async fn publish(
             payload: payload.clone(),
         };
         match store(client, message).await {
+            Ok(ack) if ack.duplicate && origin.is_none_or(may_remove_unfinished) => {
+                let copy = client.streams.get(ack.stream(), MessageSelector::Seq(ack.seq)).await?;
+                return Ok(if copy.is_some() {
+                    Outcome::Duplicate
+                } else {
+                    Outcome::Skipped(COPY_IS_GONE.to_owned())
+                });
+            }
             Ok(ack) => return Ok(if ack.duplicate { Outcome::Duplicate } else { Outcome::Redriven }),
             Err(problem) if problem.is(StatusCode::NOT_FOUND) => return Ok(Outcome::Skipped(problem.detail)),
             Err(problem) if problem.err_code.and_then(|err_code| letter.skip_after(err_code)).is_some() => {}

@@ -38,6 +38,7 @@ interface Outcome {
   seq: Int;
   outcome: "redriven" | "duplicate" | "skipped" | "failed";
   reason?: string | null;
+  kept?: string;
 }
 
 export function DeadLetters({ stream }: { stream: string | undefined }) {
@@ -166,7 +167,9 @@ function RedriveDialog({ stream, letters }: { stream: string; letters: Message[]
     }
     const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
     const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
-    const done = `Redrove ${plural(moved, "dead letter")}.`;
+    const kept = results.filter(({ kept }) => kept !== undefined).length;
+    const advice = ` Kept here: ${kept}. Delete those once their jobs are done, or another redrive repeats them.`;
+    const done = `Redrove ${plural(moved, "dead letter")}.${kept > 0 ? advice : ""}`;
     if (!left) return done;
     refresh();
     throw new Error(
@@ -176,7 +179,10 @@ function RedriveDialog({ stream, letters }: { stream: string; letters: Message[]
   return (
     <FormDialog title={`Redrive ${plural(letters.length, "dead letter")}`} submit="Redrive" action={redrive}>
       <Select label="Send to" hint={HINTS[to]} options={DESTINATIONS} value={to} onChange={setTo} />
-      <p>Each is then deleted here. If it fails again, it returns as a new dead letter.</p>
+      <p>
+        Each is then deleted here, unless its stream's limits could still remove the unfinished original. If
+        it fails again, it returns as a new dead letter.
+      </p>
     </FormDialog>
   );
 }
