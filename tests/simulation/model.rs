@@ -179,12 +179,7 @@ impl Model {
                 Ok(if self.remove(seq.0) { Expected::Deleted } else { Expected::Refused })
             }
             StreamCommand::Tick { .. } => {
-                let due: Vec<u64> =
-                    self.ends.iter().filter(|(_, end)| **end <= clock).map(|(seq, _)| *seq).collect();
-                for seq in due {
-                    self.ends.remove(&seq);
-                    self.remove(seq);
-                }
+                self.expire(clock);
                 self.enforce(clock);
                 Ok(Expected::Anything)
             }
@@ -257,7 +252,17 @@ impl Model {
         }
     }
 
+    /// Removes the messages whose TTL has ended.
+    fn expire(&mut self, clock: Timestamp) {
+        let due: Vec<u64> = self.ends.iter().filter(|(_, end)| **end <= clock).map(|(seq, _)| *seq).collect();
+        for seq in due {
+            self.ends.remove(&seq);
+            self.remove(seq);
+        }
+    }
+
     fn publish(&mut self, block: &Block, clock: Timestamp) -> Result<Vec<Verdict>, String> {
+        self.expire(clock);
         let mut verdicts = Vec::new();
         let window = self.config.as_ref().map_or(Nanos::ZERO, |config| config.duplicate_window);
         if window < WINDOW_BEYOND_RETRIES {
@@ -623,11 +628,10 @@ fn first_word(payload: &Bytes) -> Bytes {
     payload.slice(..end)
 }
 
-/// The expiry time of a message with a TTL, rounded up to a multiple of 250 ms.
+/// The expiry time of a message with a TTL.
 fn end(at: Timestamp, ttl: &str) -> Timestamp {
     let span = levee_protocol::api::duration_text::parse_duration(ttl).unwrap_or(Nanos::ZERO);
-    let step = Nanos::from_millis(250).0;
-    Timestamp((at.plus(span).0 + step - 1).div_euclid(step) * step)
+    at.plus(span)
 }
 
 fn limit(value: i64) -> Option<u64> {

@@ -528,14 +528,7 @@ impl StreamMachine {
         if !settings.is_frozen {
             self.remove_aborted(&reads, &mut removals)?;
         }
-        if !settings.ignores_time() {
-            while !removals.is_chunk_full()
-                && let Some(due) = self.expiries.removable(&self.messages.transactions, self.clock)
-            {
-                let departed = self.messages.expire(due, &reads, &mut removals)?;
-                self.expiries.mark_expired(departed);
-            }
-        }
+        self.expire_by_ttl(settings, &reads, &mut removals)?;
         self.schedules.drop_stale_due(self.clock, |seq| self.messages.is_live(seq));
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);

@@ -223,7 +223,7 @@ impl StreamMachine {
             Some(Ttl::Never) => self.messages.exempt_from_age(seq),
             Some(Ttl::After(span)) => {
                 let span = settings.ttl_min().map_or(span, |least| span.max(least));
-                self.expiries.add(seq, timestamp.plus(span));
+                self.expiries.add(seq, timestamp.plus(span), self.level);
             }
         }
     }

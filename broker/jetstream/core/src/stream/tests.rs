@@ -375,6 +375,7 @@ proptest! {
     #[test]
     fn a_machine_that_was_reloaded_goes_on_as_if_nothing_happened(
         steps in prop::collection::vec((step(), 0..4_u8), 1..60),
+        upgraded_at in 0..40_usize,
     ) {
         let mut straight = Bench::default();
         let mut reloaded = Bench::default();
@@ -386,7 +387,11 @@ proptest! {
         straight.apply(&first);
         reloaded.apply(&first);
 
-        for (step, interruption) in &steps {
+        for (number, (step, interruption)) in steps.iter().enumerate() {
+            if number == upgraded_at {
+                let raise = StreamCommand::RaiseLevel { level: FeatureLevel::LATEST };
+                prop_assert_eq!(reloaded.apply(&raise), straight.apply(&raise));
+            }
             let command = command(&straight.machine, &mut config, &mut now, step);
             let outcome = straight.apply(&command);
             prop_assert_eq!(&reloaded.apply(&command), &outcome, "{:?}", command);

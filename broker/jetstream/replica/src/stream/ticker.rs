@@ -34,7 +34,7 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
     let mut rng = Rng::new();
     let mut has_more = false;
     // First, so that no schedule fires that expired while the stream had no leader.
-    remove_overdue(&replica, &clock).await;
+    remove_expired(&replica, &clock).await;
     loop {
         // Also before the first sleep: the previous leader may have left some. Publishes expire messages too,
         // so markers may be owed without a tick.
@@ -60,28 +60,14 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
     }
 }
 
-/// Proposes ticks at once, without the usual spacing, until the expired messages are removed that a tick can remove now.
+/// Proposes ticks at once, without the usual spacing, until every message that has expired by now is removed.
 /// Gives up when a tick is refused.
-async fn remove_overdue(replica: &Replica, clock: &Clock) {
+pub async fn remove_expired(replica: &Replica, clock: &Clock) {
     let now = replica.now(clock);
     while replica.read(|machine, _| machine.has_overdue(now))
         && replica.commit(&StreamCommand::Tick { now: replica.now(clock) }).await.is_ok()
         && replica.read(|machine, _| machine.left_some_due())
     {}
-}
-
-/// Removes every message that has expired by now. If a `Nats-TTL` has run out within the current expiry slot, this waits for
-/// the end of the slot, 250 ms at most.
-pub async fn remove_expired(replica: &Replica, clock: &Clock) {
-    let now = replica.now(clock);
-    // A read error is reported by the tick that meets it.
-    let due = replica.read(|machine, view| machine.expired_removable_at(now, view)).unwrap_or(now);
-    while let left = due.since(replica.now(clock))
-        && left > Nanos::ZERO
-    {
-        tokio::time::sleep(left.to_std()).await;
-    }
-    remove_overdue(replica, clock).await;
 }
 
 /// Whether something is due before the task has certainly woken by itself.

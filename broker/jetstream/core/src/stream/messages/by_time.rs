@@ -114,6 +114,17 @@ impl Messages {
         Ok(done)
     }
 
+    /// Removes one live message that has expired, even if the chunk is full.
+    pub(crate) fn expire_one(
+        &mut self,
+        seq: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        reads.outline(seq, self.tier.last(), |record| self.expire_record(seq, record, removals))?;
+        self.resolve_bounds(reads)
+    }
+
     /// The index of the first live message in `due`, starting at `from`.
     fn skip_removed(&self, due: &[u64], from: usize) -> usize {
         from + due[from..].iter().take_while(|seq| !self.is_live(**seq)).count()

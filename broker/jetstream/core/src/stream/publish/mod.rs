@@ -131,6 +131,7 @@ impl StreamMachine {
         self.window.expire(self.clock, settings.duplicate_window);
         let reads = Reads::with_block(view, block, self.messages.last + 1);
         let mut removals = Removals::default();
+        self.expire_before_block(settings, &reads, &mut removals)?;
         settings.limits.enforce(&mut self.messages, self.clock, &reads, &mut removals)?;
         Ok((reads, removals))
     }
@@ -152,6 +153,9 @@ impl StreamMachine {
         }
         if let Err(error) = settings.limits.check_size(record) {
             return refuse(error);
+        }
+        if !self.expire_before_message(settings, offered, reads, removals)? {
+            return refuse(ApiError::not_available());
         }
         let bytes = record.stored_bytes(config.storage);
         let window_open = !config.duplicate_window.is_zero();
@@ -338,7 +342,7 @@ impl StreamMachine {
 
     /// The newest live message that matches. Optimized for publishers that send such an expectation with
     /// every message.
-    fn last_expected(&self, filter: &Filter) -> Option<u64> {
+    pub(super) fn last_expected(&self, filter: &Filter) -> Option<u64> {
         if filter.is_literal() || self.covers(filter) {
             return self.last_for(filter).map(|seq| seq.0);
         }

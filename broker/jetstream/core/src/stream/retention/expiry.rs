@@ -1,36 +1,43 @@
 //! Expiry of messages with a per-message TTL.
 //!
-//! Messages are grouped by due time into slots of a quarter second. A slot is a list of sequences, so a
-//! message costs eight bytes, and the earliest slot determines the next tick. A message that is removed
-//! earlier stays listed. Sequences are never reused, so the stale entry is harmless. When most entries are
-//! stale, a sweep drops them.
+//! Messages are grouped by due time into slots of a quarter second, and the end of the earliest slot determines the next tick. A
+//! message costs twelve bytes. One that is removed earlier stays listed. Sequences are never reused, so the stale entry is
+//! harmless. When most entries are stale, a sweep drops them.
 //!
-//! Ticks remove messages some time after they expire. Until then readers skip them ([`unexpired`]).
+//! Ticks and publishes remove what is due ([`removal`]), and readers skip it until then ([`unexpired`]).
 //!
 //! A slot is checkpointed in pages, so that a slot that grows for hours is not rewritten in full each time.
 
+mod removal;
 mod unexpired;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::command::Undecodable;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::messages::Messages;
 use crate::stream::transactions::{Hold, Transactions};
 
-/// Messages are removed up to this much later than they expire.
+/// Messages that no request meets are removed up to this much later than they expire.
 const SLOT: Nanos = Nanos::from_millis(250);
 /// Sequences per checkpoint row.
 const PAGE: usize = 512;
 /// The minimum number of entries for a sweep of stale ones.
 const SWEEP_MIN: u64 = 1024;
+/// Begins a row in which each sequence is followed by its lead. Other rows begin with a sequence, which is never zero.
+const WITH_LEADS: u8 = 0;
 
 /// Messages with a per-message TTL, by due time.
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
     slots: BTreeMap<i64, Slot>,
+    /// The slot that is being expired, and its remaining entries, the next one last. The others stay listed until the whole slot
+    /// has expired, so this can be dropped at any time.
+    current: Option<(i64, Vec<Entry>)>,
     /// Entries in all slots.
     count: u64,
     dirty: BTreeSet<i64>,
@@ -38,83 +45,121 @@ pub(crate) struct Expiries {
     obsolete_rows: BTreeSet<(i64, u32)>,
 }
 
-/// The messages that are due at the same time.
+/// The messages that are due in the same quarter second.
 #[derive(Debug, Default)]
 struct Slot {
-    /// Ascending. A sequence may appear twice, loaded from a row that was left behind when the slot shrank.
-    seqs: Vec<u64>,
-    /// The number of leading entries already expired. They stay listed until the whole slot has expired.
-    expired: usize,
+    /// By ascending sequence. One may appear twice, loaded from a row that was left behind when the slot shrank.
+    entries: Vec<Entry>,
+    /// The greatest lead of the entries.
+    lead_max: u32,
     /// The number of entries whose rows are up to date.
     written: usize,
 }
 
+#[derive(Clone, Copy, Debug)]
+#[repr(C, packed(4))]
+struct Entry {
+    seq: u64,
+    /// The nanoseconds by which the message is due before the end of its slot.
+    lead: u32,
+}
+
 impl Expiries {
-    /// Registers the newest message to expire at `due`.
-    pub(crate) fn add(&mut self, seq: u64, due: Timestamp) {
+    /// Registers the newest message to expire at `due`, or below feature level 6 at the end of that slot.
+    pub(crate) fn add(&mut self, seq: u64, due: Timestamp, level: FeatureLevel) {
         let number = slot_of(due);
-        self.slots.entry(number).or_default().seqs.push(seq);
+        let lead = if level >= FeatureLevel::V6 { end_of(number).0 - due.0 } else { 0 };
+        let lead = u32::try_from(lead).expect("a lead is shorter than a slot");
+        self.slots.entry(number).or_default().push(Entry { seq, lead });
+        self.current.take_if(|(current, _)| *current == number);
         self.count += 1;
         self.dirty.insert(number);
     }
 
-    /// The messages in the slot for this time, ascending. Some may have been removed already.
-    fn listed(&self, due: Timestamp) -> &[u64] {
-        self.slots.get(&slot_of(due)).map_or(&[], |slot| &slot.seqs)
+    /// Whether a message is listed as due by `now`, in one of the slots for the times from `from` to `to`.
+    fn is_due(&self, seq: u64, (from, to): (Timestamp, Timestamp), now: Timestamp) -> bool {
+        let mut slots = self.slots.range(slot_of(from)..).take_while(|(number, _)| **number <= slot_of(to));
+        slots.any(|(number, slot)| {
+            let found = slot.entries.binary_search_by_key(&seq, |entry| entry.seq);
+            found.is_ok_and(|at| due_at(*number, slot.entries[at].lead) <= now)
+        })
     }
 
-    /// When the earliest slot is due.
+    /// When the earliest slot ends.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
-        self.slots.first_key_value().map(|(number, _)| due_of(*number))
+        self.slots.first_key_value().map(|(number, _)| end_of(*number))
     }
 
-    /// Like [`Self::due`], after moving the messages that a transaction holds back to the slot in which they may be free.
-    pub(crate) fn removable(&mut self, transactions: &Transactions, now: Timestamp) -> Option<&[u64]> {
-        let (&number, slot) = self.slots.first_key_value().filter(|(number, _)| due_of(**number) <= now)?;
-        let is_held = |seq: &u64| transactions.is_held(Hold::Brief, *seq, now);
-        if transactions.holds_any(Hold::Brief, now) && slot.seqs[slot.expired..].iter().any(is_held) {
-            let mut held: Vec<u64> = self.rewrite(number).extract_if(.., |seq| is_held(seq)).collect();
-            let later = self.rewrite(slot_of(Hold::next_end(now)));
-            later.append(&mut held);
-            // The stable sort merges two ascending runs in linear time.
-            later.sort();
+    /// Whether an entry is due. It may be stale.
+    fn has_due(&self, now: Timestamp) -> bool {
+        let Some((number, slot)) = self.slots.first_key_value() else { return false };
+        let current = self.current.as_ref().filter(|(current, _)| current == number);
+        let next = current.and_then(|(_, remaining)| remaining.last());
+        due_at(*number, next.map_or(slot.lead_max, |next| next.lead)) <= now
+    }
+
+    /// Like [`Self::due`], after moving the due messages that a transaction holds back to the slot in which they may be free.
+    fn removable(&mut self, transactions: &Transactions, now: Timestamp) -> Option<Vec<u64>> {
+        let due = self.due(now)?;
+        let is_held = |seq: u64| transactions.is_held(Hold::Brief, seq, now);
+        if !transactions.holds_any(Hold::Brief, now) || !due.iter().copied().any(is_held) {
+            return Some(due);
         }
+        let number = *self.slots.first_key_value()?.0;
+        let slot = self.rewrite(number);
+        let held =
+            slot.entries.extract_if(.., |entry| due_at(number, entry.lead) <= now && is_held(entry.seq));
+        let mut held: Vec<Entry> = held.map(|entry| Entry { lead: 0, ..entry }).collect();
+        slot.update_lead_max();
+        let later = &mut self.rewrite(slot_of(Hold::next_end(now))).entries;
+        later.append(&mut held);
+        // The stable sort merges two ascending runs in linear time.
+        later.sort_by_key(|entry| entry.seq);
         self.due(now)
     }
 
     /// The newest message of the slot to which a tick at that time has moved the held ones.
     pub(crate) fn last_postponed(&self, ticked: Timestamp) -> Option<u64> {
-        self.listed(Hold::next_end(ticked)).last().copied()
+        self.slots.get(&slot_of(Hold::next_end(ticked)))?.entries.last().map(|entry| entry.seq)
     }
 
-    /// The entries of a slot, all of whose rows the next checkpoint replaces.
-    fn rewrite(&mut self, number: i64) -> &mut Vec<u64> {
+    /// A slot, all of whose rows the next checkpoint replaces.
+    fn rewrite(&mut self, number: i64) -> &mut Slot {
         let slot = self.slots.entry(number).or_default();
         self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (number, page)));
         self.dirty.insert(number);
-        (slot.expired, slot.written) = (0, 0);
-        &mut slot.seqs
+        (self.current, slot.written) = (None, 0);
+        slot
     }
 
-    /// The remaining messages of the earliest slot, ascending, if it is due. Some may have been removed
-    /// already. The caller reports how many it processed to [`Self::mark_expired`].
-    fn due(&self, now: Timestamp) -> Option<&[u64]> {
-        let (number, slot) = self.slots.first_key_value()?;
-        (due_of(*number) <= now).then(|| &slot.seqs[slot.expired..])
+    /// The next due messages of the earliest slot, for as long as their sequences ascend. Some may have been removed already. The
+    /// caller reports how many it processed to [`Self::mark_expired`].
+    fn due(&mut self, now: Timestamp) -> Option<Vec<u64>> {
+        let (&number, slot) = self.slots.first_key_value().filter(|_| self.has_due(now))?;
+        self.current.take_if(|(current, _)| *current != number);
+        let (_, remaining) = self.current.get_or_insert_with(|| {
+            let mut entries = slot.entries.clone();
+            entries.sort_unstable_by_key(|entry| (entry.lead, Reverse(entry.seq)));
+            (number, entries)
+        });
+        let due = remaining.iter().rev().take_while(|entry| due_at(number, entry.lead) <= now);
+        let mut previous = 0;
+        let ascends = |seq: &u64| std::mem::replace(&mut previous, *seq) <= *seq;
+        Some(due.map(|entry| entry.seq).take_while(ascends).collect())
     }
 
-    /// Marks the next `count` messages of the earliest slot as removed.
-    pub(crate) fn mark_expired(&mut self, count: usize) {
-        let Some(mut first) = self.slots.first_entry() else { return };
-        let slot = first.get_mut();
-        slot.expired += count;
-        if slot.expired < slot.seqs.len() {
-            return;
+    /// Marks the first `count` messages that [`Self::due`] returned as removed.
+    fn mark_expired(&mut self, count: usize) {
+        let Some((_, remaining)) = &mut self.current else { return };
+        remaining.truncate(remaining.len() - count);
+        if remaining.is_empty()
+            && let Some((number, slot)) = self.slots.pop_first()
+        {
+            self.current = None;
+            self.count -= slot.entries.len() as u64;
+            self.dirty.remove(&number);
+            self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (number, page)));
         }
-        let (number, slot) = first.remove_entry();
-        self.count -= slot.seqs.len() as u64;
-        self.dirty.remove(&number);
-        self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (number, page)));
     }
 
     /// Drops stale entries once there are at least twice as many entries as live messages.
@@ -124,31 +169,31 @@ impl Expiries {
         }
         let mut count = 0;
         for (number, slot) in &mut self.slots {
-            let before = slot.seqs.len();
-            slot.seqs.retain(|seq| messages.is_live(*seq));
-            slot.expired = 0;
-            count += slot.seqs.len() as u64;
-            if slot.seqs.len() < before {
+            let before = slot.entries.len();
+            slot.entries.retain(|entry| messages.is_live(entry.seq));
+            slot.update_lead_max();
+            count += slot.entries.len() as u64;
+            if slot.entries.len() < before {
                 // Lists all pages, because the slot's length at the next checkpoint is not known yet.
                 self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (*number, page)));
                 slot.written = 0;
                 self.dirty.insert(*number);
             }
         }
-        self.slots.retain(|_, slot| !slot.seqs.is_empty());
-        self.count = count;
+        self.slots.retain(|_, slot| !slot.entries.is_empty());
+        (self.count, self.current) = (count, None);
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
         for (number, page) in std::mem::take(&mut self.obsolete_rows) {
-            if self.slots.get(&number).is_none_or(|slot| pages(slot.seqs.len()) <= page) {
+            if self.slots.get(&number).is_none_or(|slot| pages(slot.entries.len()) <= page) {
                 rows.push(StateRow::delete(RowKind::Expiry, &key(number, page)));
             }
         }
         for number in std::mem::take(&mut self.dirty) {
             let Some(slot) = self.slots.get_mut(&number) else { continue };
             rows.extend(slot.rows(number, slot.written / PAGE));
-            slot.written = slot.seqs.len();
+            slot.written = slot.entries.len();
         }
     }
 
@@ -160,12 +205,15 @@ impl Expiries {
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let mut reader = RowReader::new(RowKind::Expiry, key);
         let number = u64::from_be_bytes(reader.bytes()?).cast_signed();
-        let mut reader = RowReader::new(RowKind::Expiry, value);
+        let with_leads = value.strip_prefix(&[WITH_LEADS]);
+        let mut reader = RowReader::new(RowKind::Expiry, with_leads.unwrap_or(value));
         let slot = self.slots.entry(number).or_default();
         let mut seq = 0_u64;
         while !reader.is_empty() {
             seq = seq.checked_add(reader.number()?).ok_or_else(|| reader.corrupt())?;
-            slot.seqs.push(seq);
+            let lead = if with_leads.is_some() { reader.number()? } else { 0 };
+            let lead = u32::try_from(lead).ok().filter(|lead| i64::from(*lead) < SLOT.0);
+            slot.push(Entry { seq, lead: lead.ok_or_else(|| reader.corrupt())? });
             self.count += 1;
         }
         Ok(())
@@ -174,20 +222,35 @@ impl Expiries {
     /// Finishes loading after the last row.
     pub(crate) fn loaded(&mut self) {
         for slot in self.slots.values_mut() {
-            slot.seqs.sort_unstable();
-            slot.written = slot.seqs.len();
+            slot.entries.sort_unstable_by_key(|entry| entry.seq);
+            slot.written = slot.entries.len();
         }
     }
 }
 
 impl Slot {
+    fn push(&mut self, entry: Entry) {
+        self.lead_max = self.lead_max.max(entry.lead);
+        self.entries.push(entry);
+    }
+
+    fn update_lead_max(&mut self) {
+        self.lead_max = self.entries.iter().map(|entry| entry.lead).max().unwrap_or(0);
+    }
+
     fn rows(&self, number: i64, from_page: usize) -> impl Iterator<Item = StateRow> {
-        self.seqs.chunks(PAGE).enumerate().skip(from_page).map(move |(page, seqs)| {
-            let mut value = Vec::with_capacity(seqs.len() * 2 + 8);
+        self.entries.chunks(PAGE).enumerate().skip(from_page).map(move |(page, entries)| {
+            // No entry has a lead below feature level 6, so those rows keep their format.
+            let has_leads = entries.iter().any(|entry| entry.lead > 0);
+            let mut value = Vec::with_capacity(entries.len() * 6 + 8);
+            value.extend(has_leads.then_some(WITH_LEADS));
             let mut before = 0;
-            for seq in seqs {
+            for &Entry { seq, lead } in entries {
                 prost::encoding::encode_varint(seq - before, &mut value);
-                before = *seq;
+                if has_leads {
+                    prost::encoding::encode_varint(lead.into(), &mut value);
+                }
+                before = seq;
             }
             StateRow::put(
                 RowKind::Expiry,
@@ -202,7 +265,11 @@ fn slot_of(due: Timestamp) -> i64 {
     due.0.div_euclid(SLOT.0) + i64::from(due.0.rem_euclid(SLOT.0) > 0)
 }
 
-fn due_of(number: i64) -> Timestamp {
+fn due_at(number: i64, lead: u32) -> Timestamp {
+    end_of(number).plus(Nanos(-i64::from(lead)))
+}
+
+fn end_of(number: i64) -> Timestamp {
     Timestamp(number.saturating_mul(SLOT.0))
 }
 
@@ -244,7 +311,7 @@ mod tests {
     /// Drains all due entries, one slot at a time.
     fn take(expiries: &mut Expiries, now: i64) -> Vec<Vec<u64>> {
         let next = || {
-            let due = expiries.due(Timestamp(now))?.to_vec();
+            let due = expiries.due(Timestamp(now))?;
             expiries.mark_expired(due.len());
             Some(due)
         };
@@ -256,15 +323,30 @@ mod tests {
         let mut expiries = Expiries::default();
         for seq in 1..=10_u64 {
             let due = Timestamp((1000 + (seq % 3).cast_signed() * 1000) * 1_000_000 + 1);
-            expiries.add(seq, due);
+            expiries.add(seq, due, FeatureLevel::V5);
         }
 
         assert_eq!(expiries.next_due(), Some(Timestamp(1250 * 1_000_000)));
         assert!(take(&mut expiries, 1249 * 1_000_000).is_empty());
         assert_eq!(take(&mut expiries, 1250 * 1_000_000), [[3, 6, 9]]);
+        assert_eq!(expiries.due(Timestamp(i64::MAX)), Some(vec![1, 4, 7, 10]));
         expiries.mark_expired(3);
-        assert_eq!(expiries.due(Timestamp(i64::MAX)), Some(&[10][..]), "the rest of a slot");
+        assert_eq!(expiries.due(Timestamp(i64::MAX)), Some(vec![10]), "the rest of a slot");
         assert_eq!(take(&mut expiries, i64::MAX), [vec![10], vec![2, 5, 8]]);
+        assert_eq!((expiries.count, expiries.next_due()), (0, None));
+    }
+
+    #[test]
+    fn the_messages_of_one_slot_are_due_at_their_own_times() {
+        let mut expiries = Expiries::default();
+        for (seq, due) in (1..).zip([30, 10, 20, 10, 40]) {
+            expiries.add(seq, Timestamp(due), FeatureLevel::V6);
+        }
+
+        assert!(take(&mut expiries, 9).is_empty());
+        assert_eq!(take(&mut expiries, 10), [[2, 4]]);
+        assert!(!expiries.has_due(Timestamp(19)));
+        assert_eq!(take(&mut expiries, 40), [vec![3], vec![1, 5]]);
         assert_eq!((expiries.count, expiries.next_due()), (0, None));
     }
 
@@ -274,7 +356,8 @@ mod tests {
         let mut rows = BTreeMap::new();
         for seq in 1..=4000_u64 {
             let second = if seq % 5 == 0 { (seq / 100).cast_signed() } else { 100 };
-            expiries.add(seq, Timestamp(second * 1_000_000_000));
+            let level = if seq < 1000 { FeatureLevel::V5 } else { FeatureLevel::V6 };
+            expiries.add(seq, Timestamp(second * 1_000_000_000 - seq.cast_signed() % 7), level);
             if seq % 300 == 0 {
                 take(&mut expiries, (seq / 200).cast_signed() * 1_000_000_000);
                 let mut dirty = Vec::new();
@@ -354,5 +437,6 @@ mod tests {
     fn corrupt_rows_are_rejected() {
         assert!(Expiries::default().load_row(&[0; 3], &[1]).is_err());
         assert!(Expiries::default().load_row(&key(1, 0), &[0xff]).is_err());
+        assert!(Expiries::default().load_row(&key(1, 0), &[WITH_LEADS, 1]).is_err());
     }
 }

@@ -99,9 +99,9 @@ fn a_ttl_waits_only_for_the_messages_that_a_transaction_has_held_back() {
         block.push(b"s.b", b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", b"x");
         stream.apply(&StreamCommand::Publish(block.finish(stream.now)));
     };
-    for verdict in [Verdict::Commit, Verdict::Abort] {
-        let mut stream =
-            Stream::new(FeatureLevel::V5, StreamConfig { allow_msg_ttl: true, ..StreamConfig::default() });
+    let at_levels = |verdict| [(FeatureLevel::V5, verdict), (FeatureLevel::V6, verdict)];
+    for (level, verdict) in [Verdict::Commit, Verdict::Abort].into_iter().flat_map(at_levels) {
+        let mut stream = Stream::new(level, StreamConfig { allow_msg_ttl: true, ..StreamConfig::default() });
         publish(&mut stream);
         stream.append(id(1, 0, 0), &["s.a"]).unwrap();
         publish(&mut stream);

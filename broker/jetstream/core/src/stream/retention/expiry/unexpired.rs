@@ -1,5 +1,5 @@
-//! Queries about messages that have expired but that no tick has removed yet. They serve readers on the
-//! leader, which pass the current time. Apply rules never use them.
+//! Queries about messages that have expired but are not removed yet. Gets pass the time of the last tick, which no later write or
+//! leader can contradict. Other readers pass the leader's time.
 
 use std::ops::ControlFlow;
 
@@ -9,18 +9,21 @@ use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::{due_of, slot_of};
 use crate::stream::reads::Reads;
 use crate::stream::transactions::Hold;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Sequences that one step of a backward search covers.
 const STEP_SEQS: u64 = if cfg!(test) { 4 } else { 1024 };
-/// The most messages of the current slot that are read to find an expired one. Beyond that, one is assumed to
-/// have expired.
-const SLOT_READS_MAX: usize = 64;
 
 impl StreamMachine {
+    /// The time of the last tick.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ticked(&self) -> Timestamp {
+        self.ticked
+    }
+
     /// Whether a live message has passed the stream's `max_age` or its own `Nats-TTL` at `now`.
     #[must_use]
     pub fn is_expired(&self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> bool {
@@ -80,28 +83,20 @@ impl StreamMachine {
     #[must_use]
     pub fn has_overdue(&self, now: Timestamp) -> bool {
         let is_aged = |age| self.messages.next_aged_at(age).is_some_and(|due| due <= now);
-        let is_due = self.next_ttl_slot().is_some_and(|due| due <= now);
-        !self.restoring && (is_due || self.max_age().is_some_and(is_aged))
+        !self.restoring && (self.has_due_ttl(now) || self.max_age().is_some_and(is_aged))
     }
 
     /// The earliest time, not before `now`, at which ticks remove every message that is expired at `now`.
-    /// That is later than `now` when a `Nats-TTL` has run out within the current slot.
+    #[deprecated(note = "it is always `now`, because a message expires when a tick can remove it")]
     pub fn expired_removable_at(
         &self,
         now: Timestamp,
-        view: &dyn MessageView,
+        _view: &dyn MessageView,
     ) -> Result<Timestamp, ReadFailed> {
-        let reads = Reads::stored_only(view);
-        let listed = self.expiries.listed(now).iter().copied();
-        for (read, seq) in listed.filter(|seq| self.messages.is_live(*seq)).enumerate() {
-            if read == SLOT_READS_MAX || self.is_past_ttl(seq, &reads.record(seq)?.borrowed(), now) {
-                return Ok(due_of(slot_of(now)));
-            }
-        }
         Ok(now)
     }
 
-    fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
+    pub(super) fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
         self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
             && !self.messages.exempt.contains(seq)
             && !self.messages.transactions.is_held(Hold::Age, seq, now)
@@ -109,7 +104,7 @@ impl StreamMachine {
 
     fn is_past_ttl(&self, seq: u64, record: &RecordRef<'_>, now: Timestamp) -> bool {
         // Headers are parsed only while some message is about to be removed.
-        if self.next_ttl_slot().is_none_or(|due| due > due_of(slot_of(now))) {
+        if !self.has_due_ttl(now) {
             return false;
         }
         let Ok(PublishIntent { ttl: Some(Ttl::After(ttl)), .. }) = PublishIntent::parse(record.header) else {
@@ -120,19 +115,17 @@ impl StreamMachine {
         let minimum = self.settings.as_ref().and_then(|settings| settings.ttl_min());
         let spans = [Some(ttl), minimum.filter(|minimum| *minimum > ttl)].into_iter().flatten();
         let mut ends = spans.map(|span| record.timestamp.plus(span));
-        ends.any(|end| end <= now && self.expiries.listed(end).binary_search(&seq).is_ok())
+        ends.any(|end| self.expiries.is_due(seq, (end, end), now))
             && !self.messages.transactions.is_held(Hold::Brief, seq, now)
     }
 
-    fn max_age(&self) -> Option<Nanos> {
+    pub(super) fn max_age(&self) -> Option<Nanos> {
         self.settings.as_ref()?.limits.max_age
     }
 
     /// Nothing expires in a sealed or frozen stream.
-    fn next_ttl_slot(&self) -> Option<Timestamp> {
-        self.expiries
-            .next_due()
-            .filter(|_| self.settings.as_ref().is_some_and(|settings| !settings.ignores_time()))
+    fn has_due_ttl(&self, now: Timestamp) -> bool {
+        self.expiries.has_due(now) && self.settings.as_ref().is_some_and(|settings| !settings.ignores_time())
     }
 }
 
@@ -140,6 +133,7 @@ impl StreamMachine {
 mod tests {
     use levee_protocol::api::StreamConfig;
     use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::mirror::FetchRequest;
     use levee_protocol::record::BlockBuilder;
 
@@ -162,6 +156,7 @@ mod tests {
     /// A stream with messages of these subjects and TTLs. An empty string means no TTL.
     fn stream(config: StreamConfig, messages: &[(&str, &str)]) -> Bench {
         let (mut bench, mut block) = (Bench::default(), BlockBuilder::default());
+        bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V6 });
         configure(&mut bench, config);
         for (subject, ttl) in messages {
             let header =
@@ -225,7 +220,7 @@ mod tests {
             let filters = ["s.a", "s.b", "s.c", "s.d", "s.*"];
 
             let found = filters.map(|filter| last_unexpired(&bench, filter, after(1000)));
-            bench.apply(&StreamCommand::Tick { now: after(1250) });
+            bench.apply(&StreamCommand::Tick { now: after(1000) });
 
             assert_eq!(found, [Some(1), Some(2), None, None, Some(2)]);
             let last = |filter| bench.machine.last_for(&Filter::parse(filter).unwrap()).map(|seq| seq.0);
@@ -252,12 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_that_ran_out_within_the_slot_is_removable_at_its_end() {
-        let bench = stream(StreamConfig::default(), &[("s.a", "1s")]);
-        let removable_at = |now| bench.machine.expired_removable_at(now, &bench.view).unwrap();
+    fn a_tick_within_a_slot_removes_exactly_what_has_expired() {
+        let mut bench = stream(StreamConfig::default(), &[("s.a", "1001ms"), ("s.b", "1s")]);
+        assert_eq!([999, 1000].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
 
-        assert_eq!(removable_at(after(999)), after(999));
-        assert_eq!(removable_at(after(1000)), after(1240));
-        assert_eq!([1239, 1240].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
+        bench.apply(&StreamCommand::Tick { now: after(1000) });
+
+        assert_eq!([1, 2].map(|seq| bench.machine.is_live(Seq(seq))), [true, false]);
+        assert_eq!([1000, 1001].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
     }
 }
