@@ -159,3 +159,27 @@ pub(crate) async fn no_read_returns_a_message_after_its_time_to_live(ground: &Gr
     assert_eq!(created["num_pending"], 1, "a watcher waits for as many messages");
     Ok(())
 }
+
+pub(crate) async fn writes_and_counts_agree_with_a_get_that_misses_an_expired_key(
+    ground: &Ground,
+) -> Result<()> {
+    const EXPECTED: &str = "Nats-Expected-Last-Subject-Sequence";
+    let by_ttl = Bare::new(ground, "LOCKS", json!({"allow_msg_ttl": true})).await?;
+    let by_age = Bare::new(ground, "AGED", json!({"allow_msg_ttl": true, "max_age": 1_000_000_000})).await?;
+    let locks = [(&by_ttl, "1s"), (&by_ttl, "1080ms"), (&by_ttl, "1160ms"), (&by_age, "1h")];
+
+    let takeovers = locks.map(async |(stream, ttl)| {
+        let revision = stream.publish(ttl, "holder", &[("Nats-TTL", ttl)]).await?["seq"].to_string();
+        wait_until("it expires", PATIENCE, async || Ok(stream.last(ttl).await?.is_none().then_some(())))
+            .await?;
+
+        assert_eq!(stream.refused(ttl, "holder", &[(EXPECTED, &revision)]).await?, 10071);
+        let filter = json!({"subjects_filter": format!("{}.{ttl}", stream.name)});
+        let info = stream.api("STREAM.INFO", &filter).await?;
+        assert!(info["state"].is_object() && info["state"]["subjects"].is_null(), "{info}");
+        let created = stream.publish(ttl, "next", &[(EXPECTED, "0")]).await?;
+        assert!(created.get("error").is_none(), "{created}");
+        anyhow::Ok(())
+    });
+    try_join_all(takeovers).await.map(drop)
+}

@@ -85,6 +85,7 @@ claims! {
     expiry {
         a_message_expires_at_its_ttl_and_one_without_a_ttl_stays,
         a_ttl_must_be_allowed_and_valid,
+        writes_and_counts_agree_with_a_get_that_misses_an_expired_key,
         a_message_that_never_expires_outlives_the_age_of_the_stream,
         a_marker_replaces_the_expired_last_message_of_a_subject,
         a_key_with_a_time_to_live_expires_and_a_watcher_sees_it,

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use levee_protocol::api::{Endpoint, RetentionPolicy};
-use levee_replica::stream::{LeaderHandle, ticker};
+use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::time::Timestamp;
+use levee_replica::stream::{LeaderHandle, Replica, ticker};
 
 use crate::api::context::Context;
 
@@ -38,6 +40,16 @@ pub(super) async fn before_gets(led: &LeaderHandle) {
     if has_pending_removals(led) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
     }
+}
+
+/// Commits a tick for a get that has met a message which has expired at `now`. False if that fails.
+///
+/// The get must not skip the message before that: a renewal may be in flight, and the next leader's clock may be behind.
+pub(super) async fn commit_expiry(replica: &Replica, now: Timestamp) -> bool {
+    if replica.ticked() < now {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.commit(&StreamCommand::Tick { now })).await;
+    }
+    replica.ticked() >= now
 }
 
 async fn wait_for_acks(cx: &Context<'_>, led: &LeaderHandle) {

@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 use crate::JetStream;
 use crate::api::get_pacing::{Pace, Pacing, Reader};
 use crate::api::tiered_get::{Collected, TierWait, WaitFailed};
-use crate::api::{no_responders, parse, read_queue, waiting_get};
+use crate::api::{catch_up, no_responders, parse, read_queue, waiting_get};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
@@ -107,10 +107,21 @@ pub(super) fn take(
         return Load::Low;
     }
     if read_queue::may_bypass(led) {
-        if !serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), batch, item) {
-            waiting_get::wait(jetstream, &led.replica.assignment().account, batch, item, clock::monotonic());
+        let now = led.replica.now(jetstream.server.clock());
+        match serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), (batch, item), now) {
+            Served::Done => return Load::Low,
+            Served::NeedsRepair => {
+                waiting_get::wait(
+                    jetstream,
+                    &led.replica.assignment().account,
+                    batch,
+                    item,
+                    clock::monotonic(),
+                );
+                return Load::Low;
+            }
+            Served::NeedsTick => {}
         }
-        return Load::Low;
     }
     // Copied, because the chunk that it arrived in may be much larger.
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
@@ -120,19 +131,32 @@ pub(super) fn take(
     })
 }
 
-/// Answers a get from this replica's state. The caller has passed the read barrier. Returns false, having sent
-/// nothing, if the get must wait for a repair.
+/// The result of an attempt to serve a get. Unless it is done, nothing was sent.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Served {
+    Done,
+    NeedsRepair,
+    /// It has met an expired message, and can be repeated with the same time after [`catch_up::commit_expiry`].
+    NeedsTick,
+}
+
+/// Answers a get from this replica's state, without messages that have expired at `now`. The caller has passed the read barrier.
 #[must_use]
 pub(super) fn serve(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     route: &mut RouteBatch,
-    batch: &Inbound,
-    item: &InboundItem,
-) -> bool {
-    let Some(request) = parse(jetstream, batch.subject(item)) else { return true };
+    (batch, item): (&Inbound, &InboundItem),
+    now: Timestamp,
+) -> Served {
+    let Some(request) = parse(jetstream, batch.subject(item)) else { return Served::Done };
     let to = batch.reply(item);
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
+    // A batch also counts the messages that it does not send.
+    let is_batch = wanted.as_ref().is_ok_and(|wanted| wanted.batch > 0 || !wanted.multi_last.is_empty());
+    if is_batch && replica.ticked() < now && replica.read(|machine, _| machine.has_overdue(now)) {
+        return Served::NeedsTick;
+    }
     if wanted.as_ref().is_ok_and(may_take_long)
         && let Ok(turn) = Arc::clone(&jetstream.server.permits().long_reads).try_acquire_owned()
     {
@@ -140,12 +164,18 @@ pub(super) fn serve(
         // Responses to earlier gets are not to be overtaken.
         route.flush();
         tasks::spawn_blocking("answer a long direct get", move || {
-            answer_or_wait(&jetstream, &replica, &mut jetstream.server.router().batch(), wanted, &to);
+            answer_or_wait(
+                &jetstream,
+                &replica,
+                &mut jetstream.server.router().batch(),
+                (wanted, replica.ticked()),
+                &to,
+            );
             drop(turn);
         });
-        true
+        Served::Done
     } else {
-        answer_or_wait(jetstream, replica, route, wanted, to)
+        answer_or_wait(jetstream, replica, route, (wanted, now), to)
     }
 }
 
@@ -155,19 +185,19 @@ fn may_take_long(wanted: &GetRequest) -> bool {
     looks_back || usize::try_from(wanted.batch).is_ok_and(|batch| batch > READ_MAX)
 }
 
-/// Answers a get, on a task of its own once it has to wait for the object store or for its client. Returns false,
-/// having sent nothing, if a get of a single message must wait for a repair.
+/// Answers a get, on a task of its own once it has to wait for the object store or for its client.
 fn answer_or_wait(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     route: &mut RouteBatch,
-    wanted: Result<GetRequest, DirectStatus>,
+    (wanted, now): (Result<GetRequest, DirectStatus>, Timestamp),
     to: &[u8],
-) -> bool {
+) -> Served {
     let mut progress = Progress::default();
-    let mut wait = match answer(jetstream, replica, route, (&wanted, &mut progress), to) {
-        Ok(()) => return true,
-        Err(Wait::Repair(_)) => return false,
+    let mut wait = match answer(jetstream, replica, route, (&wanted, &mut progress), now, to) {
+        Ok(()) => return Served::Done,
+        Err(Wait::Repair(_)) => return Served::NeedsRepair,
+        Err(Wait::Tick) => return Served::NeedsTick,
         Err(wait) => wait,
     };
     let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
@@ -185,6 +215,11 @@ fn answer_or_wait(
                     }
                     Wait::Client => progress.pacing.wait(reader(&jetstream, &assignment.account, &to)).await,
                     Wait::Repair(error) => return Ok(Some(error.to_string())),
+                    Wait::Tick => {
+                        if !catch_up::commit_expiry(&replica, now).await {
+                            return Ok(Some("the message's expiry could not be committed".to_owned()));
+                        }
+                    }
                 }
                 let mut attempt = || {
                     answer(
@@ -192,6 +227,7 @@ fn answer_or_wait(
                         &replica,
                         &mut jetstream.server.router().batch(),
                         (&wanted, &mut progress),
+                        now,
                         &to,
                     )
                 };
@@ -209,7 +245,7 @@ fn answer_or_wait(
             jetstream.server.router().batch().send(&replica.assignment().account, &to, message);
         }
     });
-    true
+    Served::Done
 }
 
 /// What a get has done before it had to wait.
@@ -228,6 +264,8 @@ enum Wait {
     Client,
     /// A repair. Only gets of a single message wait for one.
     Repair(ReadFailed),
+    /// A tick that commits the expiry of its single message.
+    Tick,
 }
 
 fn reader<'a>(jetstream: &'a JetStream, account: &'a AccountName, inbox: &'a [u8]) -> Reader<'a> {
@@ -245,11 +283,11 @@ fn answer(
     replica: &Replica,
     route: &mut RouteBatch,
     (wanted, progress): (&Result<GetRequest, DirectStatus>, &mut Progress),
+    now: Timestamp,
     to: &[u8],
 ) -> Result<(), Wait> {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
-    let now = replica.now(jetstream.server.clock());
     let (permits, reader) = (jetstream.server.permits(), reader(jetstream, account, to));
     let mut answer = GetResponder { permits, route, reader, stream, now };
     if let Err(error) = check_not_fenced(replica) {
@@ -265,6 +303,7 @@ fn answer(
     match outcome {
         Ok(()) => {}
         Err(Refused::Status(status)) => answer.status(status),
+        Err(Refused::Expired) => return Err(Wait::Tick),
         Err(Refused::Congested) => return Err(Wait::Client),
         Err(Refused::Read(ReadFailed::Tiered(seq))) => return Err(Wait::Tier(seq)),
         Err(Refused::Read(error @ (ReadFailed::Repairing(..) | ReadFailed::Rebuilding))) if is_single => {
@@ -286,6 +325,8 @@ enum Refused {
     Read(ReadFailed),
     /// The client has no capacity for it yet.
     Congested,
+    /// It has expired since the last tick.
+    Expired,
 }
 
 impl From<DirectStatus> for Refused {
@@ -320,7 +361,7 @@ struct GetResponder<'a> {
     route: &'a mut RouteBatch,
     reader: Reader<'a>,
     stream: &'a str,
-    /// Messages that have expired at this time are not sent.
+    /// A single message that has expired at this time is not sent.
     now: Timestamp,
 }
 
@@ -338,8 +379,11 @@ impl GetResponder<'_> {
         let batch = match (wanted, begun.take()) {
             (_, Some(batch)) => batch,
             (DirectGet::One(selector), None) => {
-                let record =
+                let Found { record, is_expired } =
                     look_up(long_reads, replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
+                if is_expired {
+                    return Err(Refused::Expired);
+                }
                 if no_header {
                     self.deliver(&[], &record.payload);
                 } else {
@@ -350,9 +394,10 @@ impl GetResponder<'_> {
             (DirectGet::Batch { from, batch, max_bytes }, None) => {
                 let filters = Filters::from_iter(filters(from)?);
                 let bounds = Bounds::new(*batch, *max_bytes, sent_bytes_max);
-                let first = look_up(long_reads, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
+                let first =
+                    look_up(long_reads, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.record.seq;
                 let (pending, last) = count(long_reads, replica, &filters, first)?;
-                Batch { pending, ..Batch::new(filters, bounds, first..=last, self.now) }
+                Batch { pending, ..Batch::new(filters, bounds, first..=last, replica.ticked()) }
             }
             (DirectGet::MultiLast { filters, from, up_to, batch, max_bytes }, None) => {
                 let filters: Vec<Filter> = filters.iter().map(Filter::parse).collect::<Result<_, _>>()?;
@@ -428,7 +473,7 @@ impl GetResponder<'_> {
             return Err(DirectStatus::NoResults.into());
         }
         seqs.retain(|seq| *seq >= from);
-        let (now, needs_second_read) = (self.now, Cell::new(false));
+        let (now, needs_second_read) = (replica.ticked(), Cell::new(false));
         let read = |seq| {
             collected.read(replica, |machine, view| {
                 let record = find(machine, view, &MessageSelector::Seq(seq))?;
@@ -501,17 +546,33 @@ impl GetResponder<'_> {
     }
 }
 
-/// Finds a message that has not expired at `now`. A long search releases the stream's lock between steps.
+/// The message that a lookup has found.
+pub(super) struct Found {
+    pub(super) record: Record,
+    /// Whether it has expired by the time of the request, so that the lookup is to be repeated after a tick.
+    pub(super) is_expired: bool,
+}
+
+/// Finds a message that had not expired at the last tick. A long search releases the stream's lock between steps.
 pub(super) fn look_up(
     permits: &Semaphore,
     replica: &Replica,
     selector: &MessageSelector<'_>,
     now: Timestamp,
-) -> Result<Option<Record>, LookupFailed> {
-    let mut lookup = Lookup::new(*selector, now);
-    run_in_steps(permits, || match replica.read(|machine, view| lookup.step(machine, view)) {
-        Ok(step) => step.map_break(Ok),
-        Err(error) => ControlFlow::Break(Err(error)),
+) -> Result<Option<Found>, LookupFailed> {
+    let ticked = replica.ticked();
+    let mut lookup = Lookup::new(*selector, ticked);
+    run_in_steps(permits, || {
+        replica.read(|machine, view| {
+            let found = |record: Record| Found {
+                is_expired: ticked < now && machine.is_expired(record.seq, &record.borrowed(), now),
+                record,
+            };
+            match lookup.step(machine, view) {
+                Ok(step) => step.map_break(|record| Ok(record.map(found))),
+                Err(error) => ControlFlow::Break(Err(error)),
+            }
+        })
     })
 }
 
@@ -809,7 +870,7 @@ mod tests {
 
         let found =
             look_up(&permits, replica, &MessageSelector::NextFrom(Seq(2), "a"), Timestamp(2)).unwrap();
-        assert_eq!(found.map(|record| record.seq), Some(Seq(70_002)));
+        assert_eq!(found.map(|found| found.record.seq), Some(Seq(70_002)));
         assert_eq!(count(&permits, replica, &filters, Seq(35_000)), Ok((2, Seq(70_003))));
 
         let bounds = Bounds::new(10, 0, SENT_BYTES_MAX);

@@ -12,8 +12,8 @@ use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::api::direct_get::look_up;
-use crate::api::read_queue;
 use crate::api::tiered_get::TierWait;
+use crate::api::{catch_up, read_queue};
 
 /// Encoding a larger payload takes long enough to delay the other tasks of the thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
@@ -38,16 +38,22 @@ pub(super) async fn find(cx: &Context<'_>, selector: MessageSelector<'_>) -> Res
     }
     check_not_fenced(&led.replica)?;
     let permits = &cx.jetstream.server.permits().long_reads;
-    let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.server.clock()));
-    let mut found = look();
-    if let Err(LookupFailed::Read(ReadFailed::Tiered(_))) = found {
-        let mut wait =
-            TierWait::begin(&cx.jetstream.server.permits().tiered_gets).map_err(ApiError::stream_general)?;
-        while let Err(LookupFailed::Read(ReadFailed::Tiered(seq))) = found {
-            wait.fetch(&led.replica, seq).await.map_err(ApiError::stream_general)?;
-            found = look();
+    let (now, mut tier) = (led.replica.now(cx.jetstream.server.clock()), None);
+    let found = loop {
+        match look_up(permits, &led.replica, &selector, now) {
+            Ok(Some(found)) if found.is_expired => {
+                if !catch_up::commit_expiry(&led.replica, now).await {
+                    return Err(ApiError::not_available());
+                }
+            }
+            Err(LookupFailed::Read(ReadFailed::Tiered(seq))) => {
+                let begin = || TierWait::begin(&cx.jetstream.server.permits().tiered_gets);
+                let wait = tier.take().map_or_else(begin, Ok).map_err(ApiError::stream_general)?;
+                tier.insert(wait).fetch(&led.replica, seq).await.map_err(ApiError::stream_general)?;
+            }
+            found => break found,
         }
-    }
+    };
     found
         .map_err(|error| match error {
             // An invalid filter matches no subject.
@@ -62,6 +68,7 @@ pub(super) async fn find(cx: &Context<'_>, selector: MessageSelector<'_>) -> Res
                 ApiError::stream_general(error)
             }
         })?
+        .map(|found| found.record)
         .ok_or_else(ApiError::no_message_found)
 }
 

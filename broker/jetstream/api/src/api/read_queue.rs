@@ -17,6 +17,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::JetStream;
+use crate::api::direct_get::Served;
 use crate::api::{catch_up, direct_get, waiting_get};
 
 /// Reads that are served before the responses are flushed and other tasks run.
@@ -93,10 +94,20 @@ async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Re
         return;
     }
     let mut route = jetstream.server.router().batch();
+    // All reads have the same time, so they need one tick at most.
+    let (now, mut may_tick) = (replica.now(jetstream.server.clock()), true);
     for (read, served) in reads.into_iter().zip(1_usize..) {
         match read {
             Read::DirectGet(get) => {
-                if !direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0]) {
+                let request = (&get, &get.items[0]);
+                let mut result = direct_get::serve(jetstream, replica, &mut route, request, now);
+                if result == Served::NeedsTick && std::mem::take(&mut may_tick) {
+                    route.flush();
+                    if catch_up::commit_expiry(replica, now).await {
+                        result = direct_get::serve(jetstream, replica, &mut route, request, now);
+                    }
+                }
+                if result != Served::Done {
                     retry_elsewhere(jetstream, replica, vec![Read::DirectGet(get)], clock::monotonic());
                 }
             }

@@ -17,8 +17,9 @@ use levee_runtime::tasks;
 use tokio::time::Instant;
 
 use crate::JetStream;
+use crate::api::direct_get::Served;
 use crate::api::{
-    Caller, LEADER_RETRY_INTERVAL, call, direct_get, leader_wait, no_responders, parse, read_queue,
+    Caller, LEADER_RETRY_INTERVAL, call, catch_up, direct_get, leader_wait, no_responders, parse, read_queue,
 };
 
 /// Retries a get, which arrived at `since`, until a leader serves it.
@@ -82,14 +83,16 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
 /// Answers a get if this node leads the group and a quorum confirms that.
 async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
     let Some(led) = jetstream.host.local_leader(group) else { return false };
-    read_queue::barrier(jetstream, &led).await
-        && direct_get::serve(
-            jetstream,
-            &led.replica,
-            &mut jetstream.server.router().batch(),
-            get,
-            &get.items[0],
-        )
+    if !read_queue::barrier(jetstream, &led).await {
+        return false;
+    }
+    let (router, now) = (jetstream.server.router(), led.replica.now(jetstream.server.clock()));
+    let serve = || direct_get::serve(jetstream, &led.replica, &mut router.batch(), (get, &get.items[0]), now);
+    match serve() {
+        Served::Done => true,
+        Served::NeedsRepair => false,
+        Served::NeedsTick => catch_up::commit_expiry(&led.replica, now).await && serve() == Served::Done,
+    }
 }
 
 /// Serves a get that waits on a peer. The response is empty if it can't be served now.

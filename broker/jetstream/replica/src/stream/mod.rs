@@ -70,6 +70,8 @@ pub struct Replica {
     pub(super) total_bytes: AtomicU64,
     /// The newest timestamp of any command, readable without the lock.
     clock: AtomicI64,
+    /// The time of the last tick, readable without the lock.
+    ticked: AtomicI64,
     /// Whether it has standbys in other sites, readable without the lock.
     has_standbys: AtomicBool,
     codec: compression::ActiveCodec,
@@ -104,6 +106,7 @@ impl Replica {
             bytes: AtomicU64::new(loaded.local_bytes()),
             total_bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
+            ticked: AtomicI64::new(loaded.ticked().0),
             has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
             codec: compression::ActiveCodec::new(loaded.codec()),
             machine: RwLock::new(loaded),
@@ -189,11 +192,19 @@ impl Replica {
         }
     }
 
+    /// The time of the last tick. Gets skip only the messages that had expired by then.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ticked(&self) -> Timestamp {
+        Timestamp(self.ticked.load(Ordering::Acquire))
+    }
+
     /// Updates the values that are readable without the lock.
     fn update_cached(&self, machine: &StreamMachine) {
         self.bytes.store(machine.local_bytes(), Ordering::Release);
         self.total_bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
+        self.ticked.store(machine.ticked().0, Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
         self.codec.set(machine.codec());
     }
