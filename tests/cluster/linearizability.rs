@@ -1,4 +1,4 @@
-//! Key-value gets, creates and updates are linearizable while servers are killed, paused and partitioned.
+//! Key-value gets, creates and updates are linearizable while keys expire, and servers are killed, paused and partitioned.
 //!
 //! `LEVEE_HISTORY_SEED=17` runs another seed, `LEVEE_HISTORY_ROUNDS=50` a longer history.
 
@@ -8,9 +8,9 @@ mod clients;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use async_nats::jetstream::{self, kv};
+use async_nats::jetstream;
 use futures::future::{join, join_all};
-use levee_tests::client::leader;
+use levee_tests::client::{api_ok, leader};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::history::{self, Action, Operation, Verdict, Written};
 use levee_tests::network::{self, Network};
@@ -19,6 +19,7 @@ use levee_tests::{skip, tools};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use serde_json::json;
 
 use self::clients::{Recorder, revision};
 
@@ -74,18 +75,22 @@ async fn record(
     seed: u64,
     rounds: u64,
 ) -> Result<Vec<Operation>> {
-    let config =
-        kv::Config { bucket: "LINEAR".into(), history: 1, num_replicas: NODES, ..Default::default() };
-    jetstream::new(cluster.client(0).await?).create_key_value(config).await?;
+    // The client library allows TTLs only together with delete markers, which would be writes that no client has made.
+    let config = json!({
+        "name": "KV_LINEAR", "subjects": ["$KV.LINEAR.>"], "num_replicas": NODES, "max_msgs_per_subject": 1,
+        "discard": "new", "allow_direct": true, "allow_msg_ttl": true,
+    });
+    api_ok(&cluster.client(0).await?, "STREAM.CREATE.KV_LINEAR", &config).await?;
     let mut stores = Vec::new();
     for client in 0..CLIENTS {
         let context = jetstream::new(cluster.client(client % NODES).await?);
         let open = async || Ok(Some(context.get_key_value("LINEAR").await?));
-        stores.push(wait_until("the server knows the bucket", PATIENCE, open).await?);
+        let store = wait_until("the server knows the bucket", PATIENCE, open).await?;
+        stores.push((context, store));
     }
     let recorder = Recorder::new();
     let clients = stores.iter().enumerate().map(|(client, store)| {
-        recorder.run_client(client, store.clone(), if client < NODES { 0.0 } else { 0.6 }, seed)
+        recorder.run_client(client, store, if client < NODES { 0.0 } else { 0.6 }, seed)
     });
     let faults = async {
         let injected = inject(cluster, network, &recorder, seed, rounds).await;
@@ -93,7 +98,7 @@ async fn record(
         injected
     };
     join(faults, join_all(clients)).await.0?;
-    let read_all = async || Ok(recorder.read_all(0, &stores[0]).await.then_some(()));
+    let read_all = async || Ok(recorder.read_all(0, &stores[0].1).await.then_some(()));
     wait_until("all keys are read", PATIENCE, read_all).await?;
     Ok(recorder.into_history())
 }
@@ -137,7 +142,8 @@ async fn inject(
                 .with_context(|| format!("after {what}"))?;
         }
     }
-    Ok(())
+    wait_until("an expired lock is taken over", PATIENCE, async || Ok(recorder.has_takeover().then_some(())))
+        .await
 }
 
 /// Waits until new writes succeed through the selected servers.

@@ -40,6 +40,8 @@ type operation struct {
 	// The times of the request and the response, on one monotonic clock.
 	Call   int64 `json:"call"`
 	Return int64 `json:"return"`
+	// How long each value of the key lives, or 0 if it does not expire.
+	TTL int64 `json:"ttl"`
 }
 
 func (op operation) String() string {

@@ -16,6 +16,8 @@ pub struct Operation {
     pub key: String,
     /// The request and its outcome.
     pub action: Action,
+    /// How long each value of the key lives. Zero if it does not expire.
+    pub ttl: Duration,
     /// A time before the request was sent, since the start of the history.
     pub called: Duration,
     /// A time after the response arrived.
@@ -84,6 +86,7 @@ impl Operation {
         let line = json!({
             "client": self.client, "key": self.key, "kind": kind, "value": value, "expected": expected,
             "outcome": outcome, "revision": revision, "call": nanos(self.called), "return": nanos(self.returned),
+            "ttl": nanos(self.ttl),
         });
         line.to_string()
     }

@@ -11,6 +11,9 @@ use levee_tests::{skip, tools};
 /// The seconds of a call and of its return, and the action.
 type Timed = (u64, u64, Action);
 
+/// Longer than the histories that are not about expiry.
+const TTL: Duration = Duration::from_secs(100);
+
 fn get(value: &str, revision: u64) -> Action {
     Action::Get(Some((value.to_owned(), revision)))
 }
@@ -29,7 +32,7 @@ async fn expect(is_linearizable: bool, cases: Vec<(&str, Vec<Timed>)>) -> Result
         let created = (0, 1, Action::Create("a".to_owned(), Revision(1)));
         let operation = |(client, (called, returned, action))| {
             let (called, returned) = (Duration::from_secs(called), Duration::from_secs(returned));
-            Operation { client, key: "k".to_owned(), action, called, returned }
+            Operation { client, key: "k".to_owned(), action, ttl: TTL, called, returned }
         };
         let history: Vec<Operation> =
             [created].into_iter().chain(actions).enumerate().map(operation).collect();
@@ -79,4 +82,24 @@ async fn a_write_with_an_unknown_outcome_may_take_effect_late_or_never() -> Resu
         ("a read during a write", vec![(2, 7, update("b", 1, Revision(2))), (3, 4, get("a", 1))]),
     ];
     expect(true, cases).await
+}
+
+#[tokio::test]
+async fn a_key_expires_once_and_not_early() -> Result<()> {
+    let missed = || (100, 101, Action::Get(None));
+    let create = |written| (102, 103, Action::Create("b".to_owned(), written));
+    let renew = |written| (102, 103, update("b", 1, written));
+    let right = vec![
+        ("a takeover", vec![missed(), renew(Conflict), create(Revision(2))]),
+        ("a takeover without a get", vec![create(Revision(2))]),
+    ];
+    let wrong = vec![
+        ("early", vec![(98, 99, Action::Get(None))]),
+        ("a renewal is ignored", vec![(50, 51, update("b", 1, Revision(2))), missed()]),
+        ("missing but taken", vec![missed(), create(Conflict)]),
+        ("a stale renewal", vec![missed(), renew(Revision(2))]),
+        ("it returns", vec![missed(), (102, 103, get("a", 1))]),
+    ];
+    expect(true, right).await?;
+    expect(false, wrong).await
 }

@@ -4,7 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::kv::{Store, UpdateErrorKind};
+use async_nats::HeaderMap;
+use async_nats::jetstream::Context;
+use async_nats::jetstream::context::PublishErrorKind;
+use async_nats::jetstream::kv::Store;
 use futures::FutureExt as _;
 use levee_tests::history::{Action, Operation, Written};
 use rand::rngs::StdRng;
@@ -17,6 +20,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const KEYS: usize = 3;
 /// A new key replaces the oldest after this many operations, so that creates keep succeeding.
 const OPERATIONS_PER_KEY: usize = 60;
+/// The keys whose values expire. They are in use throughout, so that they also expire during faults.
+const LOCKS: [&str; 3] = ["lock0", "lock1", "lock2"];
+const LOCK_TTL: Duration = Duration::from_secs(1);
 
 /// The history of all clients.
 pub(super) struct Recorder {
@@ -40,6 +46,13 @@ impl Recorder {
         self.history.borrow().iter().filter(|operation| matches(operation)).count()
     }
 
+    /// Whether a lock has expired and was created again.
+    pub(super) fn has_takeover(&self) -> bool {
+        let creates =
+            |operation: &Operation| matches!(operation.action, Action::Create(_, Written::Revision(_)));
+        LOCKS.iter().any(|lock| self.count(|operation| operation.key == *lock && creates(operation)) > 1)
+    }
+
     /// Makes the clients return after their current operation.
     pub(super) fn stop(&self) {
         self.is_stopped.set(true);
@@ -50,22 +63,36 @@ impl Recorder {
     }
 
     /// Runs one client until the recorder is stopped. `write_share` is the probability of a write.
-    pub(super) async fn run_client(&self, client: usize, store: Store, write_share: f64, seed: u64) {
+    pub(super) async fn run_client(
+        &self,
+        client: usize,
+        (context, store): &(Context, Store),
+        write_share: f64,
+        seed: u64,
+    ) {
         let mut rng = StdRng::seed_from_u64(seed ^ ((client as u64) << 32));
         // The last revision of each key that this client has seen.
         let mut revisions = BTreeMap::new();
         for number in (0_u64..).take_while(|_| !self.is_stopped.get()) {
             sleep(Duration::from_millis(rng.random_range(0..20))).await;
             let oldest = self.history.borrow().len() / OPERATIONS_PER_KEY;
-            let key = format!("k{}", oldest + rng.random_range(0..KEYS));
-            let is_write = rng.random_bool(write_share);
+            let is_lock = rng.random_bool(0.3);
+            let key = match is_lock {
+                true => LOCKS[rng.random_range(0..LOCKS.len())].to_owned(),
+                false => format!("k{}", oldest + rng.random_range(0..KEYS)),
+            };
+            let mut is_write = rng.random_bool(write_share);
             // Most writers read first, as applications do. The others mostly cause conflicts.
-            if !is_write || rng.random_bool(0.6) {
-                let Some(action) = self.record(client, &key, get(&store, &key)).await else { continue };
+            if !is_write || is_lock || rng.random_bool(0.6) {
+                let Some(action) = self.record(client, &key, get(store, &key)).await else { continue };
                 revisions.extend(revision(&action).map(|revision| (key.clone(), revision)));
+                // A lock that is held is seldom renewed, or it would never expire.
+                is_write &= !is_lock || revision(&action).is_none() || rng.random_bool(0.02);
             }
             if is_write {
-                let write = write(&store, &key, format!("{client}-{number}"), revisions.get(&key).copied());
+                // An expired lock gets both creates and stale renewals.
+                let seen = revisions.get(&key).copied().filter(|_| !is_lock || rng.random_bool(0.5));
+                let write = write(context, &key, format!("{client}-{number}"), seen);
                 let action = self.record(client, &key, write.map(Some)).await;
                 revisions.extend(action.as_ref().and_then(revision).map(|revision| (key.clone(), revision)));
             }
@@ -75,7 +102,7 @@ impl Recorder {
     /// Reads every key that was used, so that the check covers the last writes. False if a get failed.
     pub(super) async fn read_all(&self, client: usize, store: &Store) -> bool {
         let keys = self.history.borrow().len() / OPERATIONS_PER_KEY + KEYS;
-        for key in (0..keys).map(|number| format!("k{number}")) {
+        for key in (0..keys).map(|number| format!("k{number}")).chain(LOCKS.map(str::to_owned)) {
             if self.record(client, &key, get(store, &key)).await.is_none() {
                 return false;
             }
@@ -92,8 +119,14 @@ impl Recorder {
     ) -> Option<Action> {
         let called = self.now();
         let action = request.await?;
-        let operation =
-            Operation { client, key: key.to_owned(), action: action.clone(), called, returned: self.now() };
+        let operation = Operation {
+            client,
+            key: key.to_owned(),
+            action: action.clone(),
+            ttl: ttl(key),
+            called,
+            returned: self.now(),
+        };
         self.history.borrow_mut().push(operation);
         Some(action)
     }
@@ -110,19 +143,30 @@ pub(super) fn revision(action: &Action) -> Option<u64> {
     }
 }
 
+fn ttl(key: &str) -> Duration {
+    if LOCKS.contains(&key) { LOCK_TTL } else { Duration::ZERO }
+}
+
 async fn get(store: &Store, key: &str) -> Option<Action> {
     let entry = timeout(REQUEST_TIMEOUT, store.entry(key)).await.ok()?.ok()?;
     Some(Action::Get(entry.map(|entry| (String::from_utf8_lossy(&entry.value).into_owned(), entry.revision))))
 }
 
 /// Updates the key if the client has seen a revision of it, and otherwise creates it.
-async fn write(store: &Store, key: &str, value: String, seen: Option<u64>) -> Action {
-    // A create is an update that expects revision 0. `Store::create` sends just that, but follows any failure
-    // with a get, and so reports "already exists" for its own write if that timed out.
-    let update = store.update(key, value.clone().into(), seen.unwrap_or(0));
+async fn write(context: &Context, key: &str, value: String, seen: Option<u64>) -> Action {
+    // `Store::update` takes no TTL. `Store::create` follows any failure with a get, and so reports "already exists" for its own
+    // write if that timed out.
+    let mut headers = HeaderMap::new();
+    headers.insert("Nats-Expected-Last-Subject-Sequence", seen.unwrap_or(0).to_string());
+    if !ttl(key).is_zero() {
+        headers.insert("Nats-TTL", format!("{}s", ttl(key).as_secs()));
+    }
+    let update = async {
+        context.publish_with_headers(format!("$KV.LINEAR.{key}"), headers, value.clone().into()).await?.await
+    };
     let written = match timeout(REQUEST_TIMEOUT, update).await {
-        Ok(Ok(revision)) => Written::Revision(revision),
-        Ok(Err(error)) if error.kind() == UpdateErrorKind::WrongLastRevision => Written::Conflict,
+        Ok(Ok(ack)) => Written::Revision(ack.sequence),
+        Ok(Err(error)) if error.kind() == PublishErrorKind::WrongLastSequence => Written::Conflict,
         Ok(Err(_)) | Err(_) => Written::Unknown,
     };
     match seen {
