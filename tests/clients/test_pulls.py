@@ -144,6 +144,10 @@ async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_l
         await pull(client, stream, **request) for request in requests for stream in ("ORDERS", "PARTS")
     ]
     assert [await receive(inbox) for inbox in inboxes] == ["503"] * 8
+    for stream in "ORDERS", "PARTS":
+        # The request of nats-jetstream, whose `messages()` would end at 503.
+        status = await (await pull(client, stream, batch=7, expires=SECOND, no_wait=False)).next_msg(TIMEOUT)
+        assert (status.headers["Status"], status.headers["Nats-Pending-Messages"]) == ("409", "7")
     await second.ack()
     await start(holder)
     assert [await receive(inbox) for inbox in inboxes[-2:]] == ["409 Leadership Change"] * 2

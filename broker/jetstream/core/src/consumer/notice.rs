@@ -126,6 +126,22 @@ impl Notice {
         Self::ended(to, "503", left)
     }
 
+    /// The client should pull again. nats.java does so only if the status states what was left.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leadership_change(to: Bytes, left: Unfilled) -> Self {
+        Self::ended(to, "409 Leadership Change", left)
+    }
+
+    /// Whether the sender of a request may stop reading for good at [`unavailable`](Self::unavailable). Python's nats-jetstream
+    /// does, and is recognized by a default that the other libraries omit (broker/design/consumers.md).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unavailable_fatal(body: &[u8]) -> bool {
+        serde_json::from_slice::<serde_json::Value>(body)
+            .is_ok_and(|request| request["no_wait"].as_bool() == Some(false))
+    }
+
     /// The server stops, and no other continues the request.
     #[doc(hidden)]
     #[must_use]

@@ -414,9 +414,12 @@ impl<L: Copy> Slicer<L> {
                 || self.check_absence(round.view, now).is_some_and(is_outage))
     }
 
-    /// Ends a request with 503. A client that pulls continuously is made to go on with the other partitions.
+    /// Ends a request that no leader has served. A client that pulls continuously is made to go on with the other partitions.
     fn end_unavailable<V: PartitionView<Leader = L>>(&mut self, pull: &Pull<L>, round: &mut Round<'_, V>) {
         let (reply, left) = (pull.reply.clone(), pull.served.left_of(&pull.request));
+        if Notice::is_unavailable_fatal(&pull.body) {
+            return round.actions.push(SlicerAction::Notify(Notice::leadership_change(reply, left)));
+        }
         round.actions.push(SlicerAction::Notify(Notice::unavailable(reply.clone(), left)));
         if pull.request.idle_heartbeat.is_zero() {
             return;

@@ -152,6 +152,12 @@ impl Pulls {
                 Some(stream) => return self.pass_on(account, &stream, pull),
                 None => Notice::closed(to, Closed::Deleted),
             },
+            Ending::Unavailable
+                if pull.served.messages == 0
+                    && Notice::is_unavailable_fatal(only_message(&pull.message).payload) =>
+            {
+                Notice::leadership_change(to, left)
+            }
             Ending::Unavailable if pull.served.messages == 0 => {
                 // After 503, nats.go's `Consume` pulls again only at a leadership change or two missed heartbeats.
                 if !request.idle_heartbeat.is_zero() {
@@ -162,7 +168,8 @@ impl Pulls {
             // A part of a batch does not look like an empty queue, and some clients would discard it on an error.
             Ending::Expired | Ending::Unavailable => Notice::request_timeout(to, left),
             Ending::Closed(Closed::Shutdown) => Notice::server_shutdown(to, left),
-            Ending::Closed(why) => Notice::closed(to, why),
+            Ending::Closed(Closed::LeadershipChange) => Notice::leadership_change(to, left),
+            Ending::Closed(Closed::Deleted) => Notice::closed(to, Closed::Deleted),
             Ending::Refused => Notice::exceeded(to, "MaxWaiting"),
         };
         self.notify(account, &notice);
