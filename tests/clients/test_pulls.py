@@ -288,3 +288,17 @@ async def test_a_leader_that_cannot_commit_a_last_delivery_does_not_look_empty(s
     # One of them expires shortly before the leader steps down.
     inboxes = [await pull(servers.client, batch=1, expires=seconds * SECOND) for seconds in expiries]
     assert {await receive(inbox) for inbox in inboxes} == {"503"}
+
+
+async def test_pulls_outlast_a_restart_of_the_only_replica(servers):
+    holder = servers.nodes[1]
+    await servers.create(stream=only_on(holder))
+    remote, local = [await pull(client, batch=1) for client in (servers.client, await servers.connect(holder))]
+    await servers.shows("num_waiting", 2)
+
+    await stop(holder)
+    moved = await servers.client.subscribe(local.subject)
+    await start(holder)
+    await servers.store("job", "job")
+
+    assert [await receive(remote), await receive(moved)] == ["job", "job"]

@@ -52,7 +52,7 @@ impl JetStream {
         self.host.pulls().answer_stranded();
     }
 
-    /// Notifies the waiting clients of locally led consumers that this node is stopping.
+    /// Ends the locally led consumers, whose waiting pulls return to the nodes of their clients.
     pub fn stop_consumers(&self) {
         self.host.replicas().stop_consumers();
     }

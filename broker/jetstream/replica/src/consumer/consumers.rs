@@ -470,7 +470,7 @@ impl<H: Host> Consumers<H> {
             }
             if let Some(ticket) = tracking.map(|tracking| tracking.ticket) {
                 let end = match (ticket.scope, why) {
-                    (PullScope::Whole, Ended::Deleted | Ended::Stopped) => PullEnd::Finished,
+                    (PullScope::Whole, Ended::Deleted) => PullEnd::Finished,
                     (_, Ended::Deleted) => PullEnd::Missing,
                     (_, Ended::LeadershipLost | Ended::Interrupted | Ended::Stopped) => PullEnd::Returned,
                 };

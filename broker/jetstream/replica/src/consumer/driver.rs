@@ -430,7 +430,7 @@ impl<H: Host> Driver<H> {
             Ended::LeadershipLost | Ended::Interrupted => Closed::LeadershipChange,
             Ended::Stopped => Closed::Shutdown,
         };
-        if closed == Closed::LeadershipChange {
+        if closed != Closed::Deleted {
             for notice in dispatch.orphan_notices(&|owner, age| self.cx.host.is_owner_gone(owner, age), now) {
                 self.notify(&mut route, &notice);
             }

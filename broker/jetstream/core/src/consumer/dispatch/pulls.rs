@@ -109,7 +109,7 @@ impl Dispatch {
         }));
         notices.retain(|notice| {
             let end = match (notice.ticket.map(|ticket| ticket.scope), why) {
-                (None, _) | (Some(PullScope::Whole), Closed::Deleted | Closed::Shutdown) => {
+                (None, _) | (Some(PullScope::Whole), Closed::Deleted) => {
                     return self.report(notice, 0);
                 }
                 (Some(_), Closed::Deleted) => PullEnd::Missing,

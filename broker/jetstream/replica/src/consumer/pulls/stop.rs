@@ -60,7 +60,7 @@ impl Pulls {
         self.stops.refuses.store(!has_heir, Ordering::SeqCst);
         let is_led_here = |group| self.directory.leader(group) == Some(self.node);
         let is_stranded = |pull: &Pull| !has_heir || self.router.is_own_import_reply(pull.reply());
-        self.end_whole(|group, pull| (is_stranded(pull) || is_led_here(group)).then_some(ending));
+        self.end_whole(|pull| is_stranded(pull).then_some(ending));
         self.take_spanning(|account, stream, pull| {
             if is_stranded(pull) {
                 self.conclude_one(account, GroupId::META, pull, ending);
@@ -77,7 +77,7 @@ impl Pulls {
     #[doc(hidden)]
     pub async fn pass_all_on(self: &Arc<Self>) {
         self.pass_inherited_on();
-        self.end_whole(|_, _| Some(Ending::PassedOn));
+        self.end_whole(|_| Some(Ending::PassedOn));
         self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));
         let mut passed = std::mem::take(&mut *self.stops.passed.lock());
         for heir in self.heirs(FeatureLevel::V5) {

@@ -227,10 +227,10 @@ impl Pulls {
     }
 
     /// Ends the requests of all streams for which there is an ending.
-    pub(super) fn end_whole(self: &Arc<Self>, ending: impl Fn(GroupId, &Pull) -> Option<Ending>) {
+    pub(super) fn end_whole(self: &Arc<Self>, ending: impl Fn(&Pull) -> Option<Ending>) {
         let mut ended = Vec::new();
         for (group, stream) in &mut self.whole.lock().streams {
-            ended.push((stream.account.clone(), *group, stream.pulls.end(|_, pull| ending(*group, pull))));
+            ended.push((stream.account.clone(), *group, stream.pulls.end(|_, pull| ending(pull))));
         }
         ended.into_iter().for_each(|(account, group, pulls)| self.conclude(&account, group, pulls));
     }
