@@ -302,3 +302,24 @@ async def test_pulls_outlast_a_restart_of_the_only_replica(servers):
     await servers.store("job", "job")
 
     assert [await receive(remote), await receive(moved)] == ["job", "job"]
+
+
+async def test_next_acks_read_the_partitions_that_their_consumer_has(servers):
+    client, subjects = servers.client, [f"orders.{key}" for key in range(20)]
+    await servers.create(stream={"subjects": ["orders.*"], "metadata": {"levee.partitions": "3"}})
+    for partition in "ORDERS~0", "ORDERS~1":
+        request = {"stream_name": partition, "config": {"durable_name": "own", "ack_policy": "explicit"}}
+        await insist(servers.nodes[0], f"CONSUMER.CREATE.{partition}.own", request)
+    for subject in subjects:
+        await servers.store("job", stream=subject)
+
+    async def read(consumer):
+        jobs, inbox = [], await client.subscribe(client.new_inbox())
+        await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{consumer}", b"1", inbox.subject)
+        while (job := await inbox.next_msg(TIMEOUT)).reply:
+            jobs.append(job)
+            await client.publish(job.reply, b'+NXT {"no_wait": true}', inbox.subject)
+        return jobs
+
+    assert sorted(job.subject for job in await read("ORDERS.work")) == sorted(subjects)
+    assert {job.metadata.stream for job in await read("ORDERS~1.own")} == {"ORDERS~1"}

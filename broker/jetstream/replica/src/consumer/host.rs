@@ -59,6 +59,12 @@ pub trait Host: Send + Sync + 'static {
     #[doc(hidden)]
     fn hold_acks(&self, _batch: &Inbound) {}
 
+    /// Serves the request of a `+NXT` from all partitions. Returns false if this partition has to serve it.
+    #[doc(hidden)]
+    fn pull_from_partitions(&self, _consumer: &ConsumerName, _reply: &[u8], _body: &[u8]) -> bool {
+        false
+    }
+
     /// Publishes an advisory about a consumer's message or priority group.
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);
 

@@ -55,7 +55,10 @@ impl<H: Host> Driver<H> {
                 Confirm::AfterProgress => confirmations.push(Bytes::copy_from_slice(reply)),
             }
             if let Some(next) = &outcome.next {
-                self.request(dispatch, route, next, reply, None, now);
+                let is_part = replica.read(|machine, _| machine.span(&self.name).is_some());
+                if !(is_part && self.cx.host.pull_from_partitions(&self.name, reply, next)) {
+                    self.request(dispatch, route, next, reply, None, now);
+                }
             }
         }
         advisories

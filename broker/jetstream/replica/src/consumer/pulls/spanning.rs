@@ -11,8 +11,10 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use levee_broker_core::consumer::{Notice, PartitionView, Report, Served, Slicer, SlicerAction};
 use levee_meta::directory::Partitions;
+use levee_protocol::api::Endpoint;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::PartitionName;
 use levee_router::{Inbound, MessageRef};
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
@@ -98,6 +100,26 @@ impl Pulls {
                 None
             }
         }
+    }
+
+    /// Becomes the owner of the request in a `+NXT` for a partition that this node leads, unless that is deleted. It runs under a
+    /// driver's lock, so it only wakes the slicer's task.
+    pub(crate) fn accept_next(
+        self: &Arc<Self>,
+        account: &AccountName,
+        group: GroupId,
+        consumer: &ConsumerName,
+        (reply, payload): (&[u8], &[u8]),
+    ) -> bool {
+        let Some(partition) = self.directory.name(group) else { return false };
+        let stream = PartitionName::stream_of(&partition);
+        let subject = Endpoint::ConsumerNext.target(&[stream, consumer.as_str()]).subject();
+        let message = MessageRef { subject: subject.as_bytes(), reply, header: &[], payload };
+        match self.push_spanning(account, stream, consumer.clone(), message, None) {
+            Ok(span) => span.wake.notify_one(),
+            Err(refusal) => self.notify(account, &refusal),
+        }
+        true
     }
 
     /// Continues a request that another node had.

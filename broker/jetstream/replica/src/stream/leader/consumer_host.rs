@@ -110,6 +110,12 @@ impl Host for ConsumerHost {
         }
     }
 
+    fn pull_from_partitions(&self, consumer: &ConsumerName, reply: &[u8], body: &[u8]) -> bool {
+        self.host
+            .upgrade()
+            .is_some_and(|host| host.pulls().accept_next(&self.account, self.group, consumer, (reply, body)))
+    }
+
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory) {
         if let Some(host) = self.host.upgrade() {
             advisory::consumer(&host.server, route, &self.account, stream, consumer, advice);
