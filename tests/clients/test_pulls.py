@@ -7,6 +7,7 @@ import signal
 
 import aiohttp
 import pytest
+from nats.errors import NoRespondersError
 from support.harness import TIMEOUT, Node, free_port, until
 from test_programs import api, make_leader
 
@@ -56,6 +57,17 @@ class Servers:
     async def store(self, *bodies, stream="ORDERS"):
         js = self.client.jetstream(timeout=TIMEOUT)
         await asyncio.gather(*(js.publish(stream, str(body).encode()) for body in bodies))
+
+    async def forget(self, inbox):
+        """Waits until no server knows a subscriber of the inbox."""
+        for node in self.nodes:
+            client = await self.connect(node)
+
+            async def is_unknown(client=client):
+                (outcome,) = await asyncio.gather(client.request(inbox.subject), return_exceptions=True)
+                return isinstance(outcome, NoRespondersError)
+
+            await until(is_unknown)
 
     async def shows(self, field, value):
         async def has_value():
@@ -323,3 +335,38 @@ async def test_next_acks_read_the_partitions_that_their_consumer_has(servers):
 
     assert sorted(job.subject for job in await read("ORDERS.work")) == sorted(subjects)
     assert {job.metadata.stream for job in await read("ORDERS~1.own")} == {"ORDERS~1"}
+
+
+async def test_a_pull_follows_its_client_to_each_new_connection(servers):
+    await servers.create()
+    await servers.create("PARTS", {"metadata": {"levee.partitions": "2"}})
+    for stream in "ORDERS", "PARTS":
+        worker = await servers.connect(servers.nodes[1])
+        inbox = await pull(worker, stream, batch=3, max_bytes=10_000)
+        await servers.store("first", stream=stream)
+        assert await receive(inbox) == "first"
+
+        for node in servers.nodes[1:]:
+            await worker.close()
+            await servers.forget(inbox)
+            await servers.store("between", stream=stream)
+            worker = await servers.connect(node)
+            inbox = await worker.subscribe(inbox.subject)
+
+            assert await receive(inbox) == "between"
+        assert await receive(inbox) == "409 Batch Completed"
+
+
+async def test_a_client_that_unsubscribes_cancels_its_pull(servers):
+    await servers.create()
+    await make_leader(servers.nodes[0])
+    cancelled = await pull(servers.client, batch=9)
+    await cancelled.unsubscribe()
+    other = await pull(servers.client, batch=1)
+    await servers.store("first", "second")
+    assert await receive(other) == "first"
+
+    again = await servers.client.subscribe(cancelled.subject)
+
+    with pytest.raises(TimeoutError):
+        await again.next_msg(0.5)

@@ -288,6 +288,25 @@ impl AccountTable {
         found.is_some()
     }
 
+    /// The subscriber whose inbox a reply subject is: the one with the longest filter, and a local one among equals. A filter that
+    /// ends with `>` is taken for that of an observer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inbox_subscriber(&self, reply: &[u8]) -> Option<Interest> {
+        let (mut best, mut best_rank) = (None, (0, false));
+        self.interests.read().trie.for_each_match(reply, |interest| {
+            let (filter, is_open) = match interest {
+                Interest::Local(one) => (&one.filter, one.is_open()),
+                Interest::Remote(one) => (&one.filter, interest.is_listed() && one.link.is_connected()),
+            };
+            let rank = (filter.len(), matches!(interest, Interest::Local(_)));
+            if is_open && !filter.ends_with(b">") && rank > best_rank {
+                (best, best_rank) = (Some(interest.clone()), rank);
+            }
+        });
+        best
+    }
+
     /// How many subscriptions and interests of peers there are.
     #[must_use]
     pub fn len(&self) -> usize {

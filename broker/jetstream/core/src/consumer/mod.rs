@@ -88,8 +88,8 @@ pub use priority::CarriedPin;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub(crate) use set::Consumers;
 pub use settle::Run;
-#[doc(hidden)]
-pub use slicer::leader_timeout;
 pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction};
+#[doc(hidden)]
+pub use slicer::{TakenPull, leader_timeout};
 pub use tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 pub use update::{CreateRequest, Creation, create_or_update};

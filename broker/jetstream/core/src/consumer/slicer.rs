@@ -61,6 +61,29 @@ pub trait PartitionView {
     fn is_lost(&self, leader: Self::Leader, age: Nanos) -> bool;
     /// Whether a reply subject has a subscriber.
     fn has_interest(&self, reply: &[u8]) -> bool;
+    /// Whether a worker's connection is open.
+    #[doc(hidden)]
+    fn is_connected(&self, _worker: u64) -> bool {
+        true
+    }
+}
+
+/// A request that has left its slicer without a status.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct TakenPull {
+    /// Its reply subject.
+    pub reply: Bytes,
+    /// Its body.
+    pub body: Bytes,
+    /// Its connection.
+    pub worker: Option<u64>,
+    /// What its client has received.
+    pub served: Served,
+    /// When its client sent it.
+    pub arrived: Timestamp,
+    /// Whether it had arrived before the slicer got it.
+    pub is_resumed: bool,
 }
 
 /// What the caller has to do.
@@ -110,6 +133,8 @@ pub struct Slicer<L> {
     check_at: Timestamp,
     /// See [`Self::take_stalled`].
     stalled: Vec<Bytes>,
+    /// See [`Self::take_disconnected`].
+    disconnected: Vec<TakenPull>,
 }
 
 #[derive(Debug)]
@@ -119,6 +144,7 @@ struct Pull<L> {
     body: Bytes,
     worker: Option<u64>,
     arrived: Timestamp,
+    is_resumed: bool,
     served: Served,
     heartbeat_at: Timestamp,
     slice: Option<Assigned<L>>,
@@ -184,6 +210,7 @@ impl<L: Copy> Slicer<L> {
             is_confirmed: false,
             check_at: Timestamp::ZERO,
             stalled: Vec::new(),
+            disconnected: Vec::new(),
         }
     }
 
@@ -220,6 +247,7 @@ impl<L: Copy> Slicer<L> {
             body,
             worker,
             arrived,
+            is_resumed: arrived < now,
             served,
             slice: None,
             is_admitted: false,
@@ -230,17 +258,18 @@ impl<L: Copy> Slicer<L> {
         Ok(())
     }
 
-    /// Removes the requests whose reply subjects are chosen. Returns the reply subject, the body, the deliveries and the arrival of each.
+    /// Removes all requests.
     #[doc(hidden)]
     #[must_use]
-    pub fn take_if(
-        &mut self,
-        mut is_chosen: impl FnMut(&Bytes) -> bool,
-    ) -> Vec<(Bytes, Bytes, Served, Timestamp)> {
-        let (taken, kept): (VecDeque<_>, VecDeque<_>) =
-            self.pulls.drain(..).partition(|pull| is_chosen(&pull.reply));
-        self.pulls = kept;
-        taken.into_iter().map(|pull| (pull.reply, pull.body, pull.served, pull.arrived)).collect()
+    pub fn take_all(&mut self) -> Vec<TakenPull> {
+        self.pulls.drain(..).map(|pull| pull.taken()).collect()
+    }
+
+    /// The requests that the last [`advance`](Self::advance) has removed because their clients were gone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_disconnected(&mut self) -> Vec<TakenPull> {
+        std::mem::take(&mut self.disconnected)
     }
 
     /// The reply subjects that need `409 Leadership Change` once there is a leader, because 503 does not make their clients
@@ -333,6 +362,7 @@ impl<L: Copy> Slicer<L> {
         now: Timestamp,
         actions: &mut Vec<SlicerAction<L>>,
     ) -> Timestamp {
+        self.disconnected.clear();
         self.partitions.resize_with(view.count(), || Partition {
             available: 0,
             probe: None,
@@ -370,7 +400,7 @@ impl<L: Copy> Slicer<L> {
         round.wake
     }
 
-    /// Takes back what was sent to lost leaders, and drops the requests of clients that have left.
+    /// Takes back what was sent to lost leaders, and removes the requests of clients that have left.
     fn check<V: PartitionView<Leader = L>>(&mut self, view: &V, now: Timestamp) {
         self.check_at = now.plus(CHECK_INTERVAL);
         let is_lost = |assigned: &Assigned<L>| view.is_lost(assigned.leader, now.since(assigned.at));
@@ -382,7 +412,15 @@ impl<L: Copy> Slicer<L> {
         self.pulls.retain_mut(|pull| {
             let is_overdue = pull.expires_at().is_some_and(|at| at.plus(REPORT_GRACE) < now);
             pull.slice.take_if(|slice| is_overdue || is_lost(slice));
-            !pull.is_filled() && view.has_interest(&pull.reply)
+            if pull.is_filled() {
+                return false;
+            }
+            // What is left of a request is known only after its slice.
+            let stays = pull.slice.is_some() || pull.has_client(view);
+            if !stays {
+                self.disconnected.push(pull.taken());
+            }
+            stays
         });
         self.check_absence(view, now);
     }
@@ -439,6 +477,9 @@ impl<L: Copy> Slicer<L> {
         let notice = if pull.is_admitted && round.is_deleted {
             Notice::closed(pull.reply.clone(), Closed::Deleted)
         } else if pull.expires_at().is_some_and(|at| at <= now) {
+            if !self.check_client(pull, round.view) {
+                return false;
+            }
             if self.was_unavailable(pull, round) {
                 self.end_unavailable(pull, round);
                 return false;
@@ -446,11 +487,11 @@ impl<L: Copy> Slicer<L> {
             Notice::request_timeout(pull.reply.clone(), pull.served.left_of(&pull.request))
         } else if let Some(target) = self.with_messages(round).or_else(|| pull.next_in_sweep(round.view, now))
         {
-            let has_interest = round.view.has_interest(&pull.reply);
-            if has_interest {
+            let has_client = self.check_client(pull, round.view);
+            if has_client {
                 self.send_slice(pull, target, sharers, round);
             }
-            return has_interest;
+            return has_client;
         } else if pull.is_admitted
             && !(pull.is_one_shot() || (pull.request.no_wait && pull.served.messages > 0))
         {
@@ -476,6 +517,15 @@ impl<L: Copy> Slicer<L> {
         };
         round.actions.push(SlicerAction::Notify(notice));
         false
+    }
+
+    /// Returns whether a request has its client, and otherwise sets it aside.
+    fn check_client(&mut self, pull: &Pull<L>, view: &impl PartitionView) -> bool {
+        let has_client = pull.has_client(view);
+        if !has_client {
+            self.disconnected.push(pull.taken());
+        }
+        has_client
     }
 
     fn end_turn_if_due(&mut self, now: Timestamp) {
@@ -582,6 +632,15 @@ impl<L: Copy> Slicer<L> {
 }
 
 impl<L> Pull<L> {
+    fn has_client(&self, view: &impl PartitionView) -> bool {
+        view.has_interest(&self.reply) && self.worker.is_none_or(|worker| view.is_connected(worker))
+    }
+
+    fn taken(&self) -> TakenPull {
+        let Self { worker, served, arrived, is_resumed, .. } = *self;
+        TakenPull { reply: self.reply.clone(), body: self.body.clone(), worker, served, arrived, is_resumed }
+    }
+
     fn expires_at(&self) -> Option<Timestamp> {
         (self.request.expires > Nanos::ZERO).then(|| self.arrived.plus(self.request.expires))
     }

@@ -55,6 +55,14 @@ impl Tracking {
     pub fn new(ticket: Ticket) -> Self {
         Self { ticket, served: Served::default(), age: Nanos::ZERO, messages_max: u64::MAX, queued: 0 }
     }
+
+    /// Takes a request back. A leader replaces a request by one with the same ticket, and ends that without a status if nothing is
+    /// left of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recall(ticket: Ticket) -> Self {
+        Self { served: Served { messages: u64::MAX, bytes: u64::MAX }, age: Nanos(1), ..Self::new(ticket) }
+    }
 }
 
 /// Deliveries to one request.

@@ -8,7 +8,8 @@
 //! | `kept` | their table, and the statuses with which they leave it |
 //! | `spanning` | requests for a partitioned stream |
 //! | `held_acks` | the way of acks, which may wait for the next leader |
-//! | `stop`, `inherited` | passing requests and acks on when this node stops, and continuing those of a peer |
+//! | `stop` | passing requests and acks on when this node stops |
+//! | `reconnects` | requests that wait for their clients to come back |
 //! | `workers` | the connections that have pulled, and the reports of their ends |
 //! | `leaders` | the way to a stream's leader, and whether it still responds |
 //! | `frames` | requests and reports between nodes |
@@ -16,9 +17,9 @@
 
 mod frames;
 mod held_acks;
-mod inherited;
 mod kept;
 mod leaders;
+mod reconnects;
 mod reply_subjects;
 mod spanning;
 mod stop;
@@ -45,8 +46,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::held_acks::HeldAcks;
-use self::inherited::InheritedPull;
 use self::leaders::Holder;
+use self::reconnects::ParkedPull;
 pub(crate) use self::reply_subjects::drop_served;
 pub use self::reply_subjects::{InTransit, ReplySubjects, ServedPulls, ServedPullsRpc};
 use self::spanning::Spans;
@@ -85,7 +86,7 @@ pub struct Pulls {
     releasing_acks: Mutex<()>,
     stops: Stops,
     /// `None` unless the task that waits for their clients runs.
-    inherited: Mutex<Option<Vec<InheritedPull>>>,
+    parked: Mutex<Option<Vec<ParkedPull>>>,
     /// When each peer last disconnected.
     disconnects: Mutex<BTreeMap<NodeId, Timestamp>>,
     reply_subjects: ReplySubjects,
@@ -131,7 +132,7 @@ impl Pulls {
             held_acks: Mutex::default(),
             releasing_acks: Mutex::default(),
             stops: Stops::default(),
-            inherited: Mutex::default(),
+            parked: Mutex::default(),
             disconnects: Mutex::default(),
             unsettled: Mutex::default(),
             review_requested: Notify::new(),
@@ -145,7 +146,7 @@ impl Pulls {
                 (Err(error), _) => tracing::error!(peer = %from, "{error}"),
             }),
         );
-        pulls.listen_to_stopping_peers();
+        pulls.listen_for_passed_pulls();
         pulls
     }
 
@@ -178,7 +179,9 @@ impl Pulls {
             self.notify(account, &Notice::closed(Bytes::copy_from_slice(reply), Closed::Shutdown));
             return None;
         }
-        let header = worker_header(client.and_then(|client| self.workers.record(client, request)));
+        let header = worker_header(
+            client.and_then(|client| self.workers.record(client, (request.stream, request.consumer))),
+        );
         let message = MessageRef { subject, reply, header: &header, payload };
         let found = (self.directory.group(account, request.stream), ConsumerName::parse(request.consumer));
         let (group, consumer) = match found {

@@ -32,7 +32,11 @@ impl Dispatch {
     ) -> Vec<Notice> {
         let ticket = tracking.map(|tracking| tracking.ticket);
         let scope = ticket.map_or(PullScope::Whole, |ticket| ticket.scope);
-        let mut notices = match self.check_pull(request, &reply, scope, now) {
+        // A recall is not the client's request, so it is never refused and extends no pin.
+        let is_recall = tracking.is_some_and(|tracking| tracking == Tracking::recall(tracking.ticket));
+        let checked =
+            if is_recall { Ok(RequestRank::default()) } else { self.check_pull(request, &reply, scope, now) };
+        let mut notices = match checked {
             Ok(mut rank) => {
                 if tracking.is_some_and(|tracking| tracking.served.messages > 0) {
                     self.priority.resume(&mut rank, &reply);

@@ -12,6 +12,7 @@ use levee_protocol::time::Timestamp;
 use levee_router::Inbound;
 
 use super::leaders::Holder;
+use super::workers::parse_worker;
 use super::{Pulls, only_message};
 
 /// By the id of their ticket, which is the order of arrival.
@@ -28,8 +29,10 @@ pub(super) struct Pull {
     pub(super) led_until: Option<Timestamp>,
     /// The earliest time at which it can be overdue.
     pub(super) due_at: Timestamp,
-    /// Whether it came from a peer that has stopped. Its client may be on any node, which may stop next.
-    pub(super) is_inherited: bool,
+    /// Whether it has waited for its client before.
+    pub(super) is_resumed: bool,
+    /// Whether its leader was asked to drop it, because its connection has closed.
+    pub(super) is_withdrawn: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -47,7 +50,7 @@ pub(super) enum Place {
 pub(super) enum Ending {
     /// The client has all that it expects, or has unsubscribed.
     Unawaited,
-    /// It is inherited, and waits for its client to reconnect once more.
+    /// It waits for its client to reconnect.
     Disconnected,
     Expired,
     /// No leader has served it.
@@ -89,6 +92,11 @@ impl KeptPulls {
         self.0.remove(&id);
     }
 
+    /// Ends one request as [`Ending::Disconnected`].
+    pub(super) fn end_disconnected(&mut self, id: u64) -> EndedPulls {
+        EndedPulls(self.0.remove(&id).map(|pull| (pull, Ending::Disconnected)).into_iter().collect())
+    }
+
     /// Removes the requests for which `decide` has an ending.
     pub(super) fn end(&mut self, mut decide: impl FnMut(u64, &mut Pull) -> Option<Ending>) -> EndedPulls {
         let endings: Vec<_> =
@@ -112,12 +120,18 @@ impl Pull {
             place,
             led_until: None,
             due_at: arrived,
-            is_inherited: false,
+            is_resumed: false,
+            is_withdrawn: false,
         }
     }
 
     pub(super) fn reply(&self) -> &[u8] {
         only_message(&self.message).reply
+    }
+
+    /// Its connection, if that is a session of this node.
+    pub(super) fn worker(&self) -> Option<u64> {
+        parse_worker(self.message.header(&self.message.items[0]))
     }
 
     /// The leader answers a malformed request.
@@ -131,6 +145,7 @@ impl Pulls {
     pub(super) fn conclude(self: &Arc<Self>, account: &AccountName, group: GroupId, ended: EndedPulls) {
         for (pull, ending) in ended.0 {
             if matches!(ending, Ending::Disconnected)
+                && !pull.served.fills(&pull.request())
                 && let Some(stream) = self.directory.name(group)
             {
                 self.await_client(account.clone(), stream, pull);

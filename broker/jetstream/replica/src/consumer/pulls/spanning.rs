@@ -3,13 +3,13 @@
 //! The client's task sends a request's first slice. If that fills it, no other task is involved. Everything else is done by
 //! the slicer's own task, which ends a while after the last request.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use levee_broker_core::consumer::{Notice, PartitionView, Report, Served, Slicer, SlicerAction};
+use levee_broker_core::consumer::{Notice, PartitionView, Report, Served, Slicer, SlicerAction, TakenPull};
 use levee_meta::directory::Partitions;
 use levee_protocol::api::Endpoint;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
@@ -55,8 +55,6 @@ struct Span {
 
 struct State {
     slicer: Slicer<Holder>,
-    /// The reply subjects of the requests that came from peers that have stopped.
-    inherited: BTreeSet<Bytes>,
     used_at: Timestamp,
     /// When the task runs again by itself.
     wakes_at: Timestamp,
@@ -122,9 +120,11 @@ impl Pulls {
         true
     }
 
-    /// Continues a request that another node had.
+    /// Continues a request whose client has reconnected.
     pub(super) fn resume_spanning(self: &Arc<Self>, account: &AccountName, stream: &str, pull: &Pull) {
-        let (message, earlier) = (only_message(&pull.message), Some((pull.served, pull.arrived)));
+        let header = worker_header(pull.worker());
+        let message = MessageRef { header: &header, ..only_message(&pull.message) };
+        let earlier = Some((pull.served, pull.arrived));
         match self.push_spanning(account, stream, pull.consumer.clone(), message, earlier) {
             Ok(span) => span.wake.notify_one(),
             Err(refusal) => self.notify(account, &refusal),
@@ -135,23 +135,8 @@ impl Pulls {
     pub(super) fn take_spanning(&self, end: impl Fn(&AccountName, &str, &Pull)) {
         let spans: Vec<_> = self.spans.lock().by_number.values().cloned().collect();
         for span in spans {
-            let pulls = span.state.lock().slicer.take_if(|_| true);
+            let pulls = span.state.lock().slicer.take_all();
             pulls.into_iter().for_each(|taken| end(&span.account, &span.stream, &span.pull(taken)));
-        }
-    }
-
-    /// Lets the inherited requests without a subscriber wait for their clients. The slicer would drop them.
-    fn set_disconnected_aside(self: &Arc<Self>, span: &Span, state: &mut State) {
-        let inherited = std::mem::take(&mut state.inherited);
-        let disconnected = state.slicer.take_if(|reply| {
-            if !inherited.contains(reply) {
-                return false;
-            }
-            state.inherited.insert(reply.clone());
-            !self.router.has_interest(&span.account, reply)
-        });
-        for taken in disconnected {
-            self.await_client(span.account.clone(), span.stream.clone(), span.pull(taken));
         }
     }
 
@@ -202,12 +187,7 @@ impl Pulls {
                     stream: stream.to_owned(),
                     consumer,
                     subject: Bytes::copy_from_slice(message.subject),
-                    state: Mutex::new(State {
-                        slicer,
-                        inherited: BTreeSet::new(),
-                        used_at: now(),
-                        wakes_at: Timestamp::ZERO,
-                    }),
+                    state: Mutex::new(State { slicer, used_at: now(), wakes_at: Timestamp::ZERO }),
                     wake: Notify::new(),
                 });
                 own.insert(span.subject.clone(), Arc::clone(&span));
@@ -218,9 +198,6 @@ impl Pulls {
         };
         let (mut state, now) = (span.state.lock(), now());
         state.used_at = now;
-        if earlier.is_some() {
-            state.inherited.insert(reply.clone());
-        }
         let earlier = earlier.unwrap_or_else(|| (Served::default(), now));
         state.slicer.resume(
             parse_worker(message.header),
@@ -243,9 +220,6 @@ impl Pulls {
             View { pulls: self, account, partitions: self.directory.partitions(account, &span.stream) };
         let (mut actions, mut peer) = (Vec::new(), None);
         let mut state = span.state.lock();
-        if !state.inherited.is_empty() {
-            self.set_disconnected_aside(span, &mut state);
-        }
         let wake = state.slicer.advance(&view, now(), &mut actions);
         if is_own_task {
             state.wakes_at = wake;
@@ -258,7 +232,11 @@ impl Pulls {
         };
         let workers: Vec<_> = actions.iter().map(worker_of).collect();
         let stalled = state.slicer.take_stalled();
+        let disconnected = state.slicer.take_disconnected();
         drop(state);
+        for taken in disconnected {
+            self.await_client(account.clone(), span.stream.clone(), span.pull(taken));
+        }
         let any_group =
             || (0..view.count()).find_map(|partition| view.group(partition)).unwrap_or(GroupId::META);
         stalled.iter().for_each(|reply| self.reply_subjects.track(account, any_group(), reply));
@@ -326,11 +304,10 @@ async fn run(pulls: Weak<Pulls>, span: Arc<Span>) {
 }
 
 impl Span {
-    fn pull(&self, (reply, body, served, arrived): (Bytes, Bytes, Served, Timestamp)) -> Pull {
-        Pull {
-            served,
-            ..Pull::new(self.consumer.clone(), Inbound::one(self.request(&reply, &body)), arrived)
-        }
+    fn pull(&self, TakenPull { reply, body, worker, served, arrived, is_resumed }: TakenPull) -> Pull {
+        let header = worker_header(worker);
+        let message = Inbound::one(MessageRef { header: &header, ..self.request(&reply, &body) });
+        Pull { served, is_resumed, ..Pull::new(self.consumer.clone(), message, arrived) }
     }
 
     fn request<'a>(&'a self, reply: &'a [u8], payload: &'a [u8]) -> MessageRef<'a> {
@@ -364,6 +341,10 @@ impl PartitionView for View<'_> {
     fn is_lost(&self, leader: Holder, age: Nanos) -> bool {
         self.pulls.is_lost(leader)
             || (age >= REPORT_TIMEOUT && self.pulls.is_silent_for(leader, UNRESPONSIVE_AFTER))
+    }
+
+    fn is_connected(&self, worker: u64) -> bool {
+        self.pulls.workers.is_connected(worker)
     }
 
     fn has_interest(&self, reply: &[u8]) -> bool {

@@ -1,7 +1,7 @@
 //! An orderly stop that drops no pull request and no ack.
 //!
 //! The node takes its requests back from their leaders, lets its clients ack what they have, and closes them. It then passes the
-//! requests to a peer, which [continues](super::inherited) them. A status would not do: the client would pull again on the closing
+//! requests to a peer, which [continues](super::reconnects) them. A status would not do: the client would pull again on the closing
 //! connection, or behind a leaf link that is down.
 
 use std::sync::Arc;
@@ -9,22 +9,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_broker_core::consumer::Closed;
-use levee_cluster::rpc::Proto;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_runtime::clock;
 use parking_lot::Mutex;
 
 use super::Pulls;
-use super::inherited::{PassPullsRpc, PassedPull, PassedPulls};
 use super::kept::{Ending, Pull};
+use super::reconnects::{CALL_TIMEOUT, PassedPull};
 
 /// How long the stop waits for leaders to drop the requests, and for clients to ack.
 const QUIET_TIMEOUT: Duration = Duration::from_millis(800);
 /// After this time without an ack, the clients are taken to be done, and to have their confirmations.
 const QUIET_TIME: Duration = Duration::from_millis(200);
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-const PULLS_PER_CALL: usize = 256;
 
 /// How far this node is in stopping.
 #[derive(Default)]
@@ -76,19 +73,13 @@ impl Pulls {
     /// The step after the clients are closed: passes the remaining requests and acks to peers.
     #[doc(hidden)]
     pub async fn pass_all_on(self: &Arc<Self>) {
-        self.pass_inherited_on();
         self.end_whole(|_| Some(Ending::PassedOn));
         self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));
+        self.pass_parked_on();
         let mut passed = std::mem::take(&mut *self.stops.passed.lock());
         for heir in self.heirs(FeatureLevel::V5) {
-            while !passed.is_empty() {
-                let count = passed.len().min(PULLS_PER_CALL);
-                let request = Proto(PassedPulls { pulls: passed[..count].to_vec() });
-                if self.peers.call(heir, PassPullsRpc, request, CALL_TIMEOUT).await != Ok(true) {
-                    break;
-                }
-                passed.drain(..count);
-            }
+            let taken = self.pass_to(heir, &passed).await;
+            passed.drain(..taken);
         }
         if !passed.is_empty() {
             tracing::warn!("no other server took {} pull requests, so they get no response", passed.len());

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_broker_core::consumer::{
-    Closed, NO_WAIT_LEADER_TIMEOUT, PullEnd, PullScope, Report, Served, Ticket, Tracking, leader_timeout,
+    Closed, NO_WAIT_LEADER_TIMEOUT, PullEnd, PullScope, Report, Ticket, Tracking, leader_timeout,
 };
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -63,6 +63,8 @@ enum Decision {
     /// Review it again.
     Wait,
     Assign(Holder),
+    /// Take it back, because its connection has closed.
+    Withdraw(Holder),
     End(Ending),
 }
 
@@ -147,10 +149,17 @@ impl Pulls {
             (_, Place::Recalled { is_confirmed: false }) => {
                 pull.place = Place::Recalled { is_confirmed: true }
             }
+            // The client has missed any status that the leader has sent since its connection closed.
+            (_, Place::Assigned { holder, .. })
+                if holder.node == from
+                    && (pull.is_withdrawn
+                        || (end == PullEnd::Returned && !self.has_client(&stream.account, pull))) =>
+            {
+                let (account, ended) = (stream.account.clone(), stream.pulls.end_disconnected(id));
+                drop(whole);
+                self.conclude(&account, group, ended);
+            }
             (PullEnd::Returned, Place::Assigned { holder, at, .. }) if holder.node == from => {
-                if !pull.is_inherited && !self.router.has_interest(&stream.account, pull.reply()) {
-                    return stream.pulls.end_unawaited(id);
-                }
                 let now = now();
                 if now.since(at) >= TAKEN_AFTER {
                     pull.led_until = Some(now);
@@ -193,6 +202,10 @@ impl Pulls {
                     let tracking = Tracking { served: pull.served, age, ..Tracking::new(self.ticket(id)) };
                     assigned.push((holder, routed(&account, group, pull), tracking));
                 }
+                Decision::Withdraw(holder) => {
+                    pull.is_withdrawn = true;
+                    assigned.push((holder, routed(&account, group, pull), Tracking::recall(self.ticket(id))));
+                }
                 Decision::End(ending) => return Some(ending),
             }
             None
@@ -210,15 +223,14 @@ impl Pulls {
         }
     }
 
-    /// Takes all requests back from their leaders. A leader replaces a request by one with the same ticket, and ends that
-    /// without a status if nothing is left of it.
+    /// Takes all requests back from their leaders.
     pub(super) fn recall_whole(self: &Arc<Self>) {
-        let (mut recalls, served) = (Vec::new(), Served { messages: u64::MAX, bytes: u64::MAX });
+        let mut recalls = Vec::new();
         for (group, stream) in &mut self.whole.lock().streams {
             for (id, pull) in stream.pulls.iter_mut() {
                 if let Place::Assigned { holder, .. } = pull.place {
                     pull.place = Place::Recalled { is_confirmed: false };
-                    let tracking = Tracking { served, age: Nanos(1), ..Tracking::new(self.ticket(*id)) };
+                    let tracking = Tracking::recall(self.ticket(*id));
                     recalls.push((holder, routed(&stream.account, *group, pull), tracking));
                 }
             }
@@ -250,13 +262,15 @@ impl Pulls {
                 let since = replaced_at.unwrap_or(now);
                 pull.place = Place::Assigned { holder, at, replaced_at: Some(since) };
                 return if now.since(since) < REPORT_TIMEOUT { Decision::Wait } else { closed };
+            } else if !pull.is_withdrawn && self.has_closed(pull) {
+                return Decision::Withdraw(holder);
             } else {
                 return Decision::Settled;
             }
         }
         let Place::Unassigned(returned) = pull.place else { return Decision::Settled };
-        if !self.router.has_interest(account, pull.reply()) {
-            return Decision::End(if pull.is_inherited { Ending::Disconnected } else { Ending::Unawaited });
+        if !self.has_client(account, pull) {
+            return Decision::End(Ending::Disconnected);
         }
         if deletion.is_some() || leader.is_some_and(|leader| !leader.sends_reports()) {
             return closed;
@@ -335,12 +349,18 @@ impl Pulls {
                 || (expires && now.since(pull.due_at) >= REPORT_TIMEOUT))
     }
 
-    /// Evicts the requests without a subscriber, and sets the next threshold to twice the remainder, so that each request is
-    /// checked once or twice on average.
+    fn has_client(&self, account: &AccountName, pull: &Pull) -> bool {
+        self.router.has_interest(account, pull.reply()) && !self.has_closed(pull)
+    }
+
+    /// Evicts the cancelled requests, or near the limit all without a subscriber. Sets the next threshold to twice the remainder, so
+    /// that each request is checked once or twice on average.
     fn evict(&self, stream: &mut StreamPulls) {
         let table = self.router.account(&stream.account);
+        let is_crowded = stream.pulls.len() >= LEADERLESS_PULLS_MAX;
         let _unawaited = stream.pulls.end(|_, pull| {
-            (!pull.is_inherited && !table.has_interest(pull.reply())).then_some(Ending::Unawaited)
+            (!table.has_interest(pull.reply()) && (is_crowded || self.is_cancelled(pull)))
+                .then_some(Ending::Unawaited)
         });
         stream.full_at = (2 * stream.pulls.len()).max(PULLS_MIN);
     }

@@ -6,16 +6,17 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use levee_cluster::kinds::Forward;
-use levee_protocol::api;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, StreamName};
 use levee_router::{ClientInfo, Inbound, MessageRef};
 use parking_lot::Mutex;
 
 use super::Pulls;
+use super::kept::Pull;
 use crate::consumer::driver::{Request, RequestKind};
 use crate::stream::forward;
 
@@ -57,20 +58,25 @@ impl Workers {
         &self.shards[cid as usize % SHARDS]
     }
 
+    /// Whether the connection of one of this node's workers is open.
+    pub(super) fn is_connected(&self, worker: u64) -> bool {
+        let cid = worker.wrapping_sub(self.offset);
+        self.shard(cid).lock().contains_key(&cid)
+    }
+
     /// Records a pull. Returns its worker, unless it came over a link or from this process.
-    pub(super) fn record(&self, from: &ClientInfo, request: &api::Request<'_>) -> Option<u64> {
+    pub(super) fn record(&self, from: &ClientInfo, (stream, consumer): (&str, &str)) -> Option<u64> {
         if !from.is_session() {
             return None;
         }
-        let key = self.hasher.hash_one((from.account.as_str(), request.stream, request.consumer));
+        let key = self.hasher.hash_one((from.account.as_str(), stream, consumer));
         let mut by_cid = self.shard(from.cid).lock();
         let Worker { pulls, consumers } = by_cid.entry(from.cid).or_default();
         *pulls += 1;
         if let Some(pulled) = consumers.get_mut(&key) {
             pulled.used = *pulls;
         } else {
-            let (stream, consumer) =
-                (StreamName::parse(request.stream).ok()?, ConsumerName::parse(request.consumer).ok()?);
+            let (stream, consumer) = (StreamName::parse(stream).ok()?, ConsumerName::parse(consumer).ok()?);
             if consumers.len() >= CONSUMERS_MAX {
                 let oldest = *consumers.iter().min_by_key(|(_, pulled)| pulled.used)?.0;
                 consumers.remove(&oldest);
@@ -82,14 +88,28 @@ impl Workers {
 }
 
 impl Pulls {
+    /// Whether a request's connection is known to have closed.
+    pub(super) fn has_closed(&self, pull: &Pull) -> bool {
+        pull.worker().is_some_and(|worker| !self.workers.is_connected(worker))
+    }
+
+    /// Whether a request without a subscriber is unwanted, because the connection that sent it is still open.
+    pub(super) fn is_cancelled(&self, pull: &Pull) -> bool {
+        !pull.is_resumed && pull.worker().is_some_and(|worker| self.workers.is_connected(worker))
+    }
+
     /// Reports a closed connection to the leaders of the consumers that it has pulled from. It follows that connection's acks.
+    /// Its waiting requests are taken back.
     #[doc(hidden)]
-    pub fn on_disconnect(&self, cid: u64) {
+    pub fn on_disconnect(self: &Arc<Self>, cid: u64) {
         let Some(closed) = self.workers.shard(cid).lock().remove(&cid) else { return };
         let worker = self.workers.offset + cid;
         for Pulled { account, stream, consumer, .. } in closed.consumers.values() {
             if let Some(group) = self.directory.group(account, stream.as_str()) {
                 self.report_disconnect(account, group, consumer, worker);
+                if self.whole.lock().has_any(group) {
+                    self.review(group);
+                }
             } else if let Some(partitions) = self.directory.partitions(account, stream.as_str()) {
                 partitions
                     .groups
