@@ -106,6 +106,7 @@ impl Node {
     }
 
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
+    /// Those that pull from consumers stay until [`stop`](Self::stop), which waits for their acks.
     pub async fn lame_duck(&self) {
         self.0.lame_duck().await;
     }

@@ -27,6 +27,7 @@ class Servers:
             top = (
                 f"{API_CROSSES_LINKS}, server_tags: [{node.name}], leafnodes {{ listen: '127.0.0.1:{port}' }}"
             )
+            top += ", lame_duck_grace_period: '100ms'"
             node.configure(self.nodes, top=top, levee="balance_leaders: false, failure_timeout: '10s'")
             node.start()
         for node in self.nodes:
@@ -370,3 +371,24 @@ async def test_a_client_that_unsubscribes_cancels_its_pull(servers):
 
     with pytest.raises(TimeoutError):
         await again.next_msg(0.5)
+
+
+async def test_lame_duck_mode_closes_a_worker_last_and_keeps_its_acks_and_its_pull(servers):
+    own = servers.nodes[1]
+    await servers.create()
+    worker, *others = [await servers.connect(own) for _ in range(6)]
+    inbox = await pull(worker, batch=9)
+    await servers.store("before")
+    job = await inbox.next_msg(TIMEOUT)
+
+    async def has_begun():
+        return any(client.is_closed for client in others)
+
+    stopped = asyncio.create_task(asyncio.to_thread(own.kill, signal.SIGUSR2))
+    await until(has_begun)
+    await job.ack()
+    await stopped
+
+    await servers.shows("num_ack_pending", 0)
+    await servers.store("after")
+    assert await receive(await servers.client.subscribe(inbox.subject)) == "after"

@@ -308,6 +308,10 @@ impl Services for Proxy {
         self.leaves.announce(&self.directory, account);
     }
 
+    fn is_worker(&self, cid: u64) -> bool {
+        self.pulls.is_worker(cid)
+    }
+
     fn on_disconnect(&self, cid: u64) {
         self.pulls.on_disconnect(cid);
     }

@@ -111,6 +111,10 @@ impl Services for StreamServices {
         self.leaves.announce(self.jetstream.server.directory(), account);
     }
 
+    fn is_worker(&self, cid: u64) -> bool {
+        self.jetstream.host.pulls().is_worker(cid)
+    }
+
     fn on_disconnect(&self, cid: u64) {
         self.jetstream.host.pulls().on_disconnect(cid);
     }

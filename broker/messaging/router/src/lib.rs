@@ -188,6 +188,13 @@ impl Router {
         self.find_account(account).is_some_and(|table| table.has_literal_interest(subject))
     }
 
+    /// Whether a session has pulled from a consumer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_worker(&self, cid: u64) -> bool {
+        self.services.is_worker(cid)
+    }
+
     /// Tells the services that a [session](ClientInfo::is_session) has ended.
     #[doc(hidden)]
     pub fn on_disconnect(&self, cid: u64) {

@@ -42,6 +42,12 @@ pub trait Services: Any + Send + Sync {
     /// A [session](crate::ClientInfo::is_session) has ended, and has no subscriptions left.
     #[doc(hidden)]
     fn on_disconnect(&self, _cid: u64) {}
+
+    /// Whether a session has pulled from a consumer.
+    #[doc(hidden)]
+    fn is_worker(&self, _cid: u64) -> bool {
+        false
+    }
 }
 
 /// The sinks of a publish.
@@ -132,6 +138,10 @@ impl ServiceRegistry {
 
     pub(super) fn on_disconnect(&self, cid: u64) {
         self.entries().for_each(|entry| entry.services.on_disconnect(cid));
+    }
+
+    pub(super) fn is_worker(&self, cid: u64) -> bool {
+        self.entries().any(|entry| entry.services.is_worker(cid))
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

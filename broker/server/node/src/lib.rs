@@ -123,6 +123,7 @@ impl Node {
     }
 
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
+    /// Those that pull from consumers stay until [`stop`](Self::stop), which waits for their acks.
     pub fn lame_duck(&self) -> BoxFuture<'_, ()> {
         // Boxed for the reason given at `start`.
         Box::pin(self.drain_clients())

@@ -407,7 +407,7 @@ impl Sessions {
     }
 
     /// Announces lame duck mode, waits for `grace`, then closes the clients one by one over `spread`. Stop
-    /// accepting clients before calling this.
+    /// accepting clients before calling this. Workers are left to the node's stop, which waits for their acks.
     pub async fn lame_duck(&self, grace: Duration, spread: Duration) {
         self.lame_duck.store(true, Ordering::Relaxed);
         {
@@ -420,7 +420,9 @@ impl Sessions {
         }
         self.broadcast_info(|_| true);
         tokio::time::sleep(grace).await;
-        let handles = self.handles();
+        let (workers, mut handles): (Vec<_>, Vec<_>) =
+            self.handles().into_iter().partition(|handle| self.router().is_worker(handle.cid));
+        handles.extend(workers.into_iter().skip(LAST_WORKERS_MAX));
         let (mut rng, mut next) = (Rng::new(), clock::monotonic());
         let between =
             (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
@@ -773,6 +775,8 @@ const TOO_MANY: &str = "maximum connections exceeded";
 const FIRST_PING: Duration = Duration::from_secs(2);
 /// The round trip is measured again at least that often.
 const ROUND_TRIP_FRESH: Duration = Duration::from_secs(3600);
+/// The most workers that lame duck mode leaves to the stop, after which they all reconnect at once.
+const LAST_WORKERS_MAX: usize = 1024;
 /// In lame duck mode, two closes are at most that far apart.
 const CLOSE_SPACING_MAX: Duration = Duration::from_secs(1);
 

@@ -88,6 +88,12 @@ impl Workers {
 }
 
 impl Pulls {
+    /// Whether an open connection has pulled.
+    #[doc(hidden)]
+    pub fn is_worker(&self, cid: u64) -> bool {
+        self.workers.shard(cid).lock().contains_key(&cid)
+    }
+
     /// Whether a request's connection is known to have closed.
     pub(super) fn has_closed(&self, pull: &Pull) -> bool {
         pull.worker().is_some_and(|worker| !self.workers.is_connected(worker))
