@@ -13,6 +13,7 @@ from test_programs import api, make_leader
 
 SECOND = 10**9
 LONG = 3600 * SECOND
+GRACE = {"levee.disconnect_grace": "200ms"}
 API_CROSSES_LINKS = "default_js_domain { '$G': '' }"
 
 
@@ -392,3 +393,40 @@ async def test_lame_duck_mode_closes_a_worker_last_and_keeps_its_acks_and_its_pu
     await servers.shows("num_ack_pending", 0)
     await servers.store("after")
     assert await receive(await servers.client.subscribe(inbox.subject)) == "after"
+
+
+async def test_a_closed_worker_loses_its_jobs_and_its_pin_after_leader_moves(servers):
+    pinned = {"priority_groups": ["g"], "priority_policy": "pinned_client", "priority_timeout": LONG}
+    await servers.create(metadata=GRACE, **pinned)
+    worker = await servers.connect(servers.nodes[1])
+    inbox = await pull(worker, batch=9, group="g")
+    await servers.store("job", "job")
+    assert [await receive(inbox), await receive(inbox)] == ["job", "job"]
+    for node in servers.nodes:
+        await make_leader(node)
+
+    await worker.close()
+
+    standby = await pull(servers.client, batch=9, group="g")
+    assert [await receive(standby), await receive(standby)] == ["job", "job"]
+
+
+@pytest.mark.parametrize("metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"])
+async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(servers, metadata):
+    await servers.create(stream={"metadata": metadata}, metadata=GRACE)
+    first, second = [await servers.connect(node) for node in servers.nodes[1:]]
+    inbox = await pull(first, batch=2)
+    await servers.store("old")
+    job = await inbox.next_msg(TIMEOUT)
+    # The server notices the end of the first connection only after the worker has used the second.
+    await second.request(job.reply, b"+WPI", TIMEOUT)
+    await first.close()
+    await servers.forget(inbox)
+    await servers.store("new")
+    assert await receive(await second.subscribe(inbox.subject)) == "new"
+    assert await receive(await pull(servers.client, expires=SECOND)) == "408 Request Timeout"
+
+    await second.close()
+
+    other = await pull(servers.client, batch=2)
+    assert {await receive(other), await receive(other)} == {"old", "new"}

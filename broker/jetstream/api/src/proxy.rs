@@ -230,7 +230,11 @@ impl Proxy {
     fn forward_batch(&self, from: &ClientInfo, target: Target<'_>, batch: &Inbound) -> Option<NodeId> {
         let account = &from.account;
         match target {
-            Target::Ack { stream, .. } => self.forward_acks(account, stream, batch),
+            Target::Ack { stream, .. } => self.forward_acks(
+                account,
+                stream,
+                self.pulls.name_worker(from, batch).as_ref().unwrap_or(batch),
+            ),
             Target::Pull => {
                 batch.items.iter().fold(None, |last, item| self.forward_pull(from, batch, item).or(last))
             }

@@ -127,6 +127,7 @@ struct AckSink {
 
 impl Sink for AckSink {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        let batch = self.jetstream.host.pulls().name_worker(from, &batch).unwrap_or(batch);
         let passed_on = dispatch_acks(&self.jetstream.host, &from.account, &batch, Arrival::Client);
         self.jetstream.nodes.peers().wait_for_drain(passed_on)
     }

@@ -37,6 +37,8 @@ struct Pin {
     until: Timestamp,
     /// The reply subject of the request that got the pin, and so does not name it.
     inbox: Bytes,
+    /// Its connection, for `levee.disconnect_grace`.
+    worker: Option<u64>,
 }
 
 /// A pin on its way to the next leader.
@@ -182,6 +184,7 @@ impl Priority {
             since: now,
             until: now.plus(self.timeout),
             inbox: Bytes::new(),
+            worker: None,
         });
         Some(Advisory::Pinned { group, id })
     }
@@ -203,8 +206,33 @@ impl Priority {
         }
     }
 
+    /// Whether a request is the pinned client's.
+    pub(crate) fn is_pinned(&self, rank: &RequestRank) -> bool {
+        self.pin.as_ref().zip(rank.conditions.as_ref()).is_some_and(|(pin, terms)| terms.pin_id == pin.id)
+    }
+
+    pub(crate) fn pinned_worker(&self) -> Option<u64> {
+        self.pin.as_ref()?.worker
+    }
+
+    /// Names the pinned client's connection. A client that is back on another one gets the whole timeout again.
+    pub(crate) fn set_pinned_worker(&mut self, worker: u64, now: Timestamp) {
+        if let Some(pin) = &mut self.pin
+            && pin.worker.replace(worker).is_some_and(|earlier| earlier != worker)
+        {
+            pin.until = now.plus(self.timeout);
+        }
+    }
+
+    /// Ends a worker's pin at `until` at the latest.
+    pub(crate) fn shorten_pin(&mut self, worker: u64, until: Timestamp) {
+        if let Some(pin) = self.pin.as_mut().filter(|pin| pin.worker == Some(worker)) {
+            pin.until = pin.until.min(until);
+        }
+    }
+
     pub(crate) fn carried_pin(&self, now: Timestamp) -> Option<CarriedPin> {
-        let Pin { group, id, since, until, inbox } = self.pin.as_ref()?;
+        let Pin { group, id, since, until, inbox, .. } = self.pin.as_ref()?;
         let (group, id, inbox) = (group.clone(), id.clone(), inbox.clone());
         Some(CarriedPin { group, id, since: *since, left: until.since(now), inbox })
     }
@@ -213,7 +241,7 @@ impl Priority {
     pub(crate) fn inherit_pin(&mut self, pin: CarriedPin, now: Timestamp) {
         let CarriedPin { group, id, since, left, inbox } = pin;
         if self.policy == PriorityPolicy::PinnedClient && self.groups.contains(&group) {
-            self.pin = Some(Pin { group, id, since, until: now.plus(left), inbox });
+            self.pin = Some(Pin { group, id, since, until: now.plus(left), inbox, worker: None });
         }
     }
 

@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::consumer::driver::{Built, Driver, Ended, Request, RequestKind, StartReason};
 use crate::consumer::host::{Host, StreamReplica};
 use crate::consumer::listeners::Listeners;
-use crate::consumer::pins::{ConsumerPin, InheritedPins};
+use crate::consumer::pins::{ConsumerPin, HELD_MAX, InheritedPins};
 use crate::consumer::progress::{self, Collector};
 use crate::consumer::removals::Removals;
 use crate::consumer::startup_buffer::StartupBuffer;
@@ -51,7 +51,7 @@ pub struct Consumers<H: Host> {
     is_stopping: AtomicBool,
     /// The previous leader's pins, if it has sent any.
     pub(super) inherited_pins: OnceLock<InheritedPins>,
-    /// Whether a transfer has to look for pins.
+    /// Whether a transfer has to look for pins and workers.
     pub(super) may_have_pins: AtomicBool,
     /// Drivers to notify of stored messages and, if they have no task, of removals.
     pub(super) listeners: Listeners<Arc<Driver<H>>>,
@@ -256,15 +256,15 @@ impl<H: Host> Consumers<H> {
         }
     }
 
-    /// During a handover: the pinned clients.
+    /// During a handover: the pinned clients and the workers.
     pub(crate) async fn pins(&self) -> Vec<ConsumerPin> {
-        let mut pins = Vec::new();
+        let (mut pins, mut capacity) = (Vec::new(), HELD_MAX);
         if !self.may_have_pins.load(Ordering::SeqCst) {
             return pins;
         }
         let mut drivers: Vec<_> = run_blocking(|| self.drivers.read().values().cloned().collect());
         loop {
-            drivers.retain(|driver| !driver.try_add_pin(&mut pins));
+            drivers.retain(|driver| !driver.try_add_pin(&mut pins, &mut capacity));
             if drivers.is_empty() {
                 return pins;
             }

@@ -577,12 +577,14 @@ impl<H: Host> Driver<H> {
             let interest = interest(&self.cx, &dispatch);
             dispatch.check_interest(&interest, now);
         }
+        if (dispatch.wants_pin_id() || dispatch.tracks_workers())
+            && let Some(consumers) = self.consumers.upgrade()
+        {
+            consumers.may_have_pins.store(true, Ordering::SeqCst);
+        }
         if dispatch.wants_pin_id() {
             // One id suffices: no client is pinned and released within one turn.
             dispatch.supply_pin_id(nuid::generate(PIN_ID_CHARS));
-            if let Some(consumers) = self.consumers.upgrade() {
-                consumers.may_have_pins.store(true, Ordering::SeqCst);
-            }
         }
         for request in &inbox.requests {
             let batch = &request.batch;

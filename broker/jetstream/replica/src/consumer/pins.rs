@@ -1,4 +1,5 @@
-//! Carries the pinned clients of a stream's consumers through a planned leader change.
+//! Carries the pinned clients of a stream's consumers through a planned leader change, and for `levee.disconnect_grace` which
+//! worker has each message.
 //!
 //! The leader sends them to its possible successors once deliveries are suspended. They are valid for the next term only,
 //! because a leader in between may have pinned other clients.
@@ -15,7 +16,7 @@ use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{ConsumerName, GroupId, NodeId};
+use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_runtime::clock;
 use parking_lot::Mutex;
@@ -26,6 +27,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 /// Older pins are those of a transfer that has failed.
 const AGE_MAX: Duration = Duration::from_secs(30);
 const PINS_PER_CALL: usize = 256;
+/// The most messages of one stream whose workers are carried, which keeps a call below a megabyte.
+pub(super) const HELD_MAX: usize = 1 << 15;
 
 /// The pins that this node has received, by stream and by the term of their sender.
 #[derive(Default)]
@@ -66,14 +69,15 @@ impl InheritedPins {
         self.0.is_empty()
     }
 
-    /// Gives a new dispatcher its pin, unless the consumer was created again or reset since.
+    /// Gives a new dispatcher its pin and its workers, unless the consumer was created again or reset since.
     pub(crate) fn apply(&self, consumer: &ConsumerName, dispatch: &mut Dispatch, now: Timestamp) {
         if let Some(pin) =
             self.0.get(consumer.as_str()).filter(|pin| pin.incarnation == dispatch.incarnation())
         {
-            let ConsumerPin { group, id, since, left, inbox, .. } = pin.clone();
+            let ConsumerPin { group, id, since, left, inbox, worker, held, .. } = pin.clone();
             let (since, left, inbox) = (Timestamp(since), Nanos(left), Bytes::from(inbox));
             dispatch.inherit_pin(CarriedPin { group, id, since, left, inbox }, now);
+            dispatch.inherit_workers(worker, held.iter().map(|it| (Seq(it.seq), it.attempt, it.worker)), now);
         }
     }
 }
@@ -108,7 +112,7 @@ struct Pins {
     pins: Vec<ConsumerPin>,
 }
 
-/// A [`CarriedPin`] and its consumer.
+/// A [`CarriedPin`] and its consumer. Without a pin, the group is empty, and so none of the consumer's. Level 5 ignores the workers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ConsumerPin {
     #[prost(string, tag = "1")]
@@ -125,13 +129,41 @@ pub(crate) struct ConsumerPin {
     left: i64,
     #[prost(bytes = "vec", tag = "7")]
     inbox: Vec<u8>,
+    #[prost(fixed64, optional, tag = "8")]
+    worker: Option<u64>,
+    #[prost(message, repeated, tag = "9")]
+    held: Vec<HeldMessage>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HeldMessage {
+    #[prost(uint64, tag = "1")]
+    seq: u64,
+    #[prost(uint32, tag = "2")]
+    attempt: u32,
+    #[prost(fixed64, tag = "3")]
+    worker: u64,
 }
 
 impl ConsumerPin {
-    /// The pin of a consumer, if it has one.
-    pub(super) fn of(consumer: &ConsumerName, dispatch: &Dispatch, now: Timestamp) -> Option<Self> {
-        let CarriedPin { group, id, since, left, inbox } = dispatch.carried_pin(now)?;
+    /// The pin and the workers of a consumer, if it has any. Their messages count against `capacity`.
+    pub(super) fn of(
+        consumer: &ConsumerName,
+        dispatch: &Dispatch,
+        capacity: &mut usize,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let (worker, held) = dispatch.carried_workers();
+        let held: Vec<_> = held
+            .take(*capacity)
+            .map(|(seq, attempt, worker)| HeldMessage { seq: seq.0, attempt, worker })
+            .collect();
+        *capacity -= held.len();
         let (consumer, incarnation) = (consumer.to_string(), dispatch.incarnation());
-        Some(Self { consumer, incarnation, group, id, since: since.0, left: left.0, inbox: inbox.to_vec() })
+        let workers = Self { consumer, incarnation, worker, held, ..Self::default() };
+        let Some(CarriedPin { group, id, since, left, inbox }) = dispatch.carried_pin(now) else {
+            return (!workers.held.is_empty()).then_some(workers);
+        };
+        Some(Self { group, id, since: since.0, left: left.0, inbox: inbox.to_vec(), ..workers })
     }
 }

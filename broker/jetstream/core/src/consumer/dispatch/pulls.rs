@@ -41,6 +41,11 @@ impl Dispatch {
                 if tracking.is_some_and(|tracking| tracking.served.messages > 0) {
                     self.priority.resume(&mut rank, &reply);
                 }
+                if self.priority.is_pinned(&rank)
+                    && let Some(worker) = self.workers.of_request(ticket)
+                {
+                    self.priority.set_pinned_worker(worker, now);
+                }
                 self.enqueue(Waiter::new(request, rank, reply, now).tracked(tracking, now), tracking, now)
             }
             Err(refusal) => vec![refusal.of(ticket)],

@@ -82,3 +82,18 @@ fn a_stream_below_level_5_refuses_the_options() {
 
     assert!(matches!(&reply, Reply::Rejected(error) if error.err_code == 60010), "{reply:?}");
 }
+
+#[test]
+fn a_delivery_that_follows_the_disconnect_waits_only_for_the_grace_period() {
+    let mut world = World::with_options(explicit(), &[("levee.disconnect_grace", "1s")]);
+    let ticket = Ticket { owner: NodeId(1), id: 1, scope: PullScope::Whole };
+    let (request, inbox) = (PullRequest { batch: 6, ..PullRequest::default() }, Bytes::from_static(b"mine"));
+    world.dispatch().set_worker(ticket, 1);
+    world.dispatch().on_tracked_pull(&request, inbox, Some(Tracking::new(ticket)), START);
+
+    world.dispatch().on_disconnect(1, START);
+    world.run();
+
+    assert_eq!(world.next(9), [""; 0]);
+    assert_eq!(world.pass(SECOND).len(), 6);
+}

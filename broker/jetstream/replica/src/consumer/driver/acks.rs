@@ -8,7 +8,7 @@ use levee_router::{Inbound, MessageRef, RouteBatch, no_responders};
 
 use super::Driver;
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
-use crate::consumer::pulls::parse_disconnect;
+use crate::consumer::pulls::{parse_disconnect, parse_worker};
 
 impl<H: Host> Driver<H> {
     /// Adds to `confirmations` the reply subjects that must wait for the commit.
@@ -39,6 +39,11 @@ impl<H: Host> Driver<H> {
             let outcome = if is_of_lost_message {
                 AckOutcome::of_stray(kind)
             } else {
+                if matches!(kind, AckKind::InProgress)
+                    && let Some(worker) = parse_worker(batch.header(item))
+                {
+                    dispatch.on_worker_progress(&ack, worker, now);
+                }
                 dispatch.on_ack(&ack, kind, reply, now)
             };
             advisories.extend(outcome.advisories);

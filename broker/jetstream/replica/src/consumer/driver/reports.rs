@@ -33,10 +33,10 @@ impl<H: Host> Driver<H> {
         }
     }
 
-    /// During a handover: adds the consumer's pin, if it has one. Returns false instead of waiting.
-    pub(in crate::consumer) fn try_add_pin(&self, pins: &mut Vec<ConsumerPin>) -> bool {
+    /// During a handover: adds the consumer's pin and workers, if it has any. Returns false instead of waiting.
+    pub(in crate::consumer) fn try_add_pin(&self, pins: &mut Vec<ConsumerPin>, capacity: &mut usize) -> bool {
         let Some(dispatch) = self.dispatch.try_lock() else { return false };
-        pins.extend(ConsumerPin::of(&self.name, &dispatch, self.cx.clock.now()));
+        pins.extend(ConsumerPin::of(&self.name, &dispatch, capacity, self.cx.clock.now()));
         true
     }
 

@@ -1,24 +1,24 @@
 //! Hot path: tells consumers when a connection that has pulled from them closes. A pull costs one lookup, under a lock that few
 //! connections share.
 //!
-//! A worker is a connection's number, offset at random so that it is unique among servers and their restarts. A pull carries it in
-//! place of a header, which earlier releases ignore. The owner does not know a consumer's options, so it reports to all of them.
+//! A worker is a connection's number, offset at random so that it is unique among servers and their restarts. A pull or a
+//! progress ack carries it in place of a header, which earlier releases ignore.
+//! The owner does not know a consumer's options, so it reports to all of them.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use levee_cluster::kinds::Forward;
+use levee_protocol::api::AckKind;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, StreamName};
-use levee_router::{ClientInfo, Inbound, MessageRef};
+use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, MessageRef};
 use parking_lot::Mutex;
 
 use super::Pulls;
 use super::kept::Pull;
-use crate::consumer::driver::{Request, RequestKind};
-use crate::stream::forward;
+use crate::consumer::subjects::addressee;
 
 /// Ends the subject of a report. No client can publish to a subject with a space.
 const CLOSED: &str = ".worker closed";
@@ -126,22 +126,44 @@ impl Pulls {
         }
     }
 
-    /// The report travels as a flow control response, which keeps it in order with acks. It is not retried, because the next leader
-    /// does not know the worker.
-    fn report_disconnect(&self, account: &AccountName, group: GroupId, consumer: &ConsumerName, worker: u64) {
-        let Some((leader, stream)) = self.leader(group).zip(self.directory.name(group)) else { return };
+    /// A copy of a client's acks in which the progress acks name their worker, if there are any.
+    #[doc(hidden)]
+    pub fn name_worker(&self, from: &ClientInfo, acks: &Inbound) -> Option<Inbound> {
+        let is_progress =
+            |item: &InboundItem| matches!(AckKind::parse(acks.payload(item)), AckKind::InProgress);
+        if !acks.items.iter().any(is_progress) {
+            return None;
+        }
+        let (mut chunk, mut items) = (Vec::new(), Vec::new());
+        for item in &acks.items {
+            let (subject, reply, payload) = (acks.subject(item), acks.reply(item), acks.payload(item));
+            let worker = is_progress(item).then(|| {
+                worker_header(addressee(subject).and_then(|names| self.workers.record(from, names)))
+            });
+            let header = worker.as_ref().map_or_else(|| acks.header(item), |worker| &worker[..]);
+            items.push(InboundItem::append(&mut chunk, MessageRef { subject, reply, header, payload }));
+        }
+        Some(Inbound { chunk: chunk.into(), items })
+    }
+
+    /// The report travels as a flow control response, so it stays in order with acks, and waits for the next leader as they do.
+    fn report_disconnect(
+        self: &Arc<Self>,
+        account: &AccountName,
+        group: GroupId,
+        consumer: &ConsumerName,
+        worker: u64,
+    ) {
+        let Some(stream) = self.directory.name(group) else { return };
         let (subject, header) = (format!("$JS.FC.{stream}.{consumer}{CLOSED}"), worker_header(Some(worker)));
         let report = Inbound::one(MessageRef {
             subject: subject.as_bytes(),
             header: &header,
             ..MessageRef::default()
         });
-        if let Some(led) = self.host.upgrade().and_then(|host| host.local_leader(group)) {
-            if let Some(driver) = led.leader.consumers.driver(consumer) {
-                let _ = driver.take(Request::new(RequestKind::Ack, report));
-            }
-        } else if self.peers.connection(leader.node).is_some_and(|it| it.level >= FeatureLevel::V5) {
-            let _ = self.peers.forward(leader.node, Forward::Ack, forward::encode(account, group, &report));
+        let connection = self.directory.leader(group).and_then(|leader| self.peers.connection(leader));
+        if connection.is_none_or(|it| it.level >= FeatureLevel::V5) {
+            self.route_acks(account, group, &report, Arrival::Client);
         }
     }
 }
@@ -155,7 +177,7 @@ pub(super) fn worker_header(worker: Option<u64>) -> [u8; 8] {
     worker.unwrap_or(0).to_le_bytes()
 }
 
-/// The worker in the header of a pull.
+/// The worker in the header of a pull or a progress ack.
 pub(in crate::consumer) fn parse_worker(header: &[u8]) -> Option<u64> {
     header.try_into().ok().map(u64::from_le_bytes).filter(|worker| *worker != 0)
 }
