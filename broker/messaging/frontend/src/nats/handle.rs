@@ -15,10 +15,15 @@ use levee_router::outbound::{Outbound, TrafficCount};
 use levee_router::{ClientInfo, ConnectionKind, Subscriber};
 use levee_runtime::clock;
 use levee_runtime::net::certificate::Certificate;
+use tokio::time::Instant;
 
 use crate::admission;
 use crate::nats::listener_config::WebSocketInfo;
 use crate::nats::reload_signal::ReloadSignal;
+
+/// A client that has sent nothing for this long is taken to expect no reply.
+const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The part of a session that the registry, the keep-alive task and monitoring share with its task.
 pub struct SessionHandle {
@@ -183,6 +188,19 @@ impl SessionHandle {
 
     pub(crate) fn count_stall(&self) {
         self.stalls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Waits until an active client gets its next message. Just after a reply, a close is least likely to make a request time out.
+    pub(super) async fn wait_for_reply(&self, deadline: Instant) {
+        let delivered = self.outbound.tally().msgs;
+        let may_expect_reply = || {
+            let sent_at = self.liveness.last_received.load(Ordering::Relaxed);
+            self.outbound.tally().msgs == delivered
+                && Duration::from_nanos(clock::ticks().saturating_sub(sent_at)) < REPLY_TIME_MAX
+        };
+        while self.received().msgs > 0 && may_expect_reply() && clock::monotonic() < deadline {
+            tokio::time::sleep(REPLY_POLL_INTERVAL).await;
+        }
     }
 
     /// Messages published by the client.

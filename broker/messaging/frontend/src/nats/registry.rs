@@ -427,6 +427,7 @@ impl Sessions {
         let between =
             (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
         for handle in handles {
+            handle.wait_for_reply(next + between / 2).await;
             handle.outbound.end(CloseReason::ServerShutdown, &[]);
             // Between half of the interval and all of it, so that clients do not reconnect in step.
             next += between / 2 + (between / 2).mul_f64(rng.below(1000) as f64 / 1000.0);
@@ -881,6 +882,26 @@ mod tests {
 
         assert!(clock::monotonic() - began <= spread);
         assert!(server.sessions.handles().iter().all(|handle| handle.outbound.ended().is_some()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lame_duck_closes_a_client_after_the_reply_to_its_request() {
+        let (server, one) = (Server::start(), TrafficCount { msgs: 1, bytes: 1 });
+        let outbound = Arc::new(Outbound::without_socket(1 << 20));
+        let handle = SessionHandle::new(1, Arc::clone(&outbound), server.address, Timestamp(1));
+        handle.count_received(one);
+        handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
+        server.sessions.alive.write().insert(1, handle);
+        let reply = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert_eq!(outbound.ended(), None);
+
+            outbound.push(&mut b"reply".to_vec(), one, Delivery::Task);
+
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            assert_eq!(outbound.ended(), Some(CloseReason::ServerShutdown));
+        };
+        tokio::join!(server.sessions.lame_duck(Duration::ZERO, Duration::from_secs(30)), reply);
     }
 
     #[tokio::test]
