@@ -1,24 +1,24 @@
-"""compare.py RELEASED CURRENT ACCEPTED: compares two directories of rustdoc's JSON. README.md explains the findings.
+"""compare.py RELEASED CURRENT ACCEPTED: compares a summary with a directory of rustdoc's JSON. README.md explains the findings.
 
 Definitions may move and change their names. So those behind the same public path are paired first, and then those at the
 same place of a signature. Two signatures are equal if they name paired types.
 """
 
 import gc
-import re
 import sys
 from collections import deque
 from pathlib import Path
 
+from released import Released
+from signature import REFERENCE, short_name
 from surface import Declaration, Surface
 
-REFERENCE = re.compile(r"`([^`]*)`")
 # Any other finding breaks a program for certain.
 ACCEPTABLE = ("added ", "open ", "changed ")
 
 
 def brief(signature: str) -> str:
-    return REFERENCE.sub(lambda found: found[1].split("::")[-1], signature)
+    return REFERENCE.sub(lambda found: short_name(found[1]), signature)
 
 
 def shortest_first(paths: dict[str, str]) -> list[str]:
@@ -26,7 +26,7 @@ def shortest_first(paths: dict[str, str]) -> list[str]:
 
 
 class Comparison:
-    def __init__(self, old: Surface, new: Surface) -> None:
+    def __init__(self, old: Released, new: Surface) -> None:
         self.old, self.new = old, new
         self.findings: set[str] = set()
         # The current key of each released one.
@@ -36,7 +36,7 @@ class Comparison:
         self.compare_paths()
         while self.queue:
             path, before, after = self.queue.popleft()
-            self.compare(path, old.declaration(before), new.declaration(after))
+            self.compare(path, old.declarations[before], new.declaration(after))
         self.compare_implementations()
         self.find_new_paths()
 
@@ -63,8 +63,7 @@ class Comparison:
         # A type without a promised path can only have moved if it is gone from its place.
         if before not in self.pairs and before != after and before in self.new.definitions:
             return False
-        item = self.old.definitions.get(before)
-        return bool(item and item.is_hidden) or self.pair(before.split()[1], before, after)
+        return self.old.declarations[before].is_hidden or self.pair(before.split()[1], before, after)
 
     def compare(self, path: str, old: Declaration, new: Declaration) -> None:
         before, after = REFERENCE.split(old.signature), REFERENCE.split(new.signature)
@@ -91,7 +90,7 @@ class Comparison:
 
     def compare_implementations(self) -> None:
         current = set(self.new.implementations())
-        for text in self.old.implementations():
+        for text in self.old.implementations:
             is_promised = all(key in self.pairs for key in REFERENCE.findall(text) if self.old.is_ours(key))
             expected = REFERENCE.sub(lambda found: f"`{self.pairs.get(found[1], found[1])}`", text)
             if is_promised and expected not in current:
@@ -119,7 +118,7 @@ def problems(findings: set[str], accepted: str) -> list[str]:
 def main(released: Path, current: Path, accepted: Path) -> None:
     # The collector would scan hundreds of megabytes of parsed JSON again and again.
     gc.disable()
-    comparison = Comparison(Surface(released), Surface(current))
+    comparison = Comparison(Released(released.read_text()), Surface(current))
     print(f"compared {len(comparison.old.paths)} released paths and {len(comparison.pairs)} definitions")
     if found := problems(comparison.findings, accepted.read_text()):
         print(*found, sep="\n", flush=True)

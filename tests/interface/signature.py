@@ -1,11 +1,20 @@
 """Writes the types of rustdoc's JSON as text, without what a caller cannot notice: aliases, `Self`, the names of
 parameters, and the order and place of bounds."""
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
 Json = Any
+
+REFERENCE = re.compile(r"`([^`]*)`")
+# Names that several modules of the standard library define.
+AMBIGUOUS = re.compile(r"Builder|Cursor|Drain|Entry|Error|(Into)?Iter(Mut)?|Ordering|Range\w*|Result|Write")
+
+
+def short_name(key: str) -> str:
+    return key.split("::")[-1]
 
 
 def tagged(value: Json) -> tuple[str, Json]:
@@ -31,7 +40,12 @@ class Crate:
     def key(self, number: int) -> str:
         """The kind of an item and the path of its definition. Unlike its number, that is the same in every crate."""
         summary = self.document["paths"][str(number)]
-        return f"{summary['kind']} {'::'.join(summary['path'])}"
+        path = summary["path"]
+        if path[0] in ("alloc", "core", "std"):
+            # Toolchains move these between crates and private modules, and turn structs into aliases.
+            module = f"{path[1]}::" if AMBIGUOUS.fullmatch(path[-1]) and path[1] != "result" else ""
+            return f"item std::{module}{path[-1]}"
+        return f"{summary['kind']} {'::'.join(path)}"
 
 
 class Item:

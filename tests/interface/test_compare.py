@@ -65,6 +65,10 @@ FAULTS: Cases = {
         ("{{|pub}} enum R {}", "added outer::R", "open outer::R"),
         ("#[non_exhaustive] {{|pub}} enum S {}", "added outer::S"),
         ("#[non_exhaustive] pub enum T { {{|A}} }", "added outer::T::A"),
+        (
+            "pub fn fail(_: std::{{io|fmt}}::Error) {}",
+            "changed outer::fail(): fn(`item std::io::Error`) => fn(`item std::fmt::Error`)",
+        ),
         ("pub fn aliased(_: crate::Id) {}", "changed outer::aliased(): fn(u8) => fn(i8)"),
         ("pub fn reach(_: crate::Reached) {}", "removed inner::Reached::get()"),
     ],
@@ -92,6 +96,8 @@ HARMLESS: Cases = {
         ("{{|#[derive(Debug)]}} pub struct B { a: u8, {{|b: u8, #[doc(hidden)] pub c: u8}} }",),
         ("pub trait C { fn a(&self) {{;|{} #[doc(hidden)] fn b(&self) {} }} }",),
         ("{{|#[doc(hidden)] pub mod hidden { pub struct D; } #[doc(hidden)] pub use hidden::D;}}",),
+        ("pub enum E { #[doc(hidden)] A({{u8|i8}}) } pub use std::time::Duration;",),
+        ("#[doc(hidden)] pub struct F({{|pub u8}}); pub fn opaque(_: F) {}",),
         ("#[doc(hidden)] pub fn internal({{|_: u8}}) {}",),
     ],
     "whole": [("{{pub fn f() {} |mod private { pub fn f() {} } pub use private::*;}}",)],
@@ -124,8 +130,10 @@ class Compare(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             document(Path(directory, "old"), CHANGE.sub(r"\1", source))
             document(Path(directory, "new"), CHANGE.sub(r"\2", source))
+            command = [sys.executable, "-B", str(HERE / "released.py"), "old/doc"]
+            Path(directory, "old.txt").write_bytes(subprocess.check_output(command, cwd=directory))
 
-            command = [sys.executable, "-B", str(HERE / "compare.py"), "old/doc", "new/doc", "/dev/null"]
+            command = [sys.executable, "-B", str(HERE / "compare.py"), "old.txt", "new/doc", "/dev/null"]
             result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
 
         self.assertEqual(result.stdout.splitlines()[1:], sorted(expected), result.stderr)
