@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use self::triggers::{Sink, Trigger};
+use crate::api::consumer_policy::DEFAULT_DEAD_LETTER;
 use crate::api::site::resources::MQTT_PREFIX;
 use crate::api::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::subject::{Transform, Trie};
@@ -104,7 +105,7 @@ impl Graph {
             for filter in republished(config) {
                 graph.add(&[config], &streams.capturing(&filter), EdgeKind::Republish);
             }
-            for subject in dead_letters {
+            for subject in dead_letters.iter().chain(config.metadata.get(DEFAULT_DEAD_LETTER)) {
                 graph.add(&[config], &streams.capturing(subject), EdgeKind::DeadLetter);
             }
             graph.add_origins(domain, config, &streams);

@@ -9,6 +9,7 @@ use levee_client::Client;
 use levee_events::json::convert;
 use levee_events::resource::Bus;
 use levee_gateway::bus_streams;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{ApiError, StreamConfig, call};
@@ -141,7 +142,7 @@ async fn consumers(client: &Client, stream: &str) -> anyhow::Result<Map<String, 
     };
     let mut consumers = Map::new();
     for config in &listed {
-        let name = config["durable_name"].as_str().filter(|name| !name.starts_with("trigger:"));
+        let name = config["durable_name"].as_str().filter(|name| !name.starts_with(TRIGGER_PREFIX));
         // A mirror or a source makes its own consumer.
         let Some(name) = name.filter(|_| config["sourcing"] != true) else { continue };
         let consumer = Target::Consumer { stream: stream.to_owned(), name: name.to_owned() };

@@ -14,11 +14,15 @@ use crate::time::Nanos;
 pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
 pub(super) const DISCONNECT_GRACE: &str = "levee.disconnect_grace";
 pub(super) const KEY: &str = "levee.key";
+pub(super) const MAX_DELIVER: &str = "levee.max_deliver";
+pub(super) const NAK_DELAYS: &str = "levee.nak_delays";
 pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 pub(super) const NAK_USES_BACKOFF: &str = "levee.nak_uses_backoff";
 
 /// The highest token position that a key may use.
 const TOKEN_MAX: usize = 255;
+/// The most delays in a list.
+const NAK_DELAYS_MAX: usize = 64;
 
 /// The extensions that a consumer uses.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -58,6 +62,15 @@ impl ConsumerConfig {
                     Some(source) => extensions.key = Some(source),
                     None => return refuse(key, value, "it has to be token:N, N from 1, or header:Name"),
                 },
+                MAX_DELIVER if self.delivery_limit().is_some() => {}
+                MAX_DELIVER => return refuse(key, value, "it has to be a number from 1, or -1 for no limit"),
+                NAK_DELAYS if self.nak_delays().is_some() => {}
+                NAK_DELAYS => {
+                    let why = format!(
+                        "it has to be 1 to {NAK_DELAYS_MAX} durations that are not negative, such as 1s,30s,5m"
+                    );
+                    return refuse(key, value, &why);
+                }
                 NAK_DELAY_FREES_SLOT => match value.as_str() {
                     "true" => extensions.nak_delay_frees_slot = true,
                     "false" => {}
@@ -91,6 +104,20 @@ impl ConsumerConfig {
         parse_duration(self.metadata.get(DISCONNECT_GRACE)?).filter(|grace| *grace >= Nanos::ZERO)
     }
 
+    /// How long a nak without a delay waits, by attempt.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn nak_delays(&self) -> Option<Vec<Nanos>> {
+        let items = self.metadata.get(NAK_DELAYS)?.splitn(NAK_DELAYS_MAX, ',');
+        items.map(|item| parse_duration(item.trim()).filter(|delay| *delay >= Nanos::ZERO)).collect()
+    }
+
+    /// The option that overrides the field `max_deliver`.
+    pub(super) fn delivery_limit(&self) -> Option<i64> {
+        let limit: i32 = self.metadata.get(MAX_DELIVER)?.parse().ok()?;
+        (limit > 0 || limit == -1).then_some(i64::from(limit))
+    }
+
     /// Validates the extensions against the rest of the configuration and the stream's.
     pub(super) fn check_extensions(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let extensions = self.extensions()?;
@@ -98,6 +125,8 @@ impl ConsumerConfig {
             (DEAD_LETTER, extensions.dead_letter.is_some()),
             (KEY, extensions.key.is_some()),
             (NAK_DELAY_FREES_SLOT, extensions.nak_delay_frees_slot),
+            (MAX_DELIVER, self.delivery_limit().is_some()),
+            (NAK_DELAYS, self.nak_delays().is_some()),
             (NAK_USES_BACKOFF, self.nak_uses_backoff()),
             (DISCONNECT_GRACE, self.disconnect_grace().is_some()),
         ];
@@ -123,7 +152,7 @@ impl ConsumerConfig {
     }
 
     /// Whether a message that is published to this subject comes to this consumer.
-    fn takes(&self, stream: &StreamConfig, literal: &str) -> bool {
+    pub(super) fn takes(&self, stream: &StreamConfig, literal: &str) -> bool {
         let matches = |filter: &str| subject::matches(filter.as_bytes(), literal.as_bytes());
         let is_captured = stream.subjects.iter().any(|captured| matches(captured));
         is_captured && (self.filters().next().is_none() || self.filters().any(matches))

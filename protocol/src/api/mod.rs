@@ -17,6 +17,7 @@
 //! | [`stream_source`] | what a mirrored or sourced stream is called, and which messages are meant |
 //! | [`consumer_config`], [`consumer_check`] | a consumer's configuration; its defaults and rules |
 //! | [`consumer_extension`] | what Levee's consumers can do beyond NATS's, asked for in metadata |
+//! | `consumer_policy` | the options in effect for a consumer: its own, and its stream's defaults |
 //! | [`consumer_span`] | consumers that span the partitions of a stream |
 //! | [`stream_info`], [`consumer_info`], [`account_info`] | what info calls answer |
 //! | [`stream_request`], [`consumer_request`], [`message`] | bodies of requests |
@@ -49,6 +50,8 @@ pub mod consumer_config;
 pub mod consumer_conflict;
 pub mod consumer_extension;
 pub mod consumer_info;
+#[doc(hidden)]
+pub mod consumer_policy;
 pub mod consumer_request;
 #[doc(hidden)]
 pub mod consumer_return;

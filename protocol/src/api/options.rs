@@ -6,7 +6,7 @@
 use crate::api::backup::RESTORING_KEY;
 use crate::api::consumer_extension::{self, DEAD_LETTER, NAK_DELAY_FREES_SLOT};
 use crate::api::site::{DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY};
-use crate::api::{compression, leader_tags, republish, tiering};
+use crate::api::{compression, consumer_policy, leader_tags, republish, tiering};
 use crate::feature_level::FeatureLevel;
 use crate::spelling;
 use crate::topic::{KEY_RULE_KEY, PARTITIONS_KEY};
@@ -21,6 +21,8 @@ pub const CLEANUP_POLICY_KEY: &str = "levee.kafka.cleanup.policy";
 pub const INTERNAL: [&str; 3] = [DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
 
 const KEY_RULE: Values = Values::Text("token:N or header:Name");
+const DELIVERIES: Values = Values::Text("a number, or -1 for no limit");
+const DELAYS: Values = Values::Text("durations, such as 1s,30s,5m");
 const KEEP: Definition = Definition {
     key: KEEP_KEY,
     label: "Keep options",
@@ -37,6 +39,46 @@ const OF_STREAMS: &[Definition] = &[
         values: Values::OneOf(&["zstd", "s2"]),
         meaning: "Compresses new messages on disk.",
         level: FeatureLevel::V3,
+        protects_data: false,
+    },
+    Definition {
+        key: consumer_policy::DEFAULT_DEAD_LETTER,
+        label: "Default dead-letter subject",
+        values: Values::Text("a subject"),
+        meaning: "The default dead_letter of its durable consumers.",
+        level: FeatureLevel::V6,
+        protects_data: true,
+    },
+    Definition {
+        key: "levee.consumer.disconnect_grace",
+        label: "Default grace after a disconnect",
+        values: Values::Text("a duration"),
+        meaning: "The default disconnect_grace of its durable consumers.",
+        level: FeatureLevel::V6,
+        protects_data: false,
+    },
+    Definition {
+        key: "levee.consumer.max_deliver",
+        label: "Default delivery limit",
+        values: DELIVERIES,
+        meaning: "The default max_deliver of its durable consumers.",
+        level: FeatureLevel::V6,
+        protects_data: false,
+    },
+    Definition {
+        key: "levee.consumer.nak_delay_frees_slot",
+        label: "Delayed naks free their slots by default",
+        values: Values::FLAG,
+        meaning: "The default nak_delay_frees_slot of its durable consumers.",
+        level: FeatureLevel::V6,
+        protects_data: false,
+    },
+    Definition {
+        key: "levee.consumer.nak_delays",
+        label: "Default delays after a nak",
+        values: DELAYS,
+        meaning: "The default nak_delays of its durable consumers.",
+        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -149,11 +191,27 @@ const OF_CONSUMERS: &[Definition] = &[
         protects_data: false,
     },
     Definition {
+        key: consumer_extension::MAX_DELIVER,
+        label: "Delivery limit",
+        values: DELIVERIES,
+        meaning: "The most deliveries of one message. It overrides the field of that name.",
+        level: FeatureLevel::V6,
+        protects_data: false,
+    },
+    Definition {
         key: NAK_DELAY_FREES_SLOT,
         label: "Delayed nak frees its slot",
         values: Values::FLAG,
         meaning: "A message does not count as pending while the delay of its nak lasts.",
         level: FeatureLevel::V1,
+        protects_data: false,
+    },
+    Definition {
+        key: consumer_extension::NAK_DELAYS,
+        label: "Delays after a nak",
+        values: DELAYS,
+        meaning: "How long a nak without a delay waits, by attempt. The last one repeats.",
+        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {

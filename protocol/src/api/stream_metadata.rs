@@ -2,6 +2,7 @@
 //!
 //! Only keys that a request adds are checked, and only before it is proposed: stored streams, archives and standbys may have any.
 
+use crate::api::consumer_policy::{self, DEFAULT_PREFIX};
 use crate::api::options::{INTERNAL, PREFIX, Scope};
 use crate::api::{ApiError, StreamConfig};
 use crate::spelling::closest;
@@ -11,7 +12,8 @@ use crate::topic::{CONFIG_PREFIX, KEY_RULE_KEY, configs};
 const NAMED_MAX: usize = 5;
 const NAMED_CHARS_MAX: usize = 80;
 
-/// Refuses a new key that resembles a known one or belongs to consumers. Returns a warning if other new keys are unknown.
+/// Refuses a new key that resembles a known one or belongs to consumers, and an invalid default for consumers. Returns a warning if
+/// other new keys are unknown.
 pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Result<Option<String>, ApiError> {
     // A standby has the metadata of its origin, which may run another release or be a backup.
     if config.standby_of().is_some() {
@@ -21,6 +23,9 @@ pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Resu
         && let Some(reason) = super::key_token::of_stream(config)
     {
         return Err(ApiError::stream_invalid_config(reason));
+    }
+    for (key, value) in consumer_policy::new_defaults(config, old) {
+        consumer_policy::as_option(config, key, value)?;
     }
     let mut unknown = Vec::new();
     for key in config.metadata.keys().filter(|key| old.is_none_or(|old| !old.metadata.contains_key(*key))) {
@@ -86,7 +91,9 @@ fn refusal(key: &str, meant: &str) -> ApiError {
             "metadata {key:?} is unknown; did you mean {meant:?}? Keys of your own should not begin with {PREFIX:?}"
         )
     } else {
-        format!("metadata {key:?} has no effect on a stream; set {meant:?} on a consumer")
+        let default = meant.replacen(PREFIX, DEFAULT_PREFIX, 1);
+        let or = if is_of_streams(&default) { format!(", or {default:?} here") } else { String::new() };
+        format!("metadata {key:?} has no effect on a stream; set {meant:?} on a consumer{or}")
     })
 }
 
@@ -94,10 +101,11 @@ fn warning(unknown: &[&String]) -> String {
     let quoted = |key: &&String| format!("{:?}", key.chars().take(NAMED_CHARS_MAX).collect::<String>());
     let named: Vec<String> = unknown.iter().take(NAMED_MAX).map(quoted).collect();
     let more = if unknown.len() > NAMED_MAX { " and more" } else { "" };
+    let own = keys(Scope::Stream).filter(|key| !is_topic_config(key) && !key.starts_with(DEFAULT_PREFIX));
     format!(
-        "unknown metadata has no effect: {}{more}; Levee's keys are {}",
+        "unknown metadata has no effect: {}{more}; Levee's keys are {} and some that begin with {DEFAULT_PREFIX}",
         named.join(", "),
-        keys(Scope::Stream).filter(|key| !is_topic_config(key)).collect::<Vec<_>>().join(", ")
+        own.collect::<Vec<_>>().join(", ")
     )
 }
 
@@ -152,7 +160,10 @@ mod tests {
             "io.levee.bus",
         ];
 
-        for key in keys(Scope::Stream).chain(INTERNAL).chain(others) {
+        // The values of defaults are checked too.
+        for key in
+            keys(Scope::Stream).filter(|key| !key.starts_with(DEFAULT_PREFIX)).chain(INTERNAL).chain(others)
+        {
             assert_eq!(check_new_keys(&config(key), None), Ok(None), "{key}");
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
 use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{SYNC_SITE_KEY, localized};
@@ -127,6 +128,8 @@ impl Saved {
             },
             ..self.config.clone()
         };
+        // A failure in the copy must not appear among the dead letters of the original.
+        self.config.metadata.remove(DEFAULT_DEAD_LETTER);
         self.config.set_topic_born(None);
         match index {
             Some(index) => self.config = self.config.of_partition(index),

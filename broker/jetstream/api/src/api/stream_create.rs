@@ -12,8 +12,8 @@ use levee_protocol::api::envelope;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
-    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression, republish,
-    stream_check, stream_metadata,
+    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression,
+    consumer_policy, republish, stream_check, stream_metadata,
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -91,9 +91,15 @@ pub(super) fn checked_config(
     Ok(config)
 }
 
-/// Refuses a mistyped `levee.` key that the request adds, and logs other unknown ones.
+/// Refuses a mistyped `levee.` key that the request adds, or a default that would have no effect. Logs other unknown keys.
 fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let old = cx.jetstream.nodes.meta().read(|meta| meta.whole_config(cx.account, &config.name).cloned());
+    if let Some((key, _)) = consumer_policy::new_defaults(config, old.as_ref()).next() {
+        cx.jetstream
+            .nodes
+            .meta()
+            .read(|meta| meta.require_level(&format!("metadata {key}"), FeatureLevel::V6))?;
+    }
     if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
         tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);
     }

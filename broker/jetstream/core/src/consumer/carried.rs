@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::consumer::dead_letter;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::settle::InheritedIds;
+use crate::stream::StreamMachine;
 
 /// The document of one consumer. Field names are persisted.
 #[derive(Deserialize, Serialize)]
@@ -73,8 +74,9 @@ impl Identity {
         }
     }
 
-    /// Gives the identity to a consumer that was restored in a stream that ends at `last`.
-    pub(crate) fn restore(self, ledger: &mut Ledger, last: Seq, level: FeatureLevel) {
+    /// Gives the identity to a consumer that was restored in this stream.
+    pub(crate) fn restore(self, ledger: &mut Ledger, stream: &StreamMachine) {
+        let (last, level) = (stream.last_seq(), stream.level());
         ledger.created = Timestamp(self.created);
         let marks = &mut ledger.ack_state;
         let through = self.through.map_or(last, |through| through.min(last));
@@ -96,7 +98,10 @@ impl Identity {
                 marks.last_return = marks.last_return.max(mark);
             }
         }
-        let has_subject = ledger.config.extensions().is_ok_and(|extensions| extensions.dead_letter.is_some());
+        let has_subject = stream
+            .in_effect(&ledger.config)
+            .extensions()
+            .is_ok_and(|extensions| extensions.dead_letter.is_some());
         for (seq, (cause, detail)) in self.dead.into_iter().filter(|_| has_subject) {
             // A cause of a later release is no reason to deliver the message again.
             let cause = DeathCause::from_number(cause).unwrap_or(DeathCause::Terminated);

@@ -12,6 +12,7 @@ mod committed;
 mod deliver;
 mod flow;
 mod loss;
+mod policy;
 mod pulls;
 mod step;
 mod workers;
@@ -30,6 +31,7 @@ use self::backpressure::CAPACITY_POLL_INTERVAL;
 pub use self::committed::DeadLetterResult;
 use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
+use self::policy::Policy;
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
 use self::workers::Workers;
 use crate::consumer::backlog::{Backlog, ReadContext};
@@ -64,7 +66,9 @@ pub struct Dispatch {
     stream_name: String,
     incarnation: u64,
     created: Timestamp,
+    /// The configuration in effect.
     config: ConsumerConfig,
+    policy: Policy,
     extensions: Extensions,
     filters: Filters,
     /// A working copy of the ledger's ack state that runs ahead of the log.
@@ -156,6 +160,7 @@ impl Dispatch {
             incarnation: ledger.incarnation,
             created: ledger.created,
             config: ConsumerConfig::default(),
+            policy: Policy::of(stream),
             extensions: Extensions::default(),
             filters: Filters::default(),
             ack_state: ledger.ack_state.clone(),
@@ -374,7 +379,7 @@ impl Dispatch {
     /// Whether the dispatcher has this ledger's configuration and has not missed a reset or a returned message.
     #[must_use]
     pub fn is_current(&self, ledger: &Ledger) -> bool {
-        self.config == ledger.config
+        *self.stored_config() == ledger.config
             && self.incarnation == ledger.incarnation
             && self.ack_state.last_return == ledger.ack_state.last_return
     }
@@ -397,6 +402,7 @@ impl Dispatch {
         {
             self.configure(ledger, now);
         }
+        self.follow_defaults(stream, now);
         self.sync(stream, view, now)?;
         self.expire_acks(now);
         self.check_interest_if_changed(interest, now);
@@ -518,7 +524,7 @@ impl Dispatch {
             stream_name: self.stream_name.clone(),
             name: self.name.to_string(),
             created: self.created,
-            config: Some(self.config.clone()),
+            config: Some(self.stored_config().clone()),
             num_waiting: self.num_waiting(),
             num_pending,
             push_bound: self.push.as_ref().is_some_and(|push| push.bound),
@@ -574,7 +580,7 @@ impl Dispatch {
         let released = self.priority.configure(&ledger.config);
         self.outbox.extend(released.map(Step::Advisory));
         let filters_changed = self.filters != ledger.filters;
-        let old = std::mem::replace(&mut self.config, ledger.config.clone());
+        let old = std::mem::replace(&mut self.config, self.policy.resolve(&ledger.config));
         self.announce_pause(now);
         let config = &self.config;
         // The configuration was validated when the consumer was created.

@@ -52,7 +52,7 @@ pub(crate) fn copied(
             return Err(ApiError::consumer_already_exists());
         }
         check_changes(&existing.config, &config)?;
-        check_extensions(existing, &config)?;
+        check_extensions(existing, &config, level)?;
     }
     if stream.retention == RetentionPolicy::WorkQueue {
         check_work_queue(name, &config, consumers, level)?;

@@ -14,6 +14,7 @@ mod keys;
 mod last;
 mod ledger;
 mod pending_scans;
+mod policy;
 mod priority;
 mod pull;
 mod pushing;

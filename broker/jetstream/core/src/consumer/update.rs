@@ -153,7 +153,7 @@ pub(crate) fn check(
         }
         (Some(existing), _) => {
             check_changes(&existing.config, &config)?;
-            check_extensions(existing, &config)?;
+            check_extensions(existing, &config, level)?;
         }
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
         (None, _) => check_consumer_limit(&config, consumers, stream_config, request.default_max)?,
@@ -210,14 +210,20 @@ pub(super) fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Resul
 }
 
 /// Rejects extension changes that would break the rules under which in-flight messages were delivered.
-pub(super) fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiError> {
+pub(super) fn check_extensions(
+    existing: &Ledger,
+    new: &ConsumerConfig,
+    level: FeatureLevel,
+) -> Result<(), ApiError> {
     let (old, new) = (existing.config.extensions().unwrap_or_default(), new.extensions()?);
     if old.key != new.key {
         let why = "metadata levee.key can not be updated: create another consumer";
         return Err(ApiError::consumer_extension_invalid(why));
     }
     let waiting = existing.ack_state.num_dead();
-    if new.dead_letter.is_none() && waiting > 0 {
+    // Dead letters that wait for the stream's default subject must not keep an application from starting.
+    let is_own = old.dead_letter.is_some() || level < FeatureLevel::V6;
+    if is_own && new.dead_letter.is_none() && waiting > 0 {
         return Err(ApiError::consumer_extension_invalid(format_args!(
             "metadata levee.dead_letter can not be removed while {waiting} dead letters wait to be stored: give them a \
              subject that a stream captures"

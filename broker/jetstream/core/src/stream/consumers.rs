@@ -1,6 +1,11 @@
 //! Consumer lifecycle: consumers are created, updated and deleted by commands in their stream's log.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, SpanState};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
@@ -24,6 +29,27 @@ impl StreamMachine {
         let stream = self.config().ok_or_else(ApiError::not_available)?;
         let config = update::check(request, &self.consumers, stream, self.level)?;
         Ok(self.consumers.get(request.name).is_none_or(|existing| *existing.config() != config))
+    }
+
+    /// Its default options for consumers. Below level 6 their keys are ordinary metadata.
+    pub(crate) fn consumer_defaults(&self) -> Option<&Arc<ConsumerDefaults>> {
+        self.settings.as_ref()?.consumer_defaults.as_ref().filter(|_| self.level >= FeatureLevel::V6)
+    }
+
+    /// The configuration by which a consumer delivers in this stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_effect<'a>(&self, config: &'a ConsumerConfig) -> Cow<'a, ConsumerConfig> {
+        config.in_effect(self.consumer_defaults().map(Arc::as_ref))
+    }
+
+    /// The events that wake the durable consumers if their defaults have changed.
+    pub(super) fn defaults_changed(&self, before: &Settings, after: &Settings) -> Vec<Event> {
+        if before.consumer_defaults == after.consumer_defaults {
+            return Vec::new();
+        }
+        let durable = self.consumers.iter().filter(|(_, ledger)| ledger.config().is_durable());
+        durable.map(|(name, _)| Event::ConsumerUpdated { name: name.clone() }).collect()
     }
 
     pub(super) fn create_consumer(

@@ -464,6 +464,7 @@ impl StreamMachine {
         let mut outcome = Outcome::configured(removals);
         outcome.events.extend(late);
         outcome.events.extend(consumers);
+        outcome.events.extend(self.defaults_changed(&before, &settings));
         Ok(outcome)
     }
 

@@ -114,7 +114,7 @@ impl StreamMachine {
         if self.consumers.contains_key(name) {
             return Ok(refused("a consumer is there twice"));
         }
-        let marks = match restored_ack_state(&config, &consumer.state) {
+        let marks = match restored_ack_state(&self.in_effect(&config), &consumer.state) {
             Ok(marks) => marks,
             Err(why) => return Ok(refused(&format!("consumer {:?}: {why}", name.as_str()))),
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
@@ -48,6 +49,7 @@ pub(crate) struct Settings {
     pub(crate) codec: Option<Codec>,
     /// Between two steps of the log's start.
     pub(crate) step_interval: Nanos,
+    pub(crate) consumer_defaults: Option<Arc<ConsumerDefaults>>,
 }
 
 impl Settings {
@@ -67,6 +69,7 @@ impl Settings {
             local_retention: LocalRetention::of(config),
             codec: config.codec(),
             step_interval: LogStart::step_interval(config),
+            consumer_defaults: ConsumerDefaults::of(config).map(Arc::new),
         };
         let composition = Composition::of(config, settings.ttl_min(), limits);
         settings.composition = composition.map(Arc::new);

@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
 use levee_protocol::api::StreamState;
+use levee_protocol::api::consumer_policy::{DEAD_LETTER, DEFAULT_DEAD_LETTER};
 use levee_protocol::subject;
 use serde::Deserialize;
 
@@ -135,9 +136,9 @@ fn subjects(stream: &Stream) -> impl Iterator<Item = &str> {
 fn dead_letter_subjects(inventory: &Inventory) -> BTreeSet<(&str, &str)> {
     let targets = inventory.values().flat_map(|stream| {
         let configs = stream.consumers.iter().filter_map(|consumer| consumer.config.as_ref());
-        configs.filter_map(|config| {
-            Some((stream.account.as_str(), config.metadata.get("levee.dead_letter")?.as_str()))
-        })
+        let default = stream.config.as_ref().and_then(|config| config.metadata.get(DEFAULT_DEAD_LETTER));
+        let subjects = configs.filter_map(|config| config.metadata.get(DEAD_LETTER)).chain(default);
+        subjects.map(|subject| (stream.account.as_str(), subject.as_str()))
     });
     targets.collect()
 }

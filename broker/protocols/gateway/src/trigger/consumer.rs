@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use levee_events::Invalid;
 use levee_events::resource::{Order, Start, Trigger};
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
 };
@@ -28,7 +29,7 @@ const KEY: (&str, &str) = ("levee.key", "header:ce-partitionkey");
 
 /// Names of buses and triggers have no colons, so no two triggers share a name.
 pub(crate) fn name(bus: &LiveBus, trigger: &str) -> String {
-    format!("trigger:{}:{trigger}", bus.name)
+    format!("{TRIGGER_PREFIX}{}:{trigger}", bus.name)
 }
 
 /// Creates or updates a trigger's consumer. Returns whether it is paused.

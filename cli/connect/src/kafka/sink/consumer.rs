@@ -96,6 +96,8 @@ impl<'a> Consumer<'a> {
             opt_start_seq: spec.start_sequence.map_or(0, u64::from),
             ack_policy: AckPolicy::Explicit,
             filter_subjects: spec.filter_subjects.iter().map(|filter| filter.value.clone()).collect(),
+            // Without a limit of its own it would take the stream's default, and could skip messages while Kafka is down.
+            max_deliver: i32::MAX.into(),
             max_ack_pending: BATCH_MESSAGES_MAX as i64,
             ..ConsumerConfig::default()
         };

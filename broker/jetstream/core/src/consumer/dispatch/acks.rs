@@ -217,9 +217,8 @@ impl Dispatch {
         self.workers.release(seq);
         let wait = wait_after(&self.config, attempt);
         // After the last attempt there is no redelivery to wait for.
-        let backs_off =
-            delay <= Nanos::ZERO && self.config.nak_uses_backoff() && !is_last(&self.config, attempt);
-        let delay = if backs_off { wait } else { delay };
+        let backs_off = delay <= Nanos::ZERO && !is_last(&self.config, attempt);
+        let delay = if backs_off { self.nak_delay(attempt) } else { delay };
         if delay > Nanos::ZERO {
             if self.extensions.nak_delay_frees_slot {
                 self.slots.delay(seq);

@@ -230,7 +230,7 @@ impl StreamMachine {
             }
             adaptation = None;
         }
-        let ack_state = restored_ack_state(&config, &state)?;
+        let ack_state = restored_ack_state(&self.in_effect(&config), &state)?;
         let (action, now) = (ConsumerCreateAction::Create, self.clock);
         let request = CreateRequest { name, config: &config, action, default_max: -1, log_index, now };
         let checked = update::check(request, others, rules, self.level).map_err(|error| error.description)?;
@@ -247,7 +247,7 @@ impl StreamMachine {
             ledger.pause(until, now);
         }
         if let Some(identity) = identity {
-            identity.restore(&mut ledger, self.last_seq(), self.level);
+            identity.restore(&mut ledger, self);
         }
         Ok(Restored { ledger, adaptation })
     }

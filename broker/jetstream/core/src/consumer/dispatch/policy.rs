@@ -1,0 +1,64 @@
+//! The retry policy in effect, which comes from the consumer's options and its stream's defaults.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use levee_protocol::api::ConsumerConfig;
+use levee_protocol::api::consumer_policy::ConsumerDefaults;
+use levee_protocol::time::{Nanos, Timestamp};
+
+use super::Dispatch;
+use crate::consumer::backoff::wait_after;
+use crate::stream::StreamMachine;
+
+#[derive(Debug)]
+pub(super) struct Policy {
+    defaults: Option<Arc<ConsumerDefaults>>,
+    /// The ledger's configuration, unless it is the one in effect.
+    stored: Option<Box<ConsumerConfig>>,
+    nak_delays: Vec<Nanos>,
+}
+
+impl Policy {
+    pub(super) fn of(stream: &StreamMachine) -> Self {
+        Self { defaults: stream.consumer_defaults().cloned(), stored: None, nak_delays: Vec::new() }
+    }
+
+    /// Adopts the ledger's configuration, and returns the one in effect.
+    pub(super) fn resolve(&mut self, stored: &ConsumerConfig) -> ConsumerConfig {
+        let config = stored.in_effect(self.defaults.as_deref());
+        self.stored = matches!(config, Cow::Owned(_)).then(|| Box::new(stored.clone()));
+        self.nak_delays = config.nak_delays().unwrap_or_default();
+        config.into_owned()
+    }
+}
+
+impl Dispatch {
+    /// The configuration that clients see.
+    pub(super) fn stored_config(&self) -> &ConsumerConfig {
+        self.policy.stored.as_deref().unwrap_or(&self.config)
+    }
+
+    /// Adopts the stream's defaults. Every poll calls it, so it only compares their addresses.
+    pub(super) fn follow_defaults(&mut self, stream: &StreamMachine, now: Timestamp) {
+        let defaults = stream.consumer_defaults();
+        if defaults.map(Arc::as_ptr) == self.policy.defaults.as_ref().map(Arc::as_ptr) {
+            return;
+        }
+        self.policy.defaults = defaults.cloned();
+        // If the ledger has changed too, `on_configured` follows.
+        if let Some(ledger) = stream.consumer(&self.name).filter(|ledger| self.is_current(ledger)) {
+            self.configure(ledger, now);
+        }
+    }
+
+    /// How long a nak of this attempt waits if it names no delay.
+    pub(super) fn nak_delay(&self, attempt: u32) -> Nanos {
+        let delays = &self.policy.nak_delays;
+        match delays.get(attempt.saturating_sub(1) as usize).or_else(|| delays.last()) {
+            Some(delay) => *delay,
+            None if self.config.nak_uses_backoff() => wait_after(&self.config, attempt),
+            None => Nanos::ZERO,
+        }
+    }
+}
