@@ -1,11 +1,14 @@
 //! `levee option`: shows and changes single options of a stream or a consumer.
 
+mod list;
+
 use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
 use levee_client::Client;
-use levee_protocol::api::kept_options::{self, Metadata, keeps, options_of};
+use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
+use levee_protocol::api::kept_options::{self, Metadata, keeps};
 use levee_protocol::api::options::{
     CLEANUP_POLICY_KEY, Definition, INTERNAL, KEEP_KEY, PREFIX, Scope, Values,
 };
@@ -18,19 +21,15 @@ use levee_protocol::topic::configs;
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
-use crate::table::{self, NONE, print, printable};
+use crate::table::{print, printable};
 
 /// Show or change Levee's options of a stream or a consumer: list, set, unset.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Options {
-    /// Show each option with its value and its meaning.
-    List {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        owner: Owner,
-    },
+    /// Show each option with its value, the source of that value, and its meaning.
+    ///
+    /// Without a stream, it shows the options that have a value, for all streams and consumers.
+    List(list::List),
     /// Set options, and leave the others as they are.
     ///
     /// It also sets keep_options, so that an application that updates the stream or consumer does not remove them.
@@ -56,7 +55,7 @@ pub(crate) enum Options {
 impl Options {
     pub(crate) fn run(self) -> ExitCode {
         match self {
-            Self::List { json, owner } => crate::run("option list", list(&owner, json)),
+            Self::List(list) => crate::run("option list", list.run()),
             Self::Set { owner, options } => crate::run("option set", set(&owner, &options)),
             Self::Unset { owner, names } => crate::run("option unset", unset(&owner, &names)),
         }
@@ -118,42 +117,6 @@ impl fmt::Display for Owner {
     }
 }
 
-async fn list(owner: &Owner, as_json: bool) -> anyhow::Result<()> {
-    let (_, metadata) = owner.read(&owner.connect().await?).await?;
-    let (mut others, mut rows) = (options_of(&metadata), Vec::new());
-    for option in owner.scope().options() {
-        rows.push((option.name(), others.remove(option.key), Some(option.values.describe()), option.meaning));
-    }
-    for (key, value) in &others {
-        let meaning = match key.as_str() {
-            key if INTERNAL.contains(&key) => "The server maintains this.",
-            key if is_topic_config(key) => "A topic config, which Kafka's tools change.",
-            _ => "This version does not know it.",
-        };
-        rows.push((name_of(key), Some(value.clone()), None, meaning));
-    }
-    if as_json {
-        let mut options = Vec::new();
-        for (name, value, values, meaning) in rows {
-            let protects_data = owner.scope().find(&key_of(name)).is_some_and(|option| option.protects_data);
-            options.push(json!({
-                "name": name, "value": value, "values": values, "meaning": meaning, "protects_data": protects_data,
-            }));
-        }
-        print(&format!("{:#}\n", json!({ "options": options })));
-        return Ok(());
-    }
-    let cell = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
-    let rows = rows.into_iter().map(|(name, value, values, meaning)| {
-        [name.to_owned(), cell(value), cell(values), meaning.to_owned()]
-    });
-    print(&table::render(["OPTION", "VALUE", "TAKES", "MEANING"], rows));
-    if !keeps(&metadata) && !options_of(&metadata).is_empty() {
-        print("\nAn update that omits these options removes them. To prevent that, set keep_options=true.\n");
-    }
-    Ok(())
-}
-
 async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
     let mut changes = Metadata::new();
     for word in options {
@@ -167,7 +130,14 @@ async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
         ensure!(option.values.accepts(&normal), "{name} takes {}, not {value:?}", option.values.describe());
         ensure!(changes.insert(option.key.to_owned(), normal).is_none(), "{name} is given twice");
     }
-    change(owner, &owner.connect().await?, changes).await
+    let client = owner.connect().await?;
+    // A server takes any subject, because streams are created in any order. Not every user may list the streams.
+    if let Some(subject) = changes.get(DEFAULT_DEAD_LETTER)
+        && client.stream_names(Some(subject.as_str())).await.is_ok_and(|names| names.is_empty())
+    {
+        bail!("no stream captures {subject:?}: create one for it first");
+    }
+    change(owner, &client, changes).await
 }
 
 /// Servers take words in any case and lists in any order, so a value that a log line quotes may have either.
@@ -197,7 +167,18 @@ async fn unset(owner: &Owner, names: &[String]) -> anyhow::Result<()> {
 
 /// Sets the keys, and removes those with empty values.
 async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow::Result<()> {
-    let can_keep = can_keep(client).await?;
+    // An older server would store a stream's key and ignore it.
+    let level = feature_level(client).await?;
+    let can_keep = level >= Some(FeatureLevel::V5);
+    let added =
+        changes.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(key, _)| owner.scope().find(key));
+    for option in added.filter(|option| option.level > FeatureLevel::V5) {
+        let (name, needed) = (option.name(), option.level.0);
+        ensure!(
+            level >= Some(option.level),
+            "{name} needs feature level {needed}; run `levee upgrade finalize`"
+        );
+    }
     let (mut config, stored) = owner.read(client).await?;
     let stream: Option<StreamConfig> =
         serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
@@ -246,13 +227,13 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
     Ok(())
 }
 
-/// Whether every server keeps options. An older one would store the key, and drop what the request omits.
-async fn can_keep(client: &Client) -> anyhow::Result<bool> {
+/// The cluster's feature level, if its release reports that.
+async fn feature_level(client: &Client) -> anyhow::Result<Option<FeatureLevel>> {
     // Of the responses that any account gets, only this one has the level. The offset skips all streams.
     let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
     let status =
         client.call(call::site_status(&request)).await.context("can not read the cluster's feature level")?;
-    Ok(status.feature_level >= Some(FeatureLevel::V5))
+    Ok(status.feature_level)
 }
 
 /// The option with this name or key.
@@ -261,10 +242,11 @@ fn find(scope: Scope, name: &str) -> anyhow::Result<&'static Definition> {
     if let Some(option) = scope.find(&key) {
         return Ok(option);
     }
-    ensure!(
-        Scope::Consumer.find(&key).is_none(),
-        "{name} is an option of consumers; name one with --consumer"
-    );
+    if Scope::Consumer.find(&key).is_some() {
+        let default = Scope::Stream.find(&key_of(&format!("consumer.{}", name_of(name))));
+        let or = default.map(|default| format!(", or use {} for all", default.name())).unwrap_or_default();
+        bail!("{name} is an option of consumers; name one with --consumer{or}");
+    }
     ensure!(Scope::Stream.find(&key).is_none(), "{name} is an option of streams; leave out --consumer");
     ensure!(!INTERNAL.contains(&key.as_str()), "{name} is not an option; the server maintains it");
     ensure!(!is_topic_config(&key), "{name} is a topic config; change it with Kafka's tools");

@@ -21,19 +21,25 @@ async fn options_are_kept_only_when_no_older_server_can_return() -> Result<()> {
         .await?;
     api_ok(&client, "CONSUMER.CREATE.S.C", &consumer(&json!({}))).await?;
     option(&cluster, "set S compression=s2 leader_tags=a").await?;
+    ensure!(option(&cluster, "set S consumer.max_deliver=3").await.is_err(), "this release would ignore it");
 
     crate::replace(&mut cluster, 0, &new).await?;
     option(&cluster, "unset S leader_tags").await?;
     option(&cluster, "set S --consumer C nak_delay_frees_slot=true").await?;
     let (client, keep) = (cluster.client(0).await?, json!({ "levee.keep_options": "true" }));
     let stream = json!({ "name": "S", "metadata": keep });
-    for (endpoint, body) in [("STREAM.UPDATE.S", stream), ("CONSUMER.CREATE.S.C", consumer(&keep))] {
+    for (endpoint, body) in [
+        ("STREAM.UPDATE.S", stream),
+        ("STREAM.UPDATE.S", json!({ "name": "S", "metadata": { "levee.consumer.max_deliver": "3" } })),
+        ("CONSUMER.CREATE.S.C", consumer(&keep)),
+        ("CONSUMER.CREATE.S.C", consumer(&json!({ "levee.max_deliver": "3" }))),
+    ] {
         let response = api(&client, endpoint, &body).await?;
         ensure!(response["error"]["err_code"] == 60010, "{response}");
     }
 
     upgrade::finalize(&cluster.node(0).url(), Release::FOURTH).await?;
-    option(&cluster, "set S keep_options=true").await?;
+    option(&cluster, "set S keep_options=true consumer.max_deliver=3").await?;
     option(&cluster, "set S --consumer C keep_options=true").await?;
     let stream = api_ok(&client, "STREAM.UPDATE.S", &json!({ "name": "S" })).await?;
     let kept = &stream["config"]["metadata"];
