@@ -149,6 +149,13 @@ impl Permissions {
         self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
     }
 
+    /// Whether a deny rule matches `subject`. Unlike [`Self::may_publish`], it ignores the allowed subjects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        self.publish_deny.has_match(subject)
+    }
+
     /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.
     #[doc(hidden)]
     #[must_use]

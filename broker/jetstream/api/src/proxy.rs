@@ -34,6 +34,7 @@ use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
+use crate::api::denied_dead_letter;
 use crate::leaf_interest::LeafInterest;
 use crate::proxy::catalog::Catalog;
 
@@ -333,6 +334,7 @@ impl Sink for Proxy {
         if !from.may_request() {
             return None;
         }
+        let batch = denied_dead_letter::marked(from, self.leaves.domain(), batch);
         let target = |item: &InboundItem| Target::of(batch.subject(item), self.leaves.domain());
         let runs = batch.items.chunk_by(|a, b| target(a) == target(b));
         let nodes: BTreeSet<NodeId> = runs

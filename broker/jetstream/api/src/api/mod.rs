@@ -18,6 +18,7 @@ mod consumer_pause;
 mod consumer_reset;
 pub(crate) mod consumer_tiers;
 mod consumer_unpin;
+pub(crate) mod denied_dead_letter;
 mod direct_get;
 pub mod frontends;
 mod get_pacing;
@@ -160,11 +161,13 @@ pub fn accept(
                         true => refusal(&jetstream, &from.account, endpoint, call.header(item)),
                         false => Some(endpoint.failure(&ApiError::system_account_required())),
                     };
-                    let answer = match refusal.or(identity.refusal) {
-                        None => {
-                            let caller = Caller { account: &from.account, client: &client };
-                            answer(&jetstream, &turns, caller, begun, subject, call.payload(item)).await
-                        }
+                    let caller = Caller { account: &from.account, client: &client };
+                    let refusal = match refusal.or(identity.refusal) {
+                        None => denied_dead_letter::refusal(&jetstream, (&from, caller), &call, item).await,
+                        refusal => refusal,
+                    };
+                    let answer = match refusal {
+                        None => answer(&jetstream, &turns, caller, begun, subject, call.payload(item)).await,
                         refusal => refusal,
                     };
                     if let Some(answer) = answer {

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::api::denied_dead_letter::marked_header;
 use crate::proxy::requests::encode_client;
 use crate::remote_api::in_flight::InFlight;
 use crate::remote_api::interest::Changes;
@@ -125,6 +126,8 @@ impl Outgoing {
             remote.write_served(&mut subject);
             let (reply, header, payload) = (batch.reply(item), batch.header(item), batch.payload(item));
             let request = MessageRef { subject: &subject, reply, header, payload };
+            let marked = marked_header(from, None, request);
+            let request = MessageRef { header: marked.as_deref().unwrap_or(header), ..request };
             match Purpose::of(&subject) {
                 Some(_) if reply.is_empty() => frame::encode(&mut state.buffer, Kind::Request, 0, request),
                 Some(purpose) => {
