@@ -143,11 +143,11 @@ class Servers(Brokers):
             until(lambda: all(len(node.samples("levee_member_connected")) == count for node in nodes))
         return nodes
 
-    def start_sites(self):
+    def start_sites(self, top=""):
         """The linked sites east and west, of one server each, with the same cluster id."""
         blocks = sites.links(self.directory, {"east": ["e1"], "west": ["w1"]})
         nodes = [
-            self.start(kafka="cluster_id: shop", levee=block, jetstream=f"domain: {site}")[0]
+            self.start(top=top, kafka="cluster_id: shop", levee=block, jetstream=f"domain: {site}")[0]
             for site, block in zip(("east", "west"), blocks.values(), strict=True)
         ]
         until(lambda: all(sites.is_linked(node) for node in nodes))
