@@ -1,0 +1,32 @@
+import io.nats.client.Connection;
+import io.nats.client.ConsumerContext;
+import io.nats.client.Message;
+import io.nats.client.Nats;
+import io.nats.client.api.ConsumerConfiguration;
+import io.nats.client.api.StreamConfiguration;
+import java.nio.charset.StandardCharsets;
+
+/** The shop's worker in Java, which writes an invoice for each order. */
+public final class Invoicing {
+  private Invoicing() {}
+
+  public static void main(String[] arguments) throws Exception {
+    int replicas = Integer.parseInt(System.getenv().getOrDefault("SHOP_REPLICAS", "3"));
+    Connection nc = Nats.connect(System.getenv().getOrDefault("NATS_URL", "nats://127.0.0.1:4222"));
+    try {
+      nc.jetStreamManagement()
+          .addStream(StreamConfiguration.builder().name("ORDERS").subjects("orders.>").replicas(replicas).build());
+      ConsumerContext invoicing = nc.getStreamContext("ORDERS")
+          .createOrUpdateConsumer(ConsumerConfiguration.builder().durable("invoicing").build());
+      invoicing.consume(Invoicing::invoice);
+      Thread.currentThread().join();
+    } finally {
+      nc.close();
+    }
+  }
+
+  private static void invoice(Message message) {
+    System.out.println("invoiced " + new String(message.getData(), StandardCharsets.UTF_8));
+    message.ack();
+  }
+}

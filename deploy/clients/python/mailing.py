@@ -1,0 +1,30 @@
+"""The shop's worker in Python, which mails a confirmation for each order."""
+
+import asyncio
+import os
+import sys
+
+import nats
+
+
+async def main() -> None:
+    nc = await nats.connect(os.environ.get("NATS_URL", "nats://127.0.0.1:4222").split(","))
+    js = nc.jetstream()
+    replicas = int(os.environ.get("SHOP_REPLICAS", "3"))
+    await js.add_stream(name="ORDERS", subjects=["orders.>"], num_replicas=replicas)
+    mailing = await js.pull_subscribe("orders.>", durable="mailing")
+
+    while not nc.is_closed:
+        try:
+            for message in await mailing.fetch():
+                print("mailed", message.data.decode(), flush=True)
+                await message.ack()
+        except TimeoutError:
+            pass  # There are no new orders.
+        except nats.errors.Error as error:
+            print("fetching again:", error, file=sys.stderr)
+            await asyncio.sleep(0.25)
+    sys.exit("the library has stopped reconnecting")
+
+
+asyncio.run(main())
