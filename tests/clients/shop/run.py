@@ -1,0 +1,151 @@
+"""One shop on one cluster, and the report of each procedure that it goes through."""
+
+import asyncio
+import contextlib
+import json
+import os
+import time
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+import aiohttp
+from support.harness import LEVEE, STEADY, TIMEOUT
+
+from shop.cluster import Cluster
+from shop.judge import judge, longest_gap, violations
+from shop.parts import Shop
+from shop.procedures import MAINTENANCE, PLANNED
+
+WRONG_LAST_SEQUENCE = 10071
+
+
+def latest_release():
+    return Path(os.environ["LEVEE_RELEASES"]) / "f732b644/levee"
+
+
+@dataclass
+class Report:
+    # Both by the name of the part.
+    outcomes: dict
+    violations: dict
+    # The longest time in which ORDERS answered no publish of the harness, in seconds.
+    outage: float
+    # Each change in what `levee status` said, with the seconds since the start.
+    statuses: list
+
+    def __str__(self):
+        lines = [f"ORDERS: pause {self.outage:.1f} s"]
+        for name, outcome in self.outcomes.items():
+            lines.append(
+                f"{name}: pause {outcome.pause:.1f} s, delay {outcome.delay:.1f} s{outcome.counts()}"
+            )
+        lines += [f"violations of {name}: {found}" for name, found in self.violations.items()]
+        return "\n".join([*lines, *(f"status at {at:.0f} s: {said}" for at, said in self.statuses)])
+
+
+@contextlib.asynccontextmanager
+async def running_shop(directory, binary=LEVEE, replicas=3, levee_settings=STEADY):
+    """The directory gets the logs of the servers and the parts, and each part's items with their times."""
+    async with aiohttp.ClientSession() as http:
+        cluster = Cluster(directory, http, binary, levee_settings)
+        shop = Shop(directory, {**cluster.settings(), "SHOP_REPLICAS": str(replicas)})
+        try:
+            await cluster.start()
+            await shop.start()
+            run = Run(cluster, shop)
+            await run.settle()
+            run.start = time.monotonic()
+            yield run
+        finally:
+            await shop.stop()
+            await cluster.stop()
+
+
+class Run:
+    def __init__(self, cluster, shop):
+        self.cluster, self.shop, self.parts = cluster, shop, shop.parts
+        # Each report begins where the previous one has ended.
+        self.start = time.monotonic()
+
+    async def through(self, procedure):
+        answers, statuses, over = [], [], asyncio.Event()
+        timeouts = await self.timeouts()
+        async with asyncio.TaskGroup() as observers:
+            observers.create_task(self.probe_stream(answers, over))
+            if self.cluster.is_levee:
+                observers.create_task(self.watch_status(statuses, over))
+            await procedure(self)
+            outcomes, unacknowledged = await self.settle()
+            end = time.monotonic()
+            over.set()
+        found = {
+            name: violations(part, outcomes[name], procedure in PLANNED) for name, part in self.parts.items()
+        }
+        for name in unacknowledged:
+            found[name]["unacknowledged"] = True
+        # In an upgrade, the servers that stop are those of 0.5.0, which loses pulls and deliveries.
+        if procedure in MAINTENANCE:
+            for (name, kind), count in (await self.timeouts() - timeouts).items():
+                found[name][kind] = count
+        outage = longest_gap(answers, self.start, end)
+        self.start = end
+        return Report(outcomes, {name: found[name] for name in found if found[name]}, outage, statuses)
+
+    async def settle(self):
+        """Waits until each part has finished all that is due now, and something newer, or for long enough.
+
+        It also waits for the acks, because a lost one repeats its order only after `ack_wait`. It returns the
+        outcomes, and the parts whose acks are still missing.
+        """
+        due, orders = time.monotonic(), len(self.parts["checkout"].lines)
+        unacknowledged = [name for name, part in self.parts.items() if part.consumer]
+        while True:
+            await asyncio.sleep(1)
+            unacknowledged = [name for name in unacknowledged if await self.ack_floor(name) < orders]
+            now = time.monotonic()
+            outcomes = {
+                name: judge(part, self.parts.get(part.source), self.start, due, now)
+                for name, part in self.parts.items()
+            }
+            behind = [name for name, outcome in outcomes.items() if outcome.stalled or outcome.missed]
+            if all(outcomes[name].ended for name in behind + unacknowledged) or now > due + 2 * TIMEOUT:
+                return outcomes, unacknowledged
+
+    async def timeouts(self):
+        """Counts what only a long timeout has repaired, which reveals those pauses without a clock."""
+        counts = Counter()
+        for name, part in self.parts.items():
+            counts[name, "heartbeat alarms"] = self.shop.heartbeat_alarms(part)
+            if part.consumer:
+                delivered = (await self.cluster.api(f"CONSUMER.INFO.ORDERS.{part.consumer}"))["delivered"]
+                counts[name, "redeliveries"] = delivered["consumer_seq"] - delivered["stream_seq"]
+        return counts
+
+    async def ack_floor(self, name):
+        info = await self.cluster.request(f"$JS.API.CONSUMER.INFO.ORDERS.{self.parts[name].consumer}")
+        return (info or {}).get("ack_floor", {}).get("stream_seq", 0)
+
+    async def probe_stream(self, answers, over):
+        """Only a leader refuses a publish for its expected sequence, and it stores nothing."""
+        headers = {"Nats-Expected-Last-Sequence": "1"}
+        while not over.is_set():
+            response = await self.cluster.request("orders.probe", timeout=0.5, headers=headers)
+            if response and response["error"]["err_code"] == WRONG_LAST_SEQUENCE:
+                answers.append(time.monotonic())
+            await asyncio.sleep(0.25)
+
+    async def watch_status(self, statuses, over):
+        while not over.is_set():
+            output = await self.cluster.levee("status", "--json", check=False)
+            try:
+                status = json.loads(output)
+                kinds = sorted({problem["kind"] for problem in status["problem_details"]})
+                said = ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds])
+            except json.JSONDecodeError:
+                said = output.partition("\n")[0]
+            if not statuses or statuses[-1][1] != said:
+                statuses.append((time.monotonic() - self.start, said))
+                with (self.cluster.directory / "status.log").open("a") as log:
+                    print(time.strftime("%T", time.gmtime()), output, file=log)
+            await asyncio.sleep(1)

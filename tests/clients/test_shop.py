@@ -1,0 +1,27 @@
+"""The shop of deploy/clients is started once, and must not notice maintenance."""
+
+import pytest
+from shop import procedures
+from shop.run import running_shop
+
+
+async def check(directory, steps, **setup):
+    async with running_shop(directory, **setup) as run:
+        for procedure in steps:
+            report = await run.through(procedure)
+            print(f"--- {procedure.__name__}\n{report}")
+            assert report.violations == {}, f"in {procedure.__name__}; the logs are in {directory}"
+
+
+async def test_a_reload_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
+    await check(tmp_path, [procedures.reload, procedures.rolling_restart])
+
+
+@pytest.mark.slow
+async def test_one_shop_gets_through_all_maintenance_and_outages(tmp_path):
+    await check(tmp_path, procedures.MAINTENANCE + procedures.OUTAGES)
+
+
+@pytest.mark.slow
+async def test_a_restart_of_the_only_replica_misses_nothing(tmp_path):
+    await check(tmp_path, [procedures.single_replica_restart], replicas=1)

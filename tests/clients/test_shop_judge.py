@@ -1,0 +1,47 @@
+"""The shop's judge notices each fault that is planted in a part's output."""
+
+from types import SimpleNamespace
+
+import pytest
+from shop.judge import judge, violations
+from shop.parts import Line, Part
+
+# At the time 3, all but the last are due.
+SOURCE = Part("source", [], lines=[Line(item, time) for time, item in enumerate("abcd", 1)])
+
+
+@pytest.mark.parametrize(
+    ("items", "traits", "planned", "expected"),
+    [
+        ("acb", {}, True, {}),
+        ("acd", {}, False, {"missed": ["b"]}),
+        ("abbc", {}, True, {"repeated": ["b"]}),
+        ("abbc", {}, False, {}),
+        ("abbc", {"ordered": True}, False, {"repeated": ["b"]}),
+        ("acb", {"ordered": True}, False, {"misplaced": ["c", "b"]}),
+        ("bcd", {"ordered": True, "first": 2}, False, {"misplaced": ["b", "c"]}),
+        ("bd", {"first": None}, False, {"missed": ["c"]}),
+        ("abc", {"processes": [SimpleNamespace(returncode=0)]}, False, {"ended": True}),
+    ],
+)
+def test_a_reader_is_held_to_its_source(items, traits, planned, expected):
+    part = Part("reader", [], lines=[Line(item, 5) for item in items], **traits)
+
+    assert violations(part, judge(part, SOURCE, start=0, due=3, end=6), planned) == expected
+
+
+def test_a_lock_must_keep_its_holder_and_be_renewed():
+    part = Part("lock", [], locked=True, lines=[Line("1", 1, instance=0), Line("2", 2, instance=1)])
+
+    outcome = judge(part, None, start=0, due=3, end=6)
+
+    assert violations(part, outcome, planned=True) == {"handovers": 1, "stalled": True}
+    assert outcome.pause == 4
+
+
+def test_an_item_that_others_overtake_shows_as_a_delay():
+    part = Part("reader", [], lines=[Line(item, time) for time, item in enumerate("bcda", 2)])
+
+    outcome = judge(part, SOURCE, start=1, due=3, end=6)
+
+    assert (outcome.pause, outcome.delay) == (1, 4)
