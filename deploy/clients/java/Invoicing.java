@@ -12,7 +12,9 @@ public final class Invoicing {
 
   public static void main(String[] arguments) throws Exception {
     int replicas = Integer.parseInt(System.getenv().getOrDefault("SHOP_REPLICAS", "3"));
-    Connection nc = Nats.connect(System.getenv().getOrDefault("NATS_URL", "nats://127.0.0.1:4222"));
+    String servers = System.getenv().getOrDefault("NATS_URL", "nats://127.0.0.1:4222");
+    // On a busy machine, the first TLS handshake of a JVM can take longer than the timeout of 2 s.
+    Connection nc = Nats.connectReconnectOnConnect(servers);
     try {
       nc.jetStreamManagement()
           .addStream(StreamConfiguration.builder().name("ORDERS").subjects("orders.>").replicas(replicas).build());

@@ -93,7 +93,10 @@ class Shop:
         # The readers start later, so that they have something to replay.
         await self.start_parts([part for part in self.parts.values() if not part.source])
         await until(lambda: len(self.parts["checkout"].lines) > AUDIT_FROM)
-        await self.start_parts([part for part in self.parts.values() if part.source])
+        # One at a time, because starting them all takes enough CPU time for their requests to time out.
+        for part in self.parts.values():
+            if part.source:
+                await self.start_parts([part])
 
     async def start_parts(self, parts):
         for part in parts:
