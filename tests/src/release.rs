@@ -26,8 +26,10 @@ impl Release {
     pub const THIRD: Self = Self { commit: "d180bf75", version: "0.3.0-dev", level: 3 };
     /// The first with Kafka transactions.
     pub const FOURTH: Self = Self { commit: "45c4bc61", version: "0.4.0-dev", level: 4 };
+    /// The first with terms, leases and kept options.
+    pub const FIFTH: Self = Self { commit: "f732b644", version: "0.5.0", level: 5 };
     /// Oldest first.
-    pub const ALL: [Self; 4] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH];
+    pub const ALL: [Self; 5] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH, Self::FIFTH];
     /// The one that `deploy/lib/releases` optimizes, for the soak.
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 

@@ -28,7 +28,16 @@ const TIMEOUT_MS: i32 = 900_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_stay_open_through_an_upgrade_from_the_fourth_release_and_its_rollback() -> Result<()> {
-    let (old, new) = (Release::FOURTH.program()?, Program::subject()?);
+    upgrade_and_roll_back(Release::FOURTH).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_stay_open_through_an_upgrade_from_the_fifth_release_and_its_rollback() -> Result<()> {
+    upgrade_and_roll_back(Release::FIFTH).await
+}
+
+async fn upgrade_and_roll_back(release: Release) -> Result<()> {
+    let (old, new) = (release.program()?, Program::subject()?);
     let brokers = Brokers([Port::take()?, Port::take()?, Port::take()?]);
     let listen = |port: &Port| format!("levee {{ kafka {{ listen: \"127.0.0.1:{}\" }} }}", port.number());
     let single = brokers.0.iter().map(listen).collect();
