@@ -245,13 +245,26 @@ def record_backup(west: Site, transactions: list[Transaction], parts: Parts) -> 
         read_topic(kafka)
 
 
-def main(binary: Path, work: Path) -> None:
+def record(west: Site, stored: str, transactions: list[Transaction], member: bytes, parts: Parts) -> None:
+    west.unpack(stored)
+    record_store(west, transactions, member, parts)
+    west.unpack(stored)
+    record_aborts(west, transactions, parts["kafka_aborted"])
+    record_backup(west, transactions, parts)
+
+
+def create_sites(binary: Path, work: Path) -> tuple[Site, Site]:
     east, west = Site(binary, work, "east"), Site(binary, work, "west")
     for site, other in ((east, west), (west, east)):
         site.configure(other)
         config = site.dir / "server.conf"
         config.write_text(config.read_text().replace("[BANK]", "[BANK, SHOP]"))
     (west.dir / "key").write_text(third.BACKUP_KEY)
+    return east, west
+
+
+def main(binary: Path, work: Path) -> None:
+    east, west = create_sites(binary, work)
     acks, packet_id = third.write(east, west)
     transactions, member = write(east, west)
     archive("fourth.tar.gz", *(west.dir / name for name in ("jetstream", "tier", "backups")))
@@ -260,11 +273,7 @@ def main(binary: Path, work: Path) -> None:
     parts: Parts = defaultdict(list)
     west.unpack("fourth.tar.gz")
     third.record_store(west, acks, parts)
-    west.unpack("fourth.tar.gz")
-    record_store(west, transactions, member, parts)
-    west.unpack("fourth.tar.gz")
-    record_aborts(west, transactions, parts["kafka_aborted"])
-    record_backup(west, transactions, parts)
+    record(west, "fourth.tar.gz", transactions, member, parts)
     third.save("fourth.json", numbers, parts)
 
 

@@ -18,36 +18,25 @@ use super::third::{
     add_kafka_port, call_hook, lose_store, reach_last_filter, read_everything, replay_kafka, restore,
 };
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recovery/old_store/fourth.tar.gz");
-const ANSWERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recovery/old_store/fourth.json");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recovery/old_store");
 
 #[tokio::test]
 async fn a_store_of_the_fourth_release_opens_whole_and_keeps_working() -> Result<()> {
     let test = "a_store_of_the_fourth_release_opens_whole";
-    let Some(mut aged) = Aged::unpack(test, Duration::ZERO).await? else { return Ok(()) };
+    let Some(mut aged) = Aged::unpack(test, "fourth", Duration::ZERO).await? else { return Ok(()) };
 
-    aged.start().await?;
-    read_everything(&aged.old, &aged.kafka).await?;
-    // Repeat, from the checkpoints that this build wrote over the old ones.
-    aged.old.sites.west.cluster.stop(0).await?;
-    aged.start().await?;
+    aged.read_and_restart().await?;
     aged.read_and_continue().await?;
 
-    assert_eq!(upgrade::status(&aged.old.operator_url()).await?["level"], 4);
-    let format = store_format(&aged.old.sites.west.cluster)?;
-    assert_eq!(format, "levee store format 5\n", "the fourth release must still be able to open it");
-    Ok(())
+    aged.can_roll_back_to(Release::FOURTH).await
 }
 
 #[tokio::test]
 async fn a_store_of_the_fourth_release_is_whole_after_the_upgrade_is_finalized() -> Result<()> {
     let test = "a_store_of_the_fourth_release_is_whole_after";
-    let Some(mut aged) = Aged::unpack(test, Duration::ZERO).await? else { return Ok(()) };
-    aged.start().await?;
+    let Some(mut aged) = Aged::unpack(test, "fourth", Duration::ZERO).await? else { return Ok(()) };
 
-    upgrade::finalize(&aged.old.operator_url(), Release::FOURTH).await?;
-    aged.old.sites.west.kill()?;
-    aged.start().await?;
+    aged.finalize_and_restart(Release::FOURTH).await?;
 
     aged.read_and_continue().await
 }
@@ -55,7 +44,7 @@ async fn a_store_of_the_fourth_release_is_whole_after_the_upgrade_is_finalized()
 #[tokio::test]
 async fn open_transactions_of_the_fourth_release_time_out() -> Result<()> {
     let test = "open_transactions_of_the_fourth_release_time_out";
-    let Some(mut aged) = Aged::unpack(test, Duration::HOUR).await? else { return Ok(()) };
+    let Some(mut aged) = Aged::unpack(test, "fourth", Duration::HOUR).await? else { return Ok(()) };
 
     aged.start().await?;
 
@@ -65,20 +54,14 @@ async fn open_transactions_of_the_fourth_release_time_out() -> Result<()> {
 #[tokio::test]
 async fn a_backup_of_the_fourth_release_is_restored_without_its_open_transactions() -> Result<()> {
     let test = "a_backup_of_the_fourth_release_is_restored";
-    let Some(mut aged) = Aged::unpack(test, Duration::ZERO).await? else { return Ok(()) };
-    lose_store(&aged.old)?;
-    aged.start().await?;
+    let Some(mut aged) = Aged::unpack(test, "fourth", Duration::ZERO).await? else { return Ok(()) };
 
-    let report = restore(&aged.old, &["--promote", "--yes"]).await?;
-
-    ensure!(report.contains(r#""open 0", "open 1""#), "{report}");
-    aged.old.replay("restored").await?;
-    aged.kafka_shows("kafka_restored").await
+    aged.restore_and_read().await
 }
 
 /// The store, for a server whose clock gives it a fixed age. By the real clock, its transactions have long timed out.
-struct Aged {
-    old: OldStore,
+pub(super) struct Aged {
+    pub(super) old: OldStore,
     kafka: Port,
     /// The path of the library that sets the clock.
     clock: String,
@@ -86,8 +69,9 @@ struct Aged {
 
 impl Aged {
     /// `None` if the server under test is not Levee.
-    async fn unpack(test: &str, age: Duration) -> Result<Option<Self>> {
-        let (archive, answers) = (std::fs::read(ARCHIVE)?, std::fs::read_to_string(ANSWERS)?);
+    pub(super) async fn unpack(test: &str, store: &str, age: Duration) -> Result<Option<Self>> {
+        let archive = std::fs::read(format!("{DIRECTORY}/{store}.tar.gz"))?;
+        let answers = std::fs::read_to_string(format!("{DIRECTORY}/{store}.json"))?;
         let Some(mut old) = OldStore::unpack(test, &archive, &answers).await? else { return Ok(None) };
         let kafka = add_kafka_port(&mut old)?;
         old.sites.west.cluster.reword(0, &[(r#"["BANK"]"#, "[BANK, SHOP]")])?;
@@ -101,14 +85,47 @@ impl Aged {
         Ok(Some(Self { old, kafka, clock }))
     }
 
-    async fn start(&mut self) -> Result<()> {
+    pub(super) async fn start(&mut self) -> Result<()> {
         let cluster = &mut self.old.sites.west.cluster;
         cluster.start_with(0, &[("LD_PRELOAD", &self.clock)])?;
         cluster.answers(0).await
     }
 
+    /// Later reads come from the checkpoints that this build wrote over the old ones.
+    pub(super) async fn read_and_restart(&mut self) -> Result<()> {
+        self.start().await?;
+        read_everything(&self.old, &self.kafka).await?;
+        self.old.sites.west.cluster.stop(0).await?;
+        self.start().await
+    }
+
+    pub(super) async fn finalize_and_restart(&mut self, release: Release) -> Result<()> {
+        self.start().await?;
+        upgrade::finalize(&self.old.operator_url(), release).await?;
+        self.old.sites.west.kill()?;
+        self.start().await
+    }
+
+    /// Checks that the store still has the release's level and format.
+    pub(super) async fn can_roll_back_to(&self, release: Release) -> Result<()> {
+        assert_eq!(upgrade::status(&self.old.operator_url()).await?["level"], release.level);
+        let format = store_format(&self.old.sites.west.cluster)?;
+        assert_eq!(format, format!("levee store format {}\n", release.level + 1));
+        Ok(())
+    }
+
+    /// Restores the latest backup into an empty store, which aborts its open transactions.
+    pub(super) async fn restore_and_read(&mut self) -> Result<()> {
+        lose_store(&self.old)?;
+        self.start().await?;
+        let report = restore(&self.old, &["--promote", "--yes"]).await?;
+        ensure!(report.contains(r#""open 0", "open 1""#), "{report}");
+        self.old.replay("restored").await?;
+        self.kafka_shows("kafka_restored").await
+    }
+
     /// Of the open transactions, one is extended and committed, and the other aborted.
-    async fn read_and_continue(&self) -> Result<()> {
+    pub(super) async fn read_and_continue(&self) -> Result<()> {
         let Self { old, kafka, .. } = self;
         read_everything(old, kafka).await?;
         replay_kafka(old, kafka, "kafka_writes").await?;
@@ -116,15 +133,16 @@ impl Aged {
         old.continue_work().await?;
         call_hook(old).await?;
         reach_last_filter(old).await?;
-        old.sites
-            .west
-            .levee(&["site", "promote", "--from", "east", "--stream", "trips", "--yes"])
-            .await?
-            .success()?;
+        self.promote("trips").await?;
         old.replay("continued").await
     }
 
-    async fn kafka_shows(&self, part: &str) -> Result<()> {
+    pub(super) async fn promote(&self, stream: &str) -> Result<()> {
+        let words = ["site", "promote", "--from", "east", "--stream", stream, "--yes"];
+        self.old.sites.west.levee(&words).await?.success().map(drop)
+    }
+
+    pub(super) async fn kafka_shows(&self, part: &str) -> Result<()> {
         wait_until(part, PATIENCE, async || replay_kafka(&self.old, &self.kafka, part).await.map(Some)).await
     }
 }
