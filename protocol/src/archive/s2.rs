@@ -67,7 +67,8 @@ impl Compressor {
 
 /// Reads a stream.
 #[derive(Debug, Default)]
-pub(super) struct Decompressor {
+#[doc(hidden)]
+pub struct Decompressor {
     /// The chunk that is not complete yet.
     pending: Vec<u8>,
     began: bool,
@@ -76,7 +77,10 @@ pub(super) struct Decompressor {
 impl Decompressor {
     /// Consumes input up to the end of one chunk and appends its decompressed bytes. Returns the bytes
     /// consumed. Stopping there keeps a small, highly compressed input from being expanded at once.
-    pub(super) fn decompress(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<usize, BadArchive> {
+    ///
+    /// # Errors
+    /// When the stream is corrupt.
+    pub fn decompress(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<usize, BadArchive> {
         let mut taken = 0;
         while taken < input.len() {
             let rest = &input[taken..];
