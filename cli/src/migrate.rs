@@ -15,6 +15,7 @@
 //! | [`side`] | sends requests to the source or the target, and decides which failures to retry |
 //! | [`standby`] | sends updates to the target |
 //! | [`removals`], [`consumers`], [`sources`] | find out what a stream has removed, and where its consumers and sources are |
+//! | [`snapshot`], [`position`] | read or infer which messages a consumer has finished |
 //! | [`verify`] | compares both sides |
 
 mod consumers;
@@ -25,11 +26,13 @@ mod migration;
 mod observation;
 mod operator;
 mod plan;
+mod position;
 mod pull;
 mod reader;
 mod removals;
 mod report;
 mod side;
+mod snapshot;
 mod source;
 mod sources;
 mod standby;
@@ -89,7 +92,7 @@ pub(crate) struct Migrate {
     /// Show what would be copied, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask before --cutover, and do not read from the terminal.
+    /// Do not ask before --cutover or about repeated messages, and do not read from the terminal.
     #[arg(short, long)]
     yes: bool,
     /// Print each report as one line of JSON.

@@ -1,6 +1,7 @@
 //! `levee migrate` from a real nats-server. The tests compare both sides themselves, message by message.
 
 mod command;
+mod consumers;
 mod refusals;
 
 use std::cell::Cell;
@@ -364,8 +365,9 @@ async fn a_migration_between_clusters_survives_leader_changes() -> Result<()> {
         assert_same(part, &before["ORDERS"][part], &after["ORDERS"][part])?;
     }
     assert_eq!(publish(&target, "orders.1", "after").await?["duplicate"], true);
-    // A cluster reports only the ack floor.
-    assert!(report["warnings"].to_string().contains("billing resume at their ack floors"), "{report}");
-    assert_eq!(take(&target, "ORDERS", "billing", true).await?, 2);
+    assert_eq!(report["warnings"], json!([]));
+    for seq in [2, 4] {
+        assert_eq!(take(&target, "ORDERS", "billing", true).await?, seq);
+    }
     Ok(())
 }

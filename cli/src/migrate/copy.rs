@@ -10,7 +10,7 @@ use levee_protocol::feed::{Changes, ConsumerNames, ConsumerState, OriginState, R
 use tokio::time::Instant;
 
 use super::Sides;
-use super::consumers::{self, is_copied, is_settled};
+use super::consumers::Consumers;
 use super::observation::Observation;
 use super::plan::{self, Existing};
 use super::reader::Reader;
@@ -31,8 +31,8 @@ pub(super) struct StreamCopy<'a> {
     reached: Reached,
     /// The source as of the last turn.
     seen: Option<Observation>,
-    /// Consumers that resume less exactly than they could.
-    warning: Option<String>,
+    /// See [`Transfer::repeats`].
+    repeats: Vec<String>,
     /// `None` until the target was examined, and again after an error.
     feed: Option<Feed<'a>>,
     reader: Reader<'a>,
@@ -61,7 +61,7 @@ impl<'a> StreamCopy<'a> {
             name: name.to_owned(),
             reached: Reached::Behind,
             seen: None,
-            warning: None,
+            repeats: Vec::new(),
             feed: None,
             reader: Reader::new(&sides.source, name),
             verifier: Verifier::new(sides, name),
@@ -243,33 +243,11 @@ impl<'a> StreamCopy<'a> {
         listed: &[ConsumerInfo],
         depth: Depth,
     ) -> anyhow::Result<()> {
-        let listed: Vec<ConsumerInfo> =
-            listed.iter().filter(|consumer| is_copied(consumer)).cloned().collect();
-        let mut exact = BTreeMap::new();
-        self.warning = None;
-        if depth == Depth::Final && !listed.iter().all(is_settled) {
-            let mut reason = "the source does not report which messages are acknowledged".to_owned();
-            match consumers::exact_states(&self.sides.source, &self.name, &listed).await {
-                Ok(states) => exact = states,
-                Err(error) => reason = format!("{error:#}"),
-            }
-            let rewound = listed
-                .iter()
-                .filter(|consumer| consumer.num_ack_pending > 0 && !exact.contains_key(&consumer.name));
-            let rewound: Vec<&str> = rewound.map(|consumer| consumer.name.as_str()).collect();
-            self.warning = (!rewound.is_empty()).then(|| {
-                format!(
-                    "consumers {} resume at their ack floors and may repeat acknowledged messages ({reason})",
-                    rewound.join(", ")
-                )
-            });
-        }
-        let mut documents = BTreeMap::new();
-        for consumer in &listed {
-            let document =
-                consumers::document(&self.reader, info, consumer, exact.remove(&consumer.name)).await?;
-            documents.insert(consumer.name.clone(), document);
-        }
+        let Consumers { documents, repeats } = match depth {
+            Depth::Copy | Depth::Verify => Consumers::provisional(&self.sides.source, info, listed).await?,
+            Depth::Final => Consumers::at_cutover(&self.sides.source, info, listed).await?,
+        };
+        self.repeats = repeats;
         // Deletions go first: on a work queue, a new consumer may have the filter of a deleted one.
         let sent = feed.consumers.take();
         if sent.as_ref().is_none_or(|sent| sent.keys().any(|name| !documents.contains_key(name))) {
@@ -460,14 +438,14 @@ impl Transfer for StreamCopy<'_> {
     fn warnings(&self) -> Vec<String> {
         let consumers = self.seen.iter().flat_map(Observation::durable_consumers);
         let in_use = consumers.filter(|consumer| consumer.push_bound || consumer.num_waiting > 0);
-        let in_use =
-            in_use.map(|consumer| format!("consumer {} still has a client on the source", consumer.name));
-        self.warning
-            .clone()
-            .into_iter()
-            .chain(in_use)
-            .map(|warning| format!("{}: {warning}", self.name))
-            .collect()
+        let in_use = in_use.map(|consumer| {
+            format!("{}: consumer {} still has a client on the source", self.name, consumer.name)
+        });
+        self.repeats.iter().cloned().chain(in_use).collect()
+    }
+
+    fn repeats(&self) -> &[String] {
+        &self.repeats
     }
 
     fn origins(&self) -> Vec<&str> {

@@ -18,7 +18,7 @@ use levee_protocol::graph;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Migrate;
-use super::operator::{Operator, Request};
+use super::operator::{Operator, Request, ask};
 use super::plan::CONCURRENCY;
 use super::report::{Report, State, StreamReport};
 use super::side::is_transient;
@@ -47,6 +47,8 @@ pub(super) struct Migration<'a, S: Source> {
     progress: Progress,
     /// Warnings about slow reads are printed once.
     has_noted_fallback: bool,
+    /// The warnings about repeated messages that the operator was last asked about.
+    shown_repeats: Vec<String>,
 }
 
 struct Entry<T> {
@@ -72,6 +74,8 @@ enum Phase {
 #[derive(Default)]
 struct Wanted {
     cutover: Cell<bool>,
+    /// Whether the cut-over was requested at the terminal. A signal may come from a script, which cannot answer a question.
+    is_typed: Cell<bool>,
     status: Cell<bool>,
 }
 
@@ -87,6 +91,7 @@ impl<'a, S: Source> Migration<'a, S> {
             phase: Phase::Copying,
             progress,
             has_noted_fallback: false,
+            shown_repeats: Vec::new(),
         }
     }
 
@@ -99,7 +104,10 @@ impl<'a, S: Source> Migration<'a, S> {
         let listen = async {
             loop {
                 match operator.next().await {
-                    Request::Cutover => wanted.cutover.set(!options.once),
+                    Request::Cutover { is_typed } => {
+                        wanted.cutover.set(!options.once);
+                        wanted.is_typed.set(is_typed);
+                    }
                     Request::Status => wanted.status.set(true),
                     Request::Stop => return Ok(State::Stopped),
                 }
@@ -119,6 +127,9 @@ impl<'a, S: Source> Migration<'a, S> {
         }
         let state = *result.as_ref().unwrap_or(&State::Failed);
         let late_writes = if state == State::CutOver { self.check_late_writes().await } else { Ok(()) };
+        if state == State::CutOver {
+            report.warnings.retain(|warning| !report.forecasts.contains(warning));
+        }
         *report = self.report(state, &report.warnings);
         ensure!(result? != State::Stopped || !(options.once || options.cutover), "interrupted");
         late_writes
@@ -154,9 +165,11 @@ impl<'a, S: Source> Migration<'a, S> {
                     Instant::now() + options.idle + options.wait
                 });
                 if is_in_sync && self.is_idle() && self.final_round().await? {
-                    return Ok(State::CutOver);
-                }
-                if Instant::now() >= deadline {
+                    if self.may_repeat(wanted).await? {
+                        return Ok(State::CutOver);
+                    }
+                    cutover_deadline = None;
+                } else if Instant::now() >= deadline {
                     let refusal = format!("no stream was cut over: {}", self.obstacles());
                     ensure!(!options.cutover, "{refusal}");
                     eprintln!("Still following; {refusal}");
@@ -298,6 +311,26 @@ impl<'a, S: Source> Migration<'a, S> {
         Ok(!has_changed && !self.list_streams().await && self.listing_failure.is_none())
     }
 
+    /// Whether the cut-over may go on with the repeats that the final round has found. After a question it needs another round,
+    /// because the source can change meanwhile.
+    async fn may_repeat(&mut self, wanted: &Wanted) -> anyhow::Result<bool> {
+        let repeats: Vec<String> = self.unpromoted().flat_map(Transfer::repeats).cloned().collect();
+        let can_ask = wanted.is_typed.get() || (self.options.cutover && !self.options.yes);
+        if !can_ask || repeats.iter().all(|warning| self.shown_repeats.contains(warning)) {
+            return Ok(true);
+        }
+        repeats.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+        self.shown_repeats = repeats;
+        let remedy = "let these consumers finish their pending messages on the source";
+        if self.options.cutover {
+            ensure!(ask("Cut over, and repeat these messages?").await?, "no stream was cut over: {remedy}");
+        } else {
+            wanted.cutover.set(false);
+            eprintln!("Still following; {remedy}, or type `cutover` again to accept the repeats.");
+        }
+        Ok(false)
+    }
+
     /// Reads the source again, and returns the streams that this run copies and that have changed since their last turn.
     async fn changed_streams(&mut self) -> anyhow::Result<Vec<String>> {
         self.source.survey().await?;
@@ -410,7 +443,7 @@ impl<'a, S: Source> Migration<'a, S> {
                 self.streams.values().flat_map(|entry| entry.copy.warnings()).collect();
             warnings.extend(found.into_iter().filter(|warning| !planned_warnings.contains(warning)));
         }
-        Report { state, streams: streams.collect(), warnings, error: None }
+        Report { state, streams: streams.collect(), warnings, ..Report::default() }
     }
 }
 

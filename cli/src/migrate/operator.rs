@@ -3,12 +3,12 @@
 use std::io::IsTerminal as _;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// A request of the operator.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Request {
-    Cutover,
+    Cutover { is_typed: bool },
     Status,
     Stop,
 }
@@ -46,10 +46,18 @@ impl Operator {
         tokio::select! {
             _ = self.interrupt.recv() => Request::Stop,
             _ = self.terminate.recv() => Request::Stop,
-            _ = self.cutover.recv() => Request::Cutover,
+            _ = self.cutover.recv() => Request::Cutover { is_typed: false },
             Some(line) = self.lines.recv() => {
-                if line.trim().eq_ignore_ascii_case("cutover") { Request::Cutover } else { Request::Status }
+                let is_cutover = line.trim().eq_ignore_ascii_case("cutover");
+                if is_cutover { Request::Cutover { is_typed: true } } else { Request::Status }
             }
         }
     }
+}
+
+/// Asks at a terminal that no [`Operator`] reads. A signal can still stop the command meanwhile.
+pub(super) async fn ask(question: &'static str) -> anyhow::Result<bool> {
+    let (sender, answer) = oneshot::channel();
+    std::thread::spawn(move || sender.send(crate::progress::ask(question)));
+    Ok(answer.await??)
 }

@@ -12,7 +12,7 @@ use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, cal
 use levee_protocol::feed::Lineage;
 use levee_protocol::topic::is_or_partition_of;
 
-use super::consumers::is_copied;
+use super::consumers::{forecast, is_copied};
 use super::pull::NAME_PREFIX;
 use super::report::{Counts, Report, StreamReport, StreamState};
 use super::side::{Side, is_transient};
@@ -141,8 +141,10 @@ pub(super) async fn check(sides: &Sides, servers: usize, report: &mut Report) ->
 
     let examined = futures::stream::iter(&names).map(|name| examine(sides, name, servers, &available));
     let examined: Vec<_> = examined.buffered(CONCURRENCY).try_collect().await?;
-    for (stream, warnings) in examined.into_iter().flatten() {
+    for Examined { stream, warnings, forecasts } in examined.into_iter().flatten() {
         report.warnings.extend(warnings.into_iter().map(|warning| format!("{}: {warning}", stream.name)));
+        report.warnings.extend_from_slice(&forecasts);
+        report.forecasts.extend(forecasts);
         report.streams.push(stream);
     }
     for name in on_target.iter().filter(|name| options.selects(name) && !on_source.contains(name)) {
@@ -162,13 +164,20 @@ pub(super) async fn check(sides: &Sides, servers: usize, report: &mut Report) ->
     refuse_conflicts(report).map(|()| names)
 }
 
-/// One stream's row and warnings. `None` if it was just deleted.
+/// One stream's part of a [`Report`].
+struct Examined {
+    stream: StreamReport,
+    warnings: Vec<String>,
+    forecasts: Vec<String>,
+}
+
+/// `None` if the stream was just deleted.
 async fn examine(
     sides: &Sides,
     name: &str,
     servers: usize,
     available: &BTreeSet<&String>,
-) -> anyhow::Result<Option<(StreamReport, Vec<String>)>> {
+) -> anyhow::Result<Option<Examined>> {
     let Some(info) = sides.source.stream_info(name).await? else { return Ok(None) };
     let consumers =
         if info.state.consumer_count > 0 { sides.source.consumers(name).await? } else { Vec::new() };
@@ -200,7 +209,11 @@ async fn examine(
             None => {}
         }
     }
-    Ok(Some((stream, warnings)))
+    let forecasts = match stream.state {
+        StreamState::CutOver => Vec::new(),
+        _ => forecast(&sides.source, &info, &consumers).await?,
+    };
+    Ok(Some(Examined { stream, warnings, forecasts }))
 }
 
 pub(super) async fn target_status(target: &Side) -> anyhow::Result<SiteStatus> {

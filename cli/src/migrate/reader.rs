@@ -96,7 +96,12 @@ impl<'a> Reader<'a> {
 
     /// The first message at or after a sequence.
     pub(super) async fn next_from(&self, seq: u64) -> anyhow::Result<Option<Record>> {
-        let request = MessageSelector::NextFrom(Seq(seq), ">").into();
+        self.next_matching(seq, ">").await
+    }
+
+    /// The first message at or after a sequence whose subject matches a filter.
+    pub(super) async fn next_matching(&self, seq: u64, filter: &str) -> anyhow::Result<Option<Record>> {
+        let request = MessageSelector::NextFrom(Seq(seq), filter).into();
         let message = match self.side.call(call::message_get(&self.stream, &request)).await {
             Err(error) if api_error::has_code(&error, code::NO_MESSAGE_FOUND) => return Ok(None),
             message => message?,
@@ -154,7 +159,8 @@ impl<'a> Reader<'a> {
         pull.read(from, last).await
     }
 
-    async fn read_by_gets(&mut self, from: u64, last: u64) -> anyhow::Result<Batch> {
+    /// Like [`Self::read`], without a temporary consumer.
+    pub(super) async fn read_by_gets(&mut self, from: u64, last: u64) -> anyhow::Result<Batch> {
         let mut batch = Batch { messages: Vec::new(), through: from - 1 };
         let mut bytes = 0;
         for _ in 0..BATCH_ROUNDS {

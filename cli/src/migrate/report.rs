@@ -13,6 +13,9 @@ pub(super) struct Report {
     pub(super) state: State,
     pub(super) streams: Vec<StreamReport>,
     pub(super) warnings: Vec<String>,
+    /// Those of the warnings that the cut-over supersedes.
+    #[serde(skip)]
+    pub(super) forecasts: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
 }

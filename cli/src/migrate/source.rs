@@ -104,6 +104,11 @@ pub(super) trait Transfer {
     /// What the operator should know after the cut-over.
     fn warnings(&self) -> Vec<String>;
 
+    /// After a final turn: a warning for each consumer that repeats finished messages.
+    fn repeats(&self) -> &[String] {
+        &[]
+    }
+
     /// The streams that should be promoted before this one.
     fn origins(&self) -> Vec<&str> {
         Vec::new()

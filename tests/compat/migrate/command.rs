@@ -1,4 +1,4 @@
-//! Runs `levee migrate --json`, to completion or in the background.
+//! Runs `levee migrate`: to completion, in the background, or at a terminal.
 
 use std::process::Stdio;
 
@@ -8,7 +8,7 @@ use levee_tests::program::Program;
 use levee_tests::wait::PATIENCE;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
@@ -101,5 +101,34 @@ impl Follower {
 
     pub(super) async fn kill(mut self) -> Result<()> {
         Ok(self.child.kill().await?)
+    }
+}
+
+/// A command that runs at a terminal, without `--json`.
+pub(super) struct Terminal(Child);
+
+impl Terminal {
+    pub(super) fn start(source: &Cluster, target: &Cluster, flags: &str) -> Result<Self> {
+        let (from, to) = (source.node(0).url(), target.node(0).url());
+        let line = format!(r#"exec "$LEVEE" migrate --from {from} --server {to} {flags}"#);
+        let mut command = Command::new("script");
+        command.args(["-qec", &line, "/dev/null"]).env_clear().env("LEVEE", Program::subject()?.path());
+        Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?))
+    }
+
+    /// Reads up to the next occurrence of a text.
+    pub(super) async fn shows(&mut self, text: &str) -> Result<()> {
+        let (screen, mut shown) = (self.0.stdout.as_mut().context("stdout")?, Vec::new());
+        while !shown.ends_with(text.as_bytes()) {
+            let byte = timeout(PATIENCE, screen.read_u8()).await.ok().and_then(Result::ok);
+            let byte = byte.with_context(|| format!("no {text:?} in {}", String::from_utf8_lossy(&shown)))?;
+            shown.push(byte);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn answer(&mut self, prompt: &str, line: &str) -> Result<()> {
+        self.shows(prompt).await?;
+        Ok(self.0.stdin.as_mut().context("stdin")?.write_all(format!("{line}\n").as_bytes()).await?)
     }
 }
