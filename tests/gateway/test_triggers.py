@@ -335,6 +335,39 @@ async def leader_of(nodes, stream):
     return await until(find)
 
 
+@pytest.mark.parametrize("change", ["step-down", "stop"])
+async def test_a_planned_leader_change_repeats_no_running_delivery(start, sink, change):
+    nodes, may_respond = await start(3), asyncio.Event()
+
+    async def respond(delivery):
+        if delivery.id == "1":
+            await may_respond.wait()
+        return 204
+
+    sink.respond = respond
+    await nodes[0].create("/v1/buses/orders")
+    await nodes[0].create(TRIGGERS + "t", {"sink": sink.url})
+    await nodes[0].send(event(1))
+    await sink.wait(1)
+    leader = await leader_of(nodes, "BUS_orders")
+    others = [node for node in nodes if node is not leader]
+
+    if change == "stop":
+        leader.process.terminate()
+        await until(lambda: "Initiating Shutdown" in leader.log.read_text())
+    else:
+        await (await leader.nats()).request("$JS.API.STREAM.LEADER.STEPDOWN.BUS_orders", b"", 30)
+        await leader_of(others, "BUS_orders")
+    await others[0].send(event(2))
+    # Long enough for a server that abandons the request to have done so.
+    await asyncio.sleep(1.5)
+    may_respond.set()
+
+    await leader_of(others, "BUS_orders")
+    await finished(others[0], "t")
+    assert sorted(delivery.id for delivery in sink.received) == ["1", "2"]
+
+
 @pytest.mark.slow
 async def test_ten_thousand_events_reach_a_failing_sink_while_leaders_are_killed(start, sink):
     nodes, accepted, chance = await start(3), set(), random.Random(2)

@@ -106,7 +106,12 @@ impl Frontend for GatewayFrontend {
         self.gateway.closing.stop();
     }
 
+    async fn save(&self) {
+        self.gateway.triggers.finish().await;
+    }
+
     async fn stop(&self, timeout: Duration) {
+        self.gateway.triggers.abort();
         self.gateway.closing.stop();
         let _ = tokio::time::timeout(timeout, self.server.idle()).await;
     }

@@ -18,7 +18,7 @@ use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::read::page::Source;
 
-/// After a leader change, deliveries that were in flight are repeated this much later. Longer ones report progress.
+/// After a crash of the leader, deliveries that were in flight are repeated this much later. Longer ones report progress.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Messages that a trigger may hold beyond `max_in_flight`: those that wait for a retry, and those next in line. So a sink
 /// that is down uses up the retries of only that many events at a time, and the rest wait in the stream.

@@ -3,6 +3,8 @@
 //! *Active*, it keeps a pull open, acknowledges what does not match, and delivers the rest. After a second without a
 //! match and with nothing unacknowledged, it *parks*: the stream's [`super::scanner`] then reads on its behalf, and the
 //! consumer is moved to the next match in one step. So a trigger costs next to nothing for events that it does not want.
+//!
+//! When its stream gets another leader or its server stops, it *drains*: it finishes the running attempts, and returns the other events.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use levee_protocol::api::{AckReply, ConsumerInfo, Endpoint};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Received};
+use levee_runtime::tasks::Stop;
 use levee_runtime::{clock, nuid};
 use tokio::sync::watch;
 
@@ -50,10 +53,13 @@ pub(super) async fn run(
     gateway: Arc<Gateway>,
     mut routes: watch::Receiver<Arc<Route>>,
     progress: Arc<Progress>,
+    drain: Stop,
 ) {
     // Even a suspended trigger parks, which applies its filter.
-    if routes.wait_for(|route| route.trigger.excess.is_none()).await.is_err() {
-        return;
+    let is_within_limits = async { routes.wait_for(|route| route.trigger.excess.is_none()).await.is_ok() };
+    tokio::select! {
+        true = is_within_limits => {}
+        () = drain.stopped() => return,
     }
     let route = Arc::clone(&routes.borrow());
     let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
@@ -78,15 +84,12 @@ pub(super) async fn run(
         is_movable: true,
         ack_floor: 0,
     };
-    loop {
-        dispatcher.renew_inbox();
-        if let Err(problem) = dispatcher.park_if_idle().await {
-            dispatcher.report(&problem);
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            continue;
-        }
-        dispatcher.work().await;
+    // Cancel safe: the events and their attempts are fields of the dispatcher.
+    tokio::select! {
+        () = dispatcher.dispatch() => {}
+        () = drain.stopped() => {}
     }
+    dispatcher.drain().await;
 }
 
 struct Dispatcher {
@@ -111,10 +114,47 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// Runs until dropped.
+    async fn dispatch(&mut self) {
+        loop {
+            self.renew_inbox();
+            if let Err(problem) = self.park_if_idle().await {
+                self.report(&problem);
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            self.work().await;
+        }
+    }
+
+    /// Finishes the running attempts, and returns the other events, so that the next dispatcher repeats none and waits for none.
+    async fn drain(&mut self) {
+        let mut progress_due = progress_interval();
+        loop {
+            self.receive_arrived().await;
+            // The open pull would bring them back, which costs each a retry.
+            if !self.pulls.is_open() {
+                self.pulls.pause(Duration::ZERO);
+                self.return_waiting(Duration::ZERO);
+            }
+            self.pulls.release();
+            drop(self.client.flush());
+            if self.in_flight.is_empty() && !self.pulls.is_open() {
+                return;
+            }
+            // Cancel safe: all only wait.
+            tokio::select! {
+                () = self.client.arrival() => {}
+                Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
+                _ = progress_due.tick() => self.report_progress(),
+                () = self.pulls.lost(), if self.pulls.is_open() => {}
+            }
+        }
+    }
+
     /// Pulls and delivers, until a second has passed without a match and nothing is held.
     async fn work(&mut self) {
-        let mut progress_due = tokio::time::interval(consumer::ACK_WAIT / 3);
-        progress_due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut progress_due = progress_interval();
         let (mut has_matched, mut round_ends) = (true, clock::monotonic());
         loop {
             // Cancel safe: all only wait.
@@ -143,17 +183,24 @@ impl Dispatcher {
             while let Some(Some((seq, verdict))) = self.in_flight.next().now_or_never() {
                 self.settle(seq, verdict);
             }
-            while let Some(message) = self.client.next() {
-                if let Some(message) = self.pulls.receive(message) {
-                    has_matched |= self.receive(message);
-                }
-                tokio::task::coop::consume_budget().await;
-            }
+            has_matched |= self.receive_arrived().await;
             self.start_deliveries();
             self.pulls.release();
             // Acks and pulls are bounded by what the consumer delivered, so they need no backpressure.
             drop(self.client.flush());
         }
+    }
+
+    /// Empties the inbox. Returns whether an event matched.
+    async fn receive_arrived(&mut self) -> bool {
+        let mut has_matched = false;
+        while let Some(message) = self.client.next() {
+            if let Some(message) = self.pulls.receive(message) {
+                has_matched |= self.receive(message);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        has_matched
     }
 
     fn update_route(&mut self) {
@@ -370,6 +417,12 @@ impl Dispatcher {
         };
         self.progress.fail(self.gateway.sessions.now(), None, error);
     }
+}
+
+fn progress_interval() -> tokio::time::Interval {
+    let mut progress_due = tokio::time::interval(consumer::ACK_WAIT / 3);
+    progress_due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    progress_due
 }
 
 /// The first sequence that the consumer has not delivered.

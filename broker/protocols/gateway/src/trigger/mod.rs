@@ -36,13 +36,14 @@ pub(crate) mod webhook;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_events::resource::Trigger;
 use levee_events::sink::Sink;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::topic::partition_name;
-use levee_runtime::tasks;
+use levee_runtime::tasks::{self, Stop};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -69,10 +70,41 @@ type Led = Vec<(Option<u32>, GroupId)>;
 #[derive(Default)]
 pub(crate) struct Triggers {
     running: Mutex<HashMap<(Key, Option<u32>), Running>>,
+    /// Dispatchers that only finish their running attempts, because their stream has another leader or this server stops.
+    draining: Mutex<Vec<Running>>,
+    is_stopping: AtomicBool,
     /// See [`problems::watch_leaders`].
     without_gateway: Mutex<BTreeSet<NodeId>>,
     scanners: Scanners,
     pools: Pools,
+}
+
+impl Triggers {
+    /// Starts no more attempts, and waits until the running ones are acknowledged.
+    pub(crate) async fn finish(&self) {
+        self.begin_stop();
+        let ends: Vec<Stop> =
+            self.draining.lock().iter().map(|dispatcher| dispatcher.ended.clone()).collect();
+        for ended in ends {
+            ended.stopped().await;
+        }
+    }
+
+    /// Abandons the running attempts, which the next dispatchers repeat.
+    pub(crate) fn abort(&self) {
+        self.begin_stop();
+        self.draining.lock().clear();
+    }
+
+    fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        let running = std::mem::take(&mut *self.running.lock());
+        self.drain(running.into_values());
+    }
+
+    fn drain(&self, dispatchers: impl Iterator<Item = Running>) {
+        self.draining.lock().extend(dispatchers.inspect(|dispatcher| dispatcher.drain.stop()));
+    }
 }
 
 struct Running {
@@ -80,7 +112,23 @@ struct Running {
     group: GroupId,
     route: watch::Sender<Arc<Route>>,
     progress: Arc<Progress>,
+    drain: Stop,
+    ended: Stop,
     _task: tasks::Scope,
+}
+
+impl Running {
+    /// Whether its acks still reach the consumer that it has read. They could settle other events in a new one of the same name.
+    fn has_its_consumer(&self, gateway: &Gateway, catalog: &Snapshot) -> bool {
+        let route = Arc::clone(&self.route.borrow());
+        let bus =
+            catalog.0.get(&route.account).and_then(|resources| resources.buses.get(&route.bus.value.name));
+        let trigger = bus.and_then(|bus| bus.triggers.get(route.name()));
+        let replica = gateway.jetstream.host.replica(self.group);
+        trigger.is_some_and(|trigger| trigger.revision == route.trigger.revision)
+            && groups(gateway, &route.account, &route.bus.value).contains(&(route.partition, self.group))
+            && !replica.is_some_and(|replica| replica.read(|machine, _| machine.is_frozen()))
+    }
 }
 
 /// One revision of a trigger, ready to deliver.
@@ -138,11 +186,11 @@ impl Route {
     }
 }
 
-/// Runs the dispatchers of the streams that this server leads. Runs until dropped.
+/// Runs the dispatchers of the streams that this server leads. Runs until the server stops.
 pub(crate) async fn supervise(gateway: Arc<Gateway>) {
     status::register_rpc(&gateway);
     let mut seen: Option<(Arc<Snapshot>, Arc<Settings>, Vec<Led>)> = None;
-    while !gateway.closing.is_stopped() {
+    while !gateway.triggers.is_stopping.load(Ordering::SeqCst) {
         let (catalog, settings) = (gateway.catalog.snapshot(), gateway.settings());
         let leads: Vec<Led> =
             buses(&catalog).map(|(account, node)| leads(&gateway, account, &node.bus.value)).collect();
@@ -151,11 +199,14 @@ pub(crate) async fn supervise(gateway: Arc<Gateway>) {
         });
         if !is_unchanged {
             reconcile(&gateway, &catalog, &settings, &leads);
-            seen = Some((catalog, settings, leads));
+            seen = Some((Arc::clone(&catalog), settings, leads));
         }
+        let is_needed = |dispatcher: &Running| {
+            !dispatcher.ended.is_stopped() && dispatcher.has_its_consumer(&gateway, &catalog)
+        };
+        gateway.triggers.draining.lock().retain(is_needed);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    gateway.triggers.running.lock().clear();
 }
 
 fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::catalog::BusNode>)> {
@@ -186,9 +237,11 @@ fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Led {
     groups(gateway, account, bus).into_iter().filter(|(_, group)| is_led(*group)).collect()
 }
 
-/// A dispatcher that is dropped leaves its deliveries unacknowledged, and the next one repeats them.
 fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings>, leads: &[Led]) {
     let mut running = gateway.triggers.running.lock();
+    if gateway.triggers.is_stopping.load(Ordering::SeqCst) {
+        return;
+    }
     let mut before = std::mem::take(&mut *running);
     let led =
         buses(catalog).zip(leads).flat_map(|(bus, led)| led.iter().map(move |partition| (bus, *partition)));
@@ -211,6 +264,8 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
             running.insert((key, partition), dispatcher);
         }
     }
+    drop(running);
+    gateway.triggers.drain(before.into_values());
 }
 
 fn start(gateway: &Arc<Gateway>, key: &Key, group: GroupId, route: Arc<Route>) -> Running {
@@ -218,6 +273,12 @@ fn start(gateway: &Arc<Gateway>, key: &Key, group: GroupId, route: Arc<Route>) -
         (watch::channel(route), Arc::new(Progress::new(key)), tasks::Scope::default());
     let watcher = author::watch_author(Arc::clone(gateway), routes.clone(), Arc::clone(&progress));
     task.spawn("trigger author", watcher);
-    task.spawn("trigger", dispatcher::run(Arc::clone(gateway), routes, Arc::clone(&progress)));
-    Running { group, route, progress, _task: task }
+    let (drain, ended) = (Stop::new(), Stop::new());
+    let dispatching = dispatcher::run(Arc::clone(gateway), routes, Arc::clone(&progress), drain.clone());
+    let end = ended.clone();
+    task.spawn("trigger", async move {
+        dispatching.await;
+        end.stop();
+    });
+    Running { group, route, progress, drain, ended, _task: task }
 }

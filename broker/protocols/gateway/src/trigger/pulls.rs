@@ -85,6 +85,17 @@ impl Pulls {
         matches!(self.state, State::Paused)
     }
 
+    /// Whether a pull may still bring messages.
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.state, State::Open { .. })
+    }
+
+    /// Waits until the open pull counts as lost, and prepares no other. Cancel safe.
+    pub(super) async fn lost(&mut self) {
+        self.timer.as_mut().await;
+        self.pause(Duration::ZERO);
+    }
+
     /// Returns the request of a pull that fits into a reservation.
     pub(super) fn open(&mut self, reserved: Permit) -> String {
         let mut window = self.window;
