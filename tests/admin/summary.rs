@@ -5,6 +5,8 @@ use levee_tests::place::Dir;
 use levee_tests::{skip, tools};
 use tokio::process::Command;
 
+use crate::package::{in_repository, shell};
+
 const SCRIPT: &str = r#"
 . deploy/lib/environment; . deploy/lib/jobs; . deploy/lib/suites
 step rust libtest "$RUST_TESTS" --ignored summary::planted
@@ -19,6 +21,21 @@ def test_passes(): pass
 def test_fails(): assert False
 def test_skips(): pytest.skip("no snake; find one")
 "#;
+
+#[tokio::test]
+async fn suites_that_share_a_step_are_listed_with_their_times() -> Result<()> {
+    let script = r#". deploy/lib/environment; . deploy/lib/jobs
+        report() { cat >"$LEVEE_STEP_DIR/junit.xml"; }
+        step both report <<<'<testsuites><testsuite name="a"><testcase time="2.1"/></testsuite>
+            <testsuite name="b"><testcase time="3"/><testcase time="4"/></testsuite></testsuites>'
+        summarize"#;
+
+    let printed = shell(&in_repository(""), script).await?;
+
+    let times: Vec<_> = printed.lines().skip(1).take(2).map(str::trim).collect();
+    assert_eq!(times, ["7 s in the tests of b", "2 s in the tests of a"]);
+    Ok(())
+}
 
 #[tokio::test]
 async fn failures_and_skips_are_named_and_counted_and_ci_allows_no_skip() -> Result<()> {
