@@ -14,7 +14,7 @@ mod world;
 use self::world::World;
 use crate::process::number;
 
-/// A run takes some tens of milliseconds.
+/// A run takes some tens of milliseconds, so `LEVEE_SIM_SEEDS` only raises this.
 const SEEDS: u64 = 200;
 
 /// A deliberate fault in the protocol, to show that the checks notice it.
@@ -37,8 +37,11 @@ enum InjectedBug {
 fn sites_converge_through_reordering_duplication_and_loss() {
     levee_broker_core::invariants::check_any_size();
     let first = number("LEVEE_SIM_SEED").or_else(|| number("LEVEE_SIM_FIRST")).unwrap_or(1);
-    let count =
-        if number("LEVEE_SIM_SEED").is_some() { 1 } else { number("LEVEE_SIM_SEEDS").unwrap_or(SEEDS) };
+    let count = if number("LEVEE_SIM_SEED").is_some() {
+        1
+    } else {
+        number("LEVEE_SIM_SEEDS").unwrap_or(0).max(SEEDS)
+    };
     let mut totals = world::Counts::default();
 
     for seed in first..first + count {
