@@ -83,6 +83,8 @@ struct Run<'a> {
     awaited: VecDeque<(String, u64, Call<Returned>)>,
     /// Dead letters that were redriven, and stay because their jobs may be unfinished.
     kept: usize,
+    /// A dry run could not ask the server what a redrive would skip.
+    is_unchecked: bool,
     published: u64,
     duplicates: u64,
     skipped: u64,
@@ -130,6 +132,7 @@ impl Redrive {
             origins: BTreeMap::new(),
             awaited: VecDeque::new(),
             kept: 0,
+            is_unchecked: false,
             published: 0,
             duplicates: 0,
             skipped: 0,
@@ -296,17 +299,20 @@ impl Run<'_> {
         }
     }
 
-    async fn return_original(&self, call: Call<Returned>) -> anyhow::Result<Outcome> {
+    async fn return_original(&mut self, call: Call<Returned>) -> anyhow::Result<Outcome> {
+        if self.is_unchecked {
+            return Ok(Outcome::Published);
+        }
         let error = match self.client.call(call).await {
             Ok(Returned { duplicate: false }) => return Ok(Outcome::Published),
             Ok(Returned { duplicate: true }) => return Ok(Outcome::Duplicate),
             Err(error) => error,
         };
-        ensure!(
-            !error.has_code(code::INVALID_JSON),
-            "--failed-consumer{} needs a later release on the servers",
-            if self.options.dry_run { " with --dry-run" } else { "" }
-        );
+        let is_unknown = error.has_code(code::INVALID_JSON);
+        if self.options.dry_run && (is_unknown || error.is_unanswered()) {
+            return Ok(self.continue_unchecked());
+        }
+        ensure!(!is_unknown, "--failed-consumer needs a later release on the servers");
         if let Some(reason) =
             error.api().and_then(|it| redrive::skip_after_return(it.err_code, &it.description))
         {
@@ -361,12 +367,20 @@ impl Run<'_> {
     }
 
     async fn predict_publish(
-        &self,
+        &mut self,
         letter: &DeadLetter<'_>,
         origin: Option<&StreamConfig>,
     ) -> anyhow::Result<Outcome> {
+        if self.is_unchecked {
+            return Ok(Outcome::Published);
+        }
         let subject = letter.subject_text();
-        let streams = self.streams_of(&subject).await?;
+        let streams = match self.streams_of(&subject).await {
+            Err(error) if error.downcast_ref().is_some_and(Error::is_unanswered) => {
+                return Ok(self.continue_unchecked());
+            }
+            streams => streams?,
+        };
         let reason = match origin {
             _ if streams.is_empty() => Skip::NoStream(subject),
             Some(origin) if !streams.iter().any(|name| origin.is_named(name)) => Skip::OtherStream(subject),
@@ -374,6 +388,15 @@ impl Run<'_> {
             _ => return Ok(Outcome::Published),
         };
         Ok(Outcome::Skipped(reason.to_string()))
+    }
+
+    /// A dry run also works with earlier servers, and for a user who may only read. A denied request gets no response.
+    fn continue_unchecked(&mut self) -> Outcome {
+        eprintln!(
+            "warning: the server did not check the next dead letters, so a redrive may skip some of them"
+        );
+        self.is_unchecked = true;
+        Outcome::Published
     }
 
     async fn streams_of(&self, subject: &str) -> anyhow::Result<Vec<String>> {

@@ -14,6 +14,7 @@ from test_options import FROM_EAST, keys, options, own, worker
 USERS = """no_auth_user: admin, authorization { users [
   { user: admin, password: pw }
   { user: team, password: pw, permissions { publish { allow: "$JS.>", deny: "PAY.>" } } }
+  { user: reader, password: pw, permissions { publish { deny: ["$JS.API.*.NAMES", "$JS.API.*.RESET.>"] } } }
 ] }"""
 
 
@@ -61,6 +62,19 @@ def test_a_policy_holds_for_a_consumer_that_is_declared_and_created_again(node, 
     assert node.api(**worker(name, "create", deliver_policy="new"))["config"]["max_deliver"] == -1
     fail(node, name, 3)
     until(lambda: node.count(dead) == 3)
+
+
+@pytest.mark.parametrize("flags", [[], ["--failed-consumer"]])
+def test_a_dry_run_of_a_redrive_works_for_a_user_who_is_denied_its_checks(servers, flags):
+    node = servers.start(top=USERS)[0]
+    node.create("DEAD")
+    node.create("S")
+    node.api(**worker("S", metadata=keys(dead_letter="DEAD.c", max_deliver="1")))
+    fail(node, "S", 1)
+    until(lambda: node.count("DEAD") == 1)
+
+    login = ["--user", "reader", "--password", "pw", "--timeout", "5s"]
+    assert "1 would be redriven" in node.levee("redrive", "DEAD", "--dry-run", *flags, *login)
 
 
 def test_a_new_default_ends_a_job_that_waits_at_an_idle_consumer(node, name):
