@@ -73,8 +73,10 @@ impl<'a> Locator<'a> {
             return Ok(Resumption { state, repeats: deliveries - pending });
         };
         // The floor ends right before a pending message, unless it is stuck at one that was removed or has used up its attempts.
-        // Neither has happened if there is one delivery for each stored message.
+        // Neither has happened if there is one delivery for each stored message. A redelivery could make up for a message that an
+        // earlier filter has skipped.
         let is_first_pending = count == deliveries
+            && self.consumer.num_redelivered == 0
             && self.config.max_deliver != 1
             && self.config.deliver_policy != DeliverPolicy::LastPerSubject;
         if pending == 1 && is_first_pending {
