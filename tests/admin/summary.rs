@@ -43,6 +43,8 @@ async fn failures_and_skips_are_named_and_counted_and_ci_allows_no_skip() -> Res
     let dir = Dir::new("summary")?;
     let python_tests = dir.path().join("test_planted.py");
     std::fs::write(&python_tests, PYTHON_TESTS)?;
+    // Otherwise the names of the tests would depend on where the checkout is.
+    std::fs::write(dir.path().join("pytest.ini"), "")?;
     let mut command = Command::new("bash");
     command.args(["-uo", "pipefail", "-c", SCRIPT]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     command.env("RUST_TESTS", std::env::current_exe()?).env("PYTHON_TESTS", python_tests);
