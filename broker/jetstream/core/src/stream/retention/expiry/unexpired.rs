@@ -248,12 +248,15 @@ mod tests {
 
     #[test]
     fn a_tick_within_a_slot_removes_exactly_what_has_expired() {
-        let mut bench = stream(StreamConfig::default(), &[("s.a", "1001ms"), ("s.b", "1s")]);
-        assert_eq!([999, 1000].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
+        let (mut bench, mut block) =
+            (stream(StreamConfig::default(), &[("s.a", "2s")]), BlockBuilder::default());
+        block.push(b"s.b", b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", b"x");
+        bench.apply(&StreamCommand::Publish(block.finish(after(999))));
+        assert_eq!([1998, 1999].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
 
-        bench.apply(&StreamCommand::Tick { now: after(1000) });
+        bench.apply(&StreamCommand::Tick { now: after(1999) });
 
         assert_eq!([1, 2].map(|seq| bench.machine.is_live(Seq(seq))), [true, false]);
-        assert_eq!([1000, 1001].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
+        assert_eq!([1999, 2000].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
     }
 }
