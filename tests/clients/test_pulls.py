@@ -20,21 +20,16 @@ API_CROSSES_LINKS = "default_js_domain { '$G': '' }"
 class Servers:
     def __init__(self, directory, http):
         self.nodes = [Node(directory, f"n{number}", http) for number in (1, 2, 3)]
-        self.extra, self.leaf_ports = (
-            Node(directory, "extra", http),
-            [free_port() for _ in self.nodes],
-        )
+        self.extra, self.leaf_ports = (Node(directory, "extra", http), [free_port() for _ in self.nodes])
         self.clients = []
 
     async def start(self):
         for node, port in zip(self.nodes, self.leaf_ports):
-            top = f"{API_CROSSES_LINKS}, server_tags: [{node.name}], leafnodes {{ listen: '127.0.0.1:{port}' }}"
-            top += ", lame_duck_grace_period: '100ms'"
-            node.configure(
-                self.nodes,
-                top=top,
-                levee="balance_leaders: false, failure_timeout: '10s'",
+            top = (
+                f"{API_CROSSES_LINKS}, server_tags: [{node.name}], leafnodes {{ listen: '127.0.0.1:{port}' }}"
             )
+            top += ", lame_duck_grace_period: '100ms'"
+            node.configure(self.nodes, top=top, levee="balance_leaders: false, failure_timeout: '10s'")
             node.start()
         for node in self.nodes:
             await node.ready()
@@ -43,12 +38,8 @@ class Servers:
     async def start_extra(self, block):
         """Starts a server without JetStream."""
         extra = self.extra
-        ports = (
-            f"listen: '127.0.0.1:{extra.port}', http: '127.0.0.1:{extra.monitoring}'"
-        )
-        extra.config.write_text(
-            f"server_name: extra, jetstream: false, {ports}\n{block}"
-        )
+        ports = f"listen: '127.0.0.1:{extra.port}', http: '127.0.0.1:{extra.monitoring}'"
+        extra.config.write_text(f"server_name: extra, jetstream: false, {ports}\n{block}")
         extra.start()
         await extra.ready()
         await insist(extra, "STREAM.INFO.ORDERS")
@@ -60,27 +51,14 @@ class Servers:
 
     async def create(self, name="ORDERS", stream=None, **consumer):
         await insist(
-            self.nodes[0],
-            f"STREAM.CREATE.{name}",
-            {"name": name, "num_replicas": 3, **(stream or {})},
+            self.nodes[0], f"STREAM.CREATE.{name}", {"name": name, "num_replicas": 3, **(stream or {})}
         )
-        config = {
-            "durable_name": "work",
-            "ack_policy": "explicit",
-            "ack_wait": LONG,
-            **consumer,
-        }
-        await insist(
-            self.nodes[0],
-            f"CONSUMER.CREATE.{name}.work",
-            {"stream_name": name, "config": config},
-        )
+        config = {"durable_name": "work", "ack_policy": "explicit", "ack_wait": LONG, **consumer}
+        await insist(self.nodes[0], f"CONSUMER.CREATE.{name}.work", {"stream_name": name, "config": config})
 
     async def store(self, *bodies, stream="ORDERS"):
         js = self.client.jetstream(timeout=TIMEOUT)
-        await asyncio.gather(
-            *(js.publish(stream, str(body).encode()) for body in bodies)
-        )
+        await asyncio.gather(*(js.publish(stream, str(body).encode()) for body in bodies))
 
     async def forget(self, inbox):
         """Waits until no server knows a subscriber of the inbox."""
@@ -88,18 +66,14 @@ class Servers:
             client = await self.connect(node)
 
             async def is_unknown(client=client):
-                (outcome,) = await asyncio.gather(
-                    client.request(inbox.subject), return_exceptions=True
-                )
+                (outcome,) = await asyncio.gather(client.request(inbox.subject), return_exceptions=True)
                 return isinstance(outcome, NoRespondersError)
 
             await until(is_unknown)
 
     async def shows(self, field, value):
         async def has_value():
-            return (await api(self.nodes[0], "CONSUMER.INFO.ORDERS.work")).get(
-                field
-            ) == value
+            return (await api(self.nodes[0], "CONSUMER.INFO.ORDERS.work")).get(field) == value
 
         await until(has_value)
 
@@ -112,12 +86,8 @@ async def servers(tmp_path):
             await servers.start()
             yield servers
         finally:
-            await asyncio.gather(
-                *(client.close() for client in servers.clients), return_exceptions=True
-            )
-            for node in filter(
-                lambda node: node.process, [*servers.nodes, servers.extra]
-            ):
+            await asyncio.gather(*(client.close() for client in servers.clients), return_exceptions=True)
+            for node in filter(lambda node: node.process, [*servers.nodes, servers.extra]):
                 node.kill()
                 print(f"--- {node.name}\n{node.log.read_text()[-1500:]}")
 
@@ -147,9 +117,7 @@ async def start(node):
 async def pull(client, stream="ORDERS", **request):
     inbox = await client.subscribe(client.new_inbox())
     await client.publish(
-        f"$JS.API.CONSUMER.MSG.NEXT.{stream}.work",
-        json.dumps(request).encode(),
-        inbox.subject,
+        f"$JS.API.CONSUMER.MSG.NEXT.{stream}.work", json.dumps(request).encode(), inbox.subject
     )
     await client.flush(TIMEOUT)
     return inbox
@@ -162,18 +130,14 @@ async def receive(inbox):
         if message.data:
             return message.data.decode()
         if (status := message.headers["Status"]) != "100":
-            return f"{status} {message.headers.get('Description', '')}".splitlines()[
-                0
-            ].strip()
+            return f"{status} {message.headers.get('Description', '')}".splitlines()[0].strip()
 
 
 def only_on(node, **more):
     return {"num_replicas": 1, "placement": {"tags": [node.name]}, **more}
 
 
-async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_later(
-    servers,
-):
+async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_later(servers):
     holder, client = servers.nodes[1], servers.client
     await servers.create(stream=only_on(holder))
     await servers.create("PARTS", only_on(holder, metadata={"levee.partitions": "2"}))
@@ -191,25 +155,16 @@ async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_l
         {"expires": LONG, "idle_heartbeat": SECOND},
     ]
     inboxes = [
-        await pull(client, stream, **request)
-        for request in requests
-        for stream in ("ORDERS", "PARTS")
+        await pull(client, stream, **request) for request in requests for stream in ("ORDERS", "PARTS")
     ]
     assert [await receive(inbox) for inbox in inboxes] == ["503"] * 8
     for stream in "ORDERS", "PARTS":
         # The request of nats-jetstream, whose `messages()` would end at 503.
-        status = await (
-            await pull(client, stream, batch=7, expires=SECOND, no_wait=False)
-        ).next_msg(TIMEOUT)
-        assert (status.headers["Status"], status.headers["Nats-Pending-Messages"]) == (
-            "409",
-            "7",
-        )
+        status = await (await pull(client, stream, batch=7, expires=SECOND, no_wait=False)).next_msg(TIMEOUT)
+        assert (status.headers["Status"], status.headers["Nats-Pending-Messages"]) == ("409", "7")
     await second.ack()
     await start(holder)
-    assert [await receive(inbox) for inbox in inboxes[-2:]] == [
-        "409 Leadership Change"
-    ] * 2
+    assert [await receive(inbox) for inbox in inboxes[-2:]] == ["409 Leadership Change"] * 2
     await servers.shows("num_ack_pending", 0)
 
     freeze(holder)
@@ -217,26 +172,15 @@ async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_l
 
 
 @pytest.mark.parametrize(
-    "role",
-    [
-        "leader",
-        *(
-            pytest.param(role, marks=pytest.mark.slow)
-            for role in ("follower", "no JetStream")
-        ),
-    ],
+    "role", ["leader", *(pytest.param(role, marks=pytest.mark.slow) for role in ("follower", "no JetStream"))]
 )
-async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped(
-    servers, role
-):
+async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped(servers, role):
     _, own, other = servers.nodes
     await servers.create()
     await servers.create("PARTS", {"metadata": {"levee.partitions": "2"}})
     await make_leader(own if role == "leader" else other)
     if role == "no JetStream":
-        routes = json.dumps(
-            [f"nats://127.0.0.1:{node.route}" for node in servers.nodes]
-        )
+        routes = json.dumps([f"nats://127.0.0.1:{node.route}" for node in servers.nodes])
         own = await servers.start_extra(
             f"cluster {{ name: C, listen: '127.0.0.1:{servers.extra.route}', routes: {routes} }}"
         )
@@ -258,19 +202,14 @@ async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped
         await asyncio.sleep(0.5)
         await servers.store("after", "after", stream=stream)
         inbox = await servers.client.subscribe(subject)
-        assert [await receive(inbox), await receive(inbox)] == [
-            "after",
-            "409 Batch Completed",
-        ]
+        assert [await receive(inbox), await receive(inbox)] == ["after", "409 Batch Completed"]
 
 
 @pytest.mark.slow
 async def test_a_pull_behind_a_leaf_link_outlasts_a_rolling_restart(servers):
     await servers.create()
     remote = f"{{ url: 'nats://127.0.0.1:{servers.leaf_ports[1]}' }}"
-    leaf = await servers.start_extra(
-        f"{API_CROSSES_LINKS}, leafnodes {{ remotes: [{remote}] }}"
-    )
+    leaf = await servers.start_extra(f"{API_CROSSES_LINKS}, leafnodes {{ remotes: [{remote}] }}")
     inbox = await pull(await servers.connect(leaf), batch=9, expires=LONG)
     await servers.shows("num_waiting", 1)
 
@@ -318,13 +257,9 @@ async def test_an_orderly_stop_of_the_leader_loses_no_ack(servers, replicas):
     await servers.shows("num_ack_pending", 0)
 
 
-async def test_the_pull_that_got_the_pin_keeps_it_through_a_step_down_and_a_stop(
-    servers,
-):
+async def test_the_pull_that_got_the_pin_keeps_it_through_a_step_down_and_a_stop(servers):
     _, second, third = servers.nodes
-    await servers.create(
-        priority_groups=["g"], priority_policy="pinned_client", priority_timeout=LONG
-    )
+    await servers.create(priority_groups=["g"], priority_policy="pinned_client", priority_timeout=LONG)
     await make_leader(third)
     active = await pull(servers.client, batch=9, group="g")
     await servers.store("first")
@@ -365,10 +300,7 @@ async def test_a_leader_that_cannot_commit_a_last_delivery_does_not_look_empty(s
         freeze(node)
 
     # One of them expires shortly before the leader steps down.
-    inboxes = [
-        await pull(servers.client, batch=1, expires=seconds * SECOND)
-        for seconds in expiries
-    ]
+    inboxes = [await pull(servers.client, batch=1, expires=seconds * SECOND) for seconds in expiries]
     assert {await receive(inbox) for inbox in inboxes} == {"503"}
 
 
@@ -376,8 +308,7 @@ async def test_pulls_outlast_a_restart_of_the_only_replica(servers):
     holder = servers.nodes[1]
     await servers.create(stream=only_on(holder))
     remote, local = [
-        await pull(client, batch=1)
-        for client in (servers.client, await servers.connect(holder))
+        await pull(client, batch=1) for client in (servers.client, await servers.connect(holder))
     ]
     await servers.shows("num_waiting", 2)
 
@@ -391,23 +322,16 @@ async def test_pulls_outlast_a_restart_of_the_only_replica(servers):
 
 async def test_next_acks_read_the_partitions_that_their_consumer_has(servers):
     client, subjects = servers.client, [f"orders.{key}" for key in range(20)]
-    await servers.create(
-        stream={"subjects": ["orders.*"], "metadata": {"levee.partitions": "3"}}
-    )
+    await servers.create(stream={"subjects": ["orders.*"], "metadata": {"levee.partitions": "3"}})
     for partition in "ORDERS~0", "ORDERS~1":
-        request = {
-            "stream_name": partition,
-            "config": {"durable_name": "own", "ack_policy": "explicit"},
-        }
+        request = {"stream_name": partition, "config": {"durable_name": "own", "ack_policy": "explicit"}}
         await insist(servers.nodes[0], f"CONSUMER.CREATE.{partition}.own", request)
     for subject in subjects:
         await servers.store("job", stream=subject)
 
     async def read(consumer):
         jobs, inbox = [], await client.subscribe(client.new_inbox())
-        await client.publish(
-            f"$JS.API.CONSUMER.MSG.NEXT.{consumer}", b"1", inbox.subject
-        )
+        await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{consumer}", b"1", inbox.subject)
         while (job := await inbox.next_msg(TIMEOUT)).reply:
             jobs.append(job)
             await client.publish(job.reply, b'+NXT {"no_wait": true}', inbox.subject)
@@ -452,9 +376,7 @@ async def test_a_client_that_unsubscribes_cancels_its_pull(servers):
         await again.next_msg(0.5)
 
 
-async def test_lame_duck_mode_closes_a_worker_last_and_keeps_its_acks_and_its_pull(
-    servers,
-):
+async def test_lame_duck_mode_closes_a_worker_last_and_keeps_its_acks_and_its_pull(servers):
     own = servers.nodes[1]
     await servers.create()
     worker, *others = [await servers.connect(own) for _ in range(6)]
@@ -476,11 +398,7 @@ async def test_lame_duck_mode_closes_a_worker_last_and_keeps_its_acks_and_its_pu
 
 
 async def test_a_closed_worker_loses_its_jobs_and_its_pin_after_leader_moves(servers):
-    pinned = {
-        "priority_groups": ["g"],
-        "priority_policy": "pinned_client",
-        "priority_timeout": LONG,
-    }
+    pinned = {"priority_groups": ["g"], "priority_policy": "pinned_client", "priority_timeout": LONG}
     await servers.create(metadata=GRACE, **pinned)
     worker = await servers.connect(servers.nodes[1])
     inbox = await pull(worker, batch=9, group="g")
@@ -495,12 +413,8 @@ async def test_a_closed_worker_loses_its_jobs_and_its_pin_after_leader_moves(ser
     assert [await receive(standby), await receive(standby)] == ["job", "job"]
 
 
-@pytest.mark.parametrize(
-    "metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"]
-)
-async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(
-    servers, metadata
-):
+@pytest.mark.parametrize("metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"])
+async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(servers, metadata):
     await servers.create(stream={"metadata": metadata}, metadata=GRACE)
     first, second = [await servers.connect(node) for node in servers.nodes[1:]]
     inbox = await pull(first, batch=2)
@@ -512,10 +426,7 @@ async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(
     await servers.forget(inbox)
     await servers.store("new")
     assert await receive(await second.subscribe(inbox.subject)) == "new"
-    assert (
-        await receive(await pull(servers.client, expires=SECOND))
-        == "408 Request Timeout"
-    )
+    assert await receive(await pull(servers.client, expires=SECOND)) == "408 Request Timeout"
 
     await second.close()
 
