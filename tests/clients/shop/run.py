@@ -117,7 +117,8 @@ class Run:
         counts = Counter()
         for name, part in self.parts.items():
             counts[name, "heartbeat alarms"] = self.shop.heartbeat_alarms(part)
-            if part.consumer:
+            # A trigger returns its untried events at a leader change, so its redeliveries show no timeout.
+            if part.consumer and not part.consumer.startswith("trigger:"):
                 delivered = (await self.cluster.api(f"CONSUMER.INFO.ORDERS.{part.consumer}"))["delivered"]
                 counts[name, "redeliveries"] = delivered["consumer_seq"] - delivered["stream_seq"]
         return counts
