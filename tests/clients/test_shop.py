@@ -13,14 +13,8 @@ async def check(directory, steps, **setup):
             assert report.violations == {}, f"in {procedure.__name__}; the logs are in {directory}"
 
 
-async def test_a_reload_misses_and_repeats_nothing(tmp_path):
-    await check(tmp_path, [procedures.reload])
-
-
-# A known defect fails this at times: nats.java stops pulling about 30 s after it has reconnected.
-@pytest.mark.slow
-async def test_a_rolling_restart_misses_and_repeats_nothing(tmp_path):
-    await check(tmp_path, [procedures.rolling_restart])
+async def test_a_reload_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
+    await check(tmp_path, [procedures.reload, procedures.rolling_restart])
 
 
 @pytest.mark.slow

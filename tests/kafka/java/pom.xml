@@ -49,7 +49,7 @@
         <dependency>
           <groupId>io.nats</groupId>
           <artifactId>jnats</artifactId>
-          <version>2.25.1</version>
+          <version>2.25.3</version>
         </dependency>
       </dependencies>
     </profile>
