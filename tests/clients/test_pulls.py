@@ -361,6 +361,28 @@ async def test_a_pull_follows_its_client_to_each_new_connection(servers):
         assert await receive(inbox) == "409 Batch Completed"
 
 
+async def test_a_new_pull_with_the_same_inbox_replaces_that_of_a_closed_connection(servers):
+    await servers.create()
+    for node in servers.nodes[1:]:
+        closed = await servers.connect(servers.nodes[1])
+        old = await pull(closed, batch=9)
+        await servers.store("first")
+        assert await receive(old) == "first"
+        await closed.close()
+        await servers.forget(old)
+        await servers.store("second", "third")
+        await servers.shows("num_waiting", 0)
+
+        worker = await servers.connect(node)
+        inbox = await worker.subscribe(old.subject)
+        await worker.publish("$JS.API.CONSUMER.MSG.NEXT.ORDERS.work", b"1", reply=old.subject)
+
+        assert await receive(inbox) == "second"
+        with pytest.raises(TimeoutError):
+            await inbox.next_msg(0.5)
+        assert await receive(await pull(worker, batch=1)) == "third"
+
+
 async def test_a_client_that_unsubscribes_cancels_its_pull(servers):
     await servers.create()
     await make_leader(servers.nodes[0])

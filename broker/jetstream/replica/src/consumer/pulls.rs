@@ -179,9 +179,10 @@ impl Pulls {
             self.notify(account, &Notice::closed(Bytes::copy_from_slice(reply), Closed::Shutdown));
             return None;
         }
-        let header = worker_header(
-            client.and_then(|client| self.workers.record(client, (request.stream, request.consumer))),
-        );
+        let header =
+            worker_header(client.and_then(|client| {
+                self.workers.record(client, (request.stream, request.consumer), Some(reply))
+            }));
         let message = MessageRef { subject, reply, header: &header, payload };
         let found = (self.directory.group(account, request.stream), ConsumerName::parse(request.consumer));
         let (group, consumer) = match found {

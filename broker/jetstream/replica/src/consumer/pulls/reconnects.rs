@@ -44,6 +44,12 @@ pub(super) struct ParkedPull {
     had_interest: bool,
 }
 
+impl ParkedPull {
+    fn names(&self) -> (&str, &str) {
+        (&self.stream, self.pull.consumer.as_str())
+    }
+}
+
 impl Pulls {
     pub(super) fn listen_for_passed_pulls(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
@@ -123,8 +129,12 @@ impl Pulls {
         for it in resumed {
             match self.router.account(&it.account).inbox_subscriber(it.pull.reply()) {
                 Some(Interest::Local(subscription)) => {
-                    let worker = self.adopt_worker(&subscription.owner, &it);
-                    self.resume(it, worker);
+                    // A client that has pulled again, or a new one with the same inbox, would get more than it has asked for.
+                    if !self.workers.has_pulled_to(&subscription.owner.client(), it.names(), it.pull.reply())
+                    {
+                        let worker = self.adopt_worker(&subscription.owner, &it);
+                        self.resume(it, worker);
+                    }
                 }
                 Some(Interest::Remote(remote)) if takes_pulls(remote.link.node()) => {
                     moved.entry(remote.link.node()).or_default().push(it);
@@ -145,7 +155,7 @@ impl Pulls {
 
     /// Records a subscriber as if it had sent the request.
     fn adopt_worker(self: &Arc<Self>, subscriber: &Subscriber, it: &ParkedPull) -> Option<u64> {
-        let worker = self.workers.record(&subscriber.client(), (&it.stream, it.pull.consumer.as_str()))?;
+        let worker = self.workers.record(&subscriber.client(), it.names(), None)?;
         // Its session may have ended before the record.
         if subscriber.outbound.ended().is_some() {
             self.on_disconnect(subscriber.cid);

@@ -46,6 +46,8 @@ struct Pulled {
     consumer: ConsumerName,
     /// The value of [`Worker::pulls`] at the last pull.
     used: u64,
+    /// The hash of the reply subject of the last request that the connection has sent itself.
+    reply: Option<u64>,
 }
 
 impl Workers {
@@ -64,24 +66,43 @@ impl Workers {
         self.shard(cid).lock().contains_key(&cid)
     }
 
-    /// Records a pull. Returns its worker, unless it came over a link or from this process.
-    pub(super) fn record(&self, from: &ClientInfo, (stream, consumer): (&str, &str)) -> Option<u64> {
+    fn key(&self, from: &ClientInfo, names: (&str, &str)) -> u64 {
+        self.hasher.hash_one((from.account.as_str(), names))
+    }
+
+    /// Whether a connection's last request to a consumer had this reply subject.
+    pub(super) fn has_pulled_to(&self, from: &ClientInfo, names: (&str, &str), reply: &[u8]) -> bool {
+        let by_cid = self.shard(from.cid).lock();
+        let pulled = by_cid.get(&from.cid).and_then(|worker| worker.consumers.get(&self.key(from, names)));
+        pulled.is_some_and(|pulled| pulled.reply == Some(self.hasher.hash_one(reply)))
+    }
+
+    /// Records that a connection uses a consumer, with the reply subject if it has sent a request. Returns its worker, unless it
+    /// is a link or this process.
+    pub(super) fn record(
+        &self,
+        from: &ClientInfo,
+        (stream, consumer): (&str, &str),
+        reply: Option<&[u8]>,
+    ) -> Option<u64> {
         if !from.is_session() {
             return None;
         }
-        let key = self.hasher.hash_one((from.account.as_str(), stream, consumer));
+        let (key, reply) = (self.key(from, (stream, consumer)), reply.map(|it| self.hasher.hash_one(it)));
         let mut by_cid = self.shard(from.cid).lock();
         let Worker { pulls, consumers } = by_cid.entry(from.cid).or_default();
         *pulls += 1;
         if let Some(pulled) = consumers.get_mut(&key) {
             pulled.used = *pulls;
+            pulled.reply = reply.or(pulled.reply);
         } else {
             let (stream, consumer) = (StreamName::parse(stream).ok()?, ConsumerName::parse(consumer).ok()?);
             if consumers.len() >= CONSUMERS_MAX {
                 let oldest = *consumers.iter().min_by_key(|(_, pulled)| pulled.used)?.0;
                 consumers.remove(&oldest);
             }
-            consumers.insert(key, Pulled { account: from.account.clone(), stream, consumer, used: *pulls });
+            consumers
+                .insert(key, Pulled { account: from.account.clone(), stream, consumer, used: *pulls, reply });
         }
         Some(self.offset + from.cid)
     }
@@ -138,7 +159,7 @@ impl Pulls {
         for item in &acks.items {
             let (subject, reply, payload) = (acks.subject(item), acks.reply(item), acks.payload(item));
             let worker = is_progress(item).then(|| {
-                worker_header(addressee(subject).and_then(|names| self.workers.record(from, names)))
+                worker_header(addressee(subject).and_then(|names| self.workers.record(from, names, None)))
             });
             let header = worker.as_ref().map_or_else(|| acks.header(item), |worker| &worker[..]);
             items.push(InboundItem::append(&mut chunk, MessageRef { subject, reply, header, payload }));
