@@ -23,6 +23,8 @@ use crate::nats::reload_signal::ReloadSignal;
 
 /// A client that has sent nothing for this long is taken to expect no reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+/// A request that depends on a reply, such as an update after a get, follows it within this time.
+const FOLLOW_UP_TIME: Duration = Duration::from_millis(20);
 const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The part of a session that the registry, the keep-alive task and monitoring share with its task.
@@ -190,15 +192,17 @@ impl SessionHandle {
         self.stalls.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until an active client gets its next message. Just after a reply, a close is least likely to make a request time out.
+    /// Waits until an active client has had replies to its next requests. A close is then least likely to make one time out.
     pub(super) async fn wait_for_reply(&self, deadline: Instant) {
-        let delivered = self.outbound.tally().msgs;
-        let may_expect_reply = || {
-            let sent_at = self.liveness.last_received.load(Ordering::Relaxed);
-            self.outbound.tally().msgs == delivered
-                && Duration::from_nanos(clock::ticks().saturating_sub(sent_at)) < REPLY_TIME_MAX
-        };
-        while self.received().msgs > 0 && may_expect_reply() && clock::monotonic() < deadline {
+        let (received, delivered, mut answered_at) = (self.received().msgs, self.outbound.tally().msgs, None);
+        let is_active = || clock::since(self.liveness.last_received.load(Ordering::Relaxed)) < REPLY_TIME_MAX;
+        while received > 0 && is_active() && clock::monotonic() < deadline {
+            let (requests, now) = (self.received().msgs - received, clock::monotonic());
+            if self.outbound.tally().msgs - delivered < requests.max(1) {
+                answered_at = None;
+            } else if now >= *answered_at.get_or_insert(now) + FOLLOW_UP_TIME {
+                return;
+            }
             tokio::time::sleep(REPLY_POLL_INTERVAL).await;
         }
     }

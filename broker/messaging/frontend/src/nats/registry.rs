@@ -891,14 +891,18 @@ mod tests {
         let handle = SessionHandle::new(1, Arc::clone(&outbound), server.address, Timestamp(1));
         handle.count_received(one);
         handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
-        server.sessions.alive.write().insert(1, handle);
+        server.sessions.alive.write().insert(1, Arc::clone(&handle));
         let reply = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            assert_eq!(outbound.ended(), None);
+            for request in ["get", "update"] {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                handle.count_received(one);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                assert_eq!(outbound.ended(), None, "the {request} has no reply yet");
 
-            outbound.push(&mut b"reply".to_vec(), one, Delivery::Task);
+                outbound.push(&mut b"reply".to_vec(), one, Delivery::Task);
+            }
 
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(30)).await;
             assert_eq!(outbound.ended(), Some(CloseReason::ServerShutdown));
         };
         tokio::join!(server.sessions.lame_duck(Duration::ZERO, Duration::from_secs(30)), reply);
