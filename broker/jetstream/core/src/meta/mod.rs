@@ -12,6 +12,7 @@
 //! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
+//! | `site_records` | how each account stands with other sites |
 //! | `protected` | who may write to a name, also after its stream is gone |
 //! | `resources` | the documents of the event gateway |
 //! | `level` | the feature level of the cluster and its streams |
@@ -34,6 +35,7 @@ pub mod protected;
 pub(crate) mod recovery;
 mod replacement;
 mod resources;
+mod site_records;
 mod sites;
 mod state;
 mod streams;
@@ -46,6 +48,7 @@ mod tests;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -181,6 +184,9 @@ impl MetaMachine {
             }
             MetaCommand::ChangeResource(change) => match &change.path[..] {
                 [name] if self.keeps_names() => self.protected.change(log_index, name, change),
+                path if self.level >= FeatureLevel::V6 && site_records::is_path(path) => {
+                    self.site_records.write(log_index, change)
+                }
                 _ => self.resources.change(log_index, change),
             },
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),

@@ -34,7 +34,7 @@ pub struct Resource {
 
 #[derive(Debug, Default)]
 pub(super) struct Resources {
-    all: BTreeMap<Key, Resource>,
+    pub(super) all: BTreeMap<Key, Resource>,
     dirty: BTreeSet<Key>,
 }
 
@@ -60,15 +60,23 @@ impl MetaMachine {
 
 impl Resources {
     pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
-        let ResourceChange { account, path, revision, body } = change;
-        let key = (account.clone(), path.clone());
+        let ResourceChange { account, path, .. } = change;
         let parent = path
             .len()
             .checked_sub(2)
             .filter(|end| *end > 0)
             .map(|end| (account.clone(), path[..end].to_vec()));
-        let is_orphan = parent.is_some_and(|parent| !self.all.contains_key(&parent));
-        if is_orphan || self.all.get(&key).map_or(0, |resource| resource.revision) != *revision {
+        if parent.is_some_and(|parent| !self.all.contains_key(&parent)) {
+            return Err(ApiError::resource_changed());
+        }
+        self.write(log_index, change)
+    }
+
+    /// Like [`Self::change`], for a document that has no parent.
+    pub(super) fn write(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
+        let ResourceChange { account, path, revision, body } = change;
+        let key = (account.clone(), path.clone());
+        if self.all.get(&key).map_or(0, |resource| resource.revision) != *revision {
             return Err(ApiError::resource_changed());
         }
         let Some(body) = body else {

@@ -15,6 +15,7 @@ use super::partitions::Records;
 use super::placement::Load;
 use super::protected::ProtectedNames;
 use super::resources::{Resource, Resources};
+use super::site_records;
 use super::usage::Totals;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
@@ -38,6 +39,7 @@ pub struct MetaMachine {
     /// Including those of removed nodes.
     pub(super) node_numbers: BTreeMap<NodeId, u32>,
     pub(super) resources: Resources,
+    pub(super) site_records: Resources,
     pub(super) protected: ProtectedNames,
     pub(super) partitioned: Records,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
@@ -103,6 +105,7 @@ impl MetaMachine {
             protect_rules: Vec::new(),
             node_numbers: BTreeMap::new(),
             resources: Resources::default(),
+            site_records: Resources::default(),
             protected: ProtectedNames::default(),
             partitioned: Records::default(),
             streams: BTreeMap::new(),
@@ -304,6 +307,7 @@ impl MetaMachine {
     /// The rows that changed since this was last called.
     pub fn dirty_rows(&mut self) -> Vec<StateRow> {
         let mut rows = self.resources.dirty_rows();
+        rows.extend(self.site_records.dirty_rows());
         rows.extend(self.protected.dirty_rows());
         rows.extend(self.partitioned.dirty_rows());
         let streams = std::mem::take(&mut self.dirty_streams);
@@ -335,6 +339,7 @@ impl MetaMachine {
         }
         rows.extend(self.nodes.values().map(node_row));
         rows.extend(self.resources.all_rows());
+        rows.extend(self.site_records.all_rows());
         rows.extend(self.protected.all_rows());
         rows.extend(self.partitioned.all_rows(self.level));
         rows
@@ -369,6 +374,7 @@ impl MetaMachine {
                 }
                 RowKind::MetaResource => match from_value::<Resource>(row.kind, &value)? {
                     record if record.path.len() == 1 => machine.protected.load(record)?,
+                    record if site_records::is_path(&record.path) => machine.site_records.load(record),
                     resource => machine.resources.load(resource),
                 },
                 RowKind::MetaPartitioned => machine.partitioned.insert(from_value(row.kind, &value)?),
