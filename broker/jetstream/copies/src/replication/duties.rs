@@ -168,7 +168,7 @@ impl Running {
             former.leave();
         }
         self.follower = source.and_then(|source| {
-            let follower = Arc::new(Follower::new(&replicator.host, replica, source.site()?, source));
+            let follower = Arc::new(Follower::new(replicator, replica, source.site()?, source));
             let run = Arc::clone(&follower).run(Arc::clone(&replicator.host), Arc::clone(replica));
             let record = follower.origin_loss.record(Arc::clone(replicator), Arc::clone(replica));
             let tasks = spawned("follow an origin", run);

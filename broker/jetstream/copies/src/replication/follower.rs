@@ -6,6 +6,7 @@ use std::time::Duration;
 use levee_broker_core::feed::{seed, standby};
 use levee_broker_core::mirror::Puller;
 use levee_broker_core::stream::mirror::Origin;
+use levee_meta::local_api::LocalApi;
 use levee_meta::server::Server;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::mirror::feed::{Failed, Feed, RemoteOrigin};
+use crate::replication::Replicator;
 use crate::replication::origin_loss::LossRecorder;
 use crate::replication::store::{Overdraft, store};
 
@@ -30,6 +32,7 @@ const LEAVE_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) struct Follower {
     host: Weak<StreamHost>,
+    api: LocalApi,
     /// The standby's name.
     name: String,
     source: StreamSource,
@@ -43,10 +46,11 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(host: &Arc<StreamHost>, replica: &Replica, site: &str, source: &StreamSource) -> Self {
+    pub(super) fn new(replicator: &Replicator, replica: &Replica, site: &str, source: &StreamSource) -> Self {
         let assignment = replica.assignment();
         Self {
-            host: Arc::downgrade(host),
+            host: Arc::downgrade(&replicator.host),
+            api: replicator.api.clone(),
             name: assignment.config.name.clone(),
             source: source.clone(),
             origin: RemoteOrigin::new(site, &assignment.account, source),
@@ -120,7 +124,7 @@ impl Follower {
                 () = self.leader_changed.notified() => return Ok(()),
             };
             self.puller.lock().on_response(&update.answer, host.server.clock().now());
-            store(host, replica, update, Some(&self.overdraft)).await?;
+            store((host, &self.api), replica, update, Some(&self.overdraft)).await?;
             self.puller.lock().on_stored();
             let (stored, seqs, has_new_level) = replica.read(|machine, _| {
                 let (kept, transactions) = (machine.promotion_point(), machine.confirmed_transactions());

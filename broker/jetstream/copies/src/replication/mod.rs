@@ -30,6 +30,7 @@ mod origin_loss;
 mod protect;
 #[doc(hidden)]
 pub mod records;
+mod seed;
 mod store;
 mod tunnel;
 

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use levee_broker_core::feed::{seed, standby};
 use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
+use levee_meta::local_api::LocalApi;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
@@ -13,6 +14,8 @@ use levee_raft::ProposeError;
 use levee_replica::stream::write::{Cost, Writer};
 use levee_replica::stream::{Replica, StreamHost};
 use parking_lot::Mutex;
+
+use crate::replication::seed::trim;
 
 /// Lets a full standby reach a state of its origin that fits. A purge frees its space only at the next cut, and the messages
 /// that lead there must be stored first. Meanwhile the standby may grow to twice the size at which it was full.
@@ -42,9 +45,18 @@ impl Overdraft {
     }
 }
 
+/// Where the room for a block comes from.
+#[derive(Clone, Copy)]
+enum Room<'a> {
+    /// The limits of the account and the server.
+    Limited(Option<&'a Overdraft>),
+    /// The seed, which gives up the same messages before the next block.
+    FromSeed,
+}
+
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
 pub(super) async fn store(
-    host: &StreamHost,
+    (host, api): (&StreamHost, &LocalApi),
     replica: &Replica,
     mut update: Update,
     overdraft: Option<&Overdraft>,
@@ -61,7 +73,8 @@ pub(super) async fn store(
         }
     }
     if update.seeded.is_empty() {
-        return store_messages(host, replica, &update, messages.as_ref(), overdraft).await;
+        trim(host, api, replica, &update.answer).await;
+        return store_messages(host, replica, &update, messages.as_ref(), Room::Limited(overdraft)).await;
     }
     let seed = replica.assignment().seed.and_then(|seed| host.replica(seed.group));
     // The next subscription lists only what the seed still has.
@@ -86,8 +99,10 @@ pub(super) async fn store(
             part.answer.through <= update.answer.through,
             "a seed supplies nothing beyond the origin's update"
         );
+        let is_moved = trim(host, api, replica, &part.answer).await && messages.is_none();
+        let room = if is_moved { Room::FromSeed } else { Room::Limited(None) };
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
-        store_messages(host, replica, &part, messages.as_ref(), None).await?;
+        store_messages(host, replica, &part, messages.as_ref(), room).await?;
     }
     Ok(())
 }
@@ -97,16 +112,19 @@ async fn store_messages(
     replica: &Replica,
     update: &Update,
     messages: Option<&Block>,
-    overdraft: Option<&Overdraft>,
+    room: Room<'_>,
 ) -> Result<(), ApiError> {
     loop {
         let now = replica.now(host.server.clock());
         let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
         let Some(block) = next else { return Ok(()) };
         // A block without messages may complete a cut whose removals free a full standby.
-        let cost = if messages.is_some() { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
+        let is_charged = messages.is_some() && !matches!(room, Room::FromSeed);
+        let cost = if is_charged { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
         let mut admitted = Writer::Replay.admit(host, replica, cost);
-        if let Some(overdraft) = overdraft.filter(|_| messages.is_some()) {
+        if let Room::Limited(Some(overdraft)) = room
+            && is_charged
+        {
             if admitted.is_ok() {
                 overdraft.clear();
             } else if overdraft.covers(replica, update) {
