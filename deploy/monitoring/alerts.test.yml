@@ -577,6 +577,16 @@ tests:
           - {labels: '{alertname="LeveeMirrorBroken", job="levee", account="A", stream="S", remote_stream="O"}', value: 1}
           - {labels: '{alertname="LeveeStreamFenced", job="levee", site="west"}', value: 1}
 
+  - name: a stream without its standby
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="stream_unprotected", account="A", stream="S", site="west"}', values: 1x7}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeStreamUnprotected", job="levee", site="west"}', value: 1}
+
   - name: a stream with two origins
     interval: 1m
     input_series:

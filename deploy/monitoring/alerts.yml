@@ -458,6 +458,14 @@ groups:
           summary: "Replication between stream {{ $labels.stream }} and {{ $labels.remote_stream }} of site {{ $labels.site }} is behind, or not connected."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicationlagging
 
+      - alert: LeveeStreamUnprotected
+        expr: count by (job, site) (max by (job, account, stream, site) (levee_problem{kind="stream_unprotected"}))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "At least {{ $value }} streams of cluster {{ $labels.job }} lack their standby in site {{ $labels.site }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamunprotected
+
       - alert: LeveeStreamFenced
         expr: count by (job, site) (max by (job, account, stream, site) (levee_problem{kind="stream_fenced"}))
         for: 5m

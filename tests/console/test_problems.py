@@ -569,19 +569,22 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await west.api.jetstream("STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "ABSENT"}})
     await until(lambda: succeeds(west, "LEVEE.SITE.PROTECT", {"from": "east"}))
     await of_west.sees(mirror_broken="cannot copy from ABSENT", replication_lagging="NAMESAKE of site east")
+    await of_east.sees(stream_unprotected="NAMESAKE: has no standby in site west")
 
     await west.api.create_stream("ABSENT", "absent")
     await east.api.jetstream("STREAM.DELETE.NAMESAKE")
     await of_west.sees_end(*of_west.alerts)
+    await of_east.sees_end("stream_unprotected")
 
     east.kill(signal.SIGTERM)
     await of_west.sees(link_down="site east is not reachable")
     await west.levee("site", "promote", "--from", "east", "--all", "--yes", "--no-context")
+    await of_west.sees(stream_unprotected="S: has no standby in site east")
     await run(east)
     await of_east.sees(stream_fenced="stream S: is fenced")
 
     await east.levee("site", "rejoin", "--from", "west", "--all", "--yes", "--no-context")
-    await of_west.sees_end("link_down")
+    await of_west.sees_end("link_down", "stream_unprotected")
     await of_east.sees_end("stream_fenced")
 
     await east.levee("site", "protect", "--from", "west", "--stop", "--yes", "--no-context")

@@ -38,6 +38,8 @@ mod check;
 mod config;
 #[doc(hidden)]
 pub mod inventory;
+#[doc(hidden)]
+pub mod protection;
 pub mod resources;
 #[doc(hidden)]
 pub mod stop_reason;

@@ -53,6 +53,9 @@ async fn run(jetstream: Weak<JetStream>) {
         }
         let rules: Vec<_> = jetstream.nodes.meta().read(|meta| meta.protect_rules().cloned().collect());
         for (account, rule) in rules {
+            if jetstream.nodes.meta().read(|meta| meta.is_excluded(&account, &rule.from, MQTT_SESSIONS)) {
+                continue;
+            }
             // `levee site status` shows a site that can not be reached.
             let Ok(MqttReplaced { kept, conflict, .. }) =
                 replace(&jetstream, &account, &rule.from, Mode::Delete).await

@@ -6,6 +6,7 @@ use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
 use crate::api::site::inventory::{Inventory, InventoryRequest};
+use crate::api::site::protection::{LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage};
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::{
@@ -111,6 +112,34 @@ pub fn site_status(request: &StatusRequest) -> Call<SiteStatus> {
 #[must_use]
 pub fn site_protect(request: &ProtectRule) -> Call<()> {
     command(Endpoint::SiteProtect.target(&[]), json(request))
+}
+
+/// Like [`site_status`], with how the account is protected.
+#[doc(hidden)]
+#[must_use]
+pub fn site_status_page(request: &StatusRequest) -> Call<StatusPage> {
+    typed(Endpoint::SiteStatus, &[], json(request))
+}
+
+/// Like [`site_protect`], and replaces the rule's exclusions.
+#[doc(hidden)]
+#[must_use]
+pub fn site_policy(policy: Policy) -> Call<()> {
+    command(Endpoint::SiteProtect.target(&[]), json(&ProtectRequest::Policy(policy)))
+}
+
+/// Sets or removes the rule for the accounts that a link lists later.
+#[doc(hidden)]
+#[must_use]
+pub fn site_later_accounts(later_accounts: Policy) -> Call<()> {
+    command(Endpoint::SiteAccounts.target(&[]), json(&LaterAccountsRequest { later_accounts }))
+}
+
+/// Deletes a standby if `site` no longer has its origin.
+#[doc(hidden)]
+#[must_use]
+pub fn site_prune(stream: &str, site: &str) -> Call<()> {
+    command(Endpoint::StreamDelete.target(&[stream]), json(&PruneRequest { orphan_of: site.to_owned() }))
 }
 
 /// Whether promotions and rejoins would work.

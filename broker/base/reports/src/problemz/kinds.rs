@@ -46,6 +46,8 @@ pub const TWO_ORIGINS: Kind = error("two_origins", "LeveeTwoOrigins");
 #[doc(hidden)]
 pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
 #[doc(hidden)]
+pub const STREAM_UNPROTECTED: Kind = warning("stream_unprotected", "LeveeStreamUnprotected");
+#[doc(hidden)]
 pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");
 #[doc(hidden)]
 pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");

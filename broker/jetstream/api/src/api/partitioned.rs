@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
+use levee_broker_core::meta::protection;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::consumer_span::MISSING_KEY;
@@ -187,7 +188,8 @@ pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
     meta.propose(&pin).await.map(drop).map_err(|error| cx.failed(&error))
 }
 
-/// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive.
+/// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive. A site that protects the
+/// whole account replaces the standby, which costs nothing while the stream is empty.
 pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     if !(cx.stream_exists()
         && cx.jetstream.nodes.meta().read(|meta| meta.is_for_partitions(cx.account, config)))
@@ -197,13 +199,21 @@ pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> R
     let api = &cx.jetstream.local_api;
     let info: StreamInfo = api.request(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
     let site: Replication = api.request(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
-    if info.state.consumer_count == 0 && site.standbys.is_empty() && site.role == Role::Origin {
+    let are_replaced = cx.jetstream.nodes.meta().read(|meta| {
+        site.standbys.iter().all(|lag| {
+            site.messages == 0
+                && lag.stream == config.name
+                && lag.connected
+                && protection::is_covered(meta, cx.account, &lag.site, &config.name)
+        })
+    });
+    if info.state.consumer_count == 0 && are_replaced && site.role == Role::Origin {
         let nodes = &cx.jetstream.nodes;
         return nodes.meta().read(|meta| {
             meta.check_unread(cx.account, &config.name, |origin| origin.is_near(nodes.domain()))
         });
     }
     Err(ApiError::stream_invalid_config(
-        "partitioning renames the stream, so it must have no consumers and no copy in another site",
+        "partitioning renames the stream, so it must have no consumers and no copy in another site, except an empty one that `protect --all` covers",
     ))
 }

@@ -5,19 +5,24 @@ use levee_copies::replication::records;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::response::Done;
+use levee_protocol::api::site::protection::PruneRequest;
 use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::command::MetaCommand;
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
-use crate::api::partitioned;
+use crate::api::{partitioned, site};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    if !envelope::is_empty_request(cx.body) {
+    let condition = serde_json::from_slice::<PruneRequest>(cx.body).ok();
+    if condition.is_none() && !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
+    if let Some(PruneRequest { orphan_of }) = condition {
+        Box::pin(site::require_orphan(cx, &orphan_of)).await?;
+    }
     let command = MetaCommand::DeleteStream {
         now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),

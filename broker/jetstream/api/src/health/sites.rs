@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use levee_broker_core::meta::protection;
 use levee_copies::replication::{self, Finding, RoleTasks};
 use levee_protocol::api::StreamInfo;
 use levee_protocol::api::site::{InfoRequest, Lag, Unprotected};
@@ -14,6 +15,8 @@ use crate::JetStream;
 
 /// A copy in another site that is further behind gets a warning.
 const LAG_MAX: Duration = Duration::from_secs(60);
+/// A new stream has this long to get its standby.
+const STANDBY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
     for link in jetstream.server.links().status().into_iter().filter(|link| !link.connected) {
@@ -59,6 +62,7 @@ pub(super) fn add_stream(
         found.push(kinds::STREAM_UNAVAILABLE.of(stream.clone(), cause));
     }
     add_findings(jetstream, led, stream, found);
+    add_missing_standbys(jetstream, led, stream, found);
     if config.mirror.is_none()
         && config.sources.is_empty()
         && !replica.has_standbys()
@@ -98,6 +102,28 @@ pub(super) fn add_stream(
     for lag in state.standbys.iter().filter(|lag| lag.time.to_std() > LAG_MAX) {
         let behind = lag.time.to_std().as_secs();
         found.push(lagging(lag, format!("its standby in site {} is {behind} s behind", lag.site)));
+    }
+}
+
+fn add_missing_standbys(
+    jetstream: &JetStream,
+    led: &LeaderHandle,
+    stream: &Affected,
+    found: &mut Vec<Problem>,
+) {
+    let assignment = led.replica.assignment();
+    if jetstream.server.clock().now().since(assignment.created).to_std() < STANDBY_DELAY_MAX {
+        return;
+    }
+    for site in jetstream.nodes.meta().read(|meta| protection::standby_sites(meta, &assignment)) {
+        let is_registered =
+            led.replica.read(|machine, _| machine.standbys().iter().any(|one| one.site == site));
+        let is_connected = is_registered.then(|| led.leader.ingest.standbys.is_reachable(&site));
+        let is_down = is_connected == Some(false)
+            && jetstream.server.links().status().iter().any(|link| link.site == site && !link.connected);
+        if let Some(cause) = protection::shortfall(&site, is_connected, is_down) {
+            found.push(kinds::STREAM_UNPROTECTED.of(Affected { site: Some(site), ..stream.clone() }, cause));
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! | `origin` | the origin's leader | serves a feed |
 //! | `tunnel` | other servers of the origin's site | carries a feed to a leader that the reader can not reach |
 //! | `follower`, `store` | a standby's leader | follows the origin; proposes an update |
+//! | `seed` | a rejoined standby's leader | frees its seed while it copies that |
 //! | `origin_loss` | a standby's leader | records that the origin was deleted or created again |
 //! | `import` | a standby's leader | takes updates from a client instead |
 //! | `late` | a promoted stream's leader | moves the messages beyond the promotion point into a stream of their own |
@@ -13,6 +14,7 @@
 //! | `records` | the meta leader | keeps the records of protected names |
 //! | `fencing` | every leader | takes a fence; announces itself to its standbys; reports a partition's fence |
 //! | `protect` | the meta leader | creates standbys for new streams of other sites |
+//! | `policies` | the meta leader | tells other sites that they are protected; covers later accounts |
 //!
 //! A reader subscribes with `mirror/feed`, and `stream/ingest/standbys` records what each standby has confirmed.
 //! The rules are in `broker-core`: `feed` and `stream/site`.
@@ -27,6 +29,8 @@ mod late;
 pub mod names;
 mod origin;
 mod origin_loss;
+#[doc(hidden)]
+pub mod policies;
 mod protect;
 #[doc(hidden)]
 pub mod records;
@@ -104,6 +108,7 @@ pub fn start(replicator: &Arc<Replicator>) {
     let (due, connected) = (Arc::clone(&replicator.shared.due), replicator.host.server.links().connected());
     tasks::spawn("compare sites", comparison::run(Arc::downgrade(replicator), due, connected));
     tasks::spawn("sweep protected names", records::sweep(Arc::downgrade(replicator)));
+    tasks::spawn("keep accounts protected", policies::run(Arc::downgrade(replicator)));
     tasks::spawn("protect new streams", protect::run(Arc::downgrade(replicator)));
 }
 

@@ -8,8 +8,8 @@ use levee_broker_core::feed::{FeedSender, Next, standby};
 use levee_broker_core::mirror::readers;
 use levee_cluster::site::{Channel, ChannelReceiver, Incoming};
 use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
 use levee_protocol::api::site::DIVERGED_FROM_KEY;
-use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::{Registration, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
@@ -200,7 +200,7 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     tokio::select! {
         biased;
         ended = reports => ended,
-        ended = send_updates(&replicator.host.server, led, &sender, ends, &renewed) => ended,
+        ended = send_updates(&replicator.host.server, (led, &name), &sender, ends, &renewed) => ended,
         () = displaced(led, &name) => Ended::NotLeader,
     }
 }
@@ -274,7 +274,7 @@ async fn keep_lease(
 
 async fn send_updates(
     server: &Server,
-    led: &LeaderHandle,
+    (led, name): (&LeaderHandle, &str),
     sender: &Mutex<FeedSender>,
     ends: &Ends,
     renewed: &Notify,
@@ -295,6 +295,10 @@ async fn send_updates(
         }
         let (now, has_credit) = (led.replica.now(server.clock()), sender.lock().has_credit());
         match led.replica.read(|machine, view| sender.lock().poll(machine, view, now)) {
+            // A standby must not take the configuration that comes with another name.
+            Ok(Next::Send(update)) if update.changes.is_some() && is_renamed(led, name) => {
+                return Ended::NotLeader;
+            }
             Ok(Next::Send(mut update)) => {
                 if sender.lock().accepts_compression() {
                     update.answer.block = led.replica.compressed(&update.answer.block);
@@ -371,12 +375,17 @@ fn is_leading(LeaderHandle { replica, leader }: &LeaderHandle) -> bool {
     replica.leader().is_some_and(|current| Arc::ptr_eq(&current, leader))
 }
 
-/// Returns when this server no longer leads the stream, or a rejoin has set it aside and given `name` to another.
+/// Whether a rejoin has set the stream of that name aside, or it has become a partition.
+fn is_renamed(led: &LeaderHandle, name: &str) -> bool {
+    let config = &led.replica.assignment().config;
+    config.name != name
+        && (config.whole_name() == name
+            || config.metadata.get(DIVERGED_FROM_KEY).is_some_and(|former| former == name))
+}
+
+/// Returns when this server no longer leads the stream, or that has lost `name`.
 async fn displaced(led: &LeaderHandle, name: &str) {
-    let is_set_aside = |config: &StreamConfig| {
-        config.name != name && config.metadata.get(DIVERGED_FROM_KEY).is_some_and(|former| former == name)
-    };
-    while is_leading(led) && !is_set_aside(&led.replica.assignment().config) {
+    while is_leading(led) && !is_renamed(led, name) {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
     }
 }

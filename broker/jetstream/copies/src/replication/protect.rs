@@ -6,13 +6,16 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
+use levee_broker_core::meta::protection;
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
+use levee_protocol::api::site::protection::PruneRequest;
 use levee_protocol::api::site::{
     InfoRequest, ProtectRule, Replication, Role, STATUS_PAGE, Unprotected, may_protect, standby_config,
 };
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
+use levee_protocol::topic::partition_name;
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -161,7 +164,12 @@ async fn missing(
             let namesake = meta.stream(account, &StreamName::parse(&name).ok()?);
             Some((name, namesake.map(|stream| (stream.group, stream.revision))))
         };
-        names.into_iter().filter(|name| !followed.contains(name.as_str())).filter_map(with_namesake).collect()
+        let excluded = protection::exclusions(meta, account, site);
+        // The rule may have been stopped meanwhile, and its exclusions with it.
+        let has_rule = protection::has_rule(meta, account, site);
+        let is_missing =
+            |name: &String| has_rule && !followed.contains(name.as_str()) && !excluded.contains(name);
+        names.into_iter().filter(is_missing).filter_map(with_namesake).collect()
     }))
 }
 
@@ -185,6 +193,7 @@ async fn protect(
         return Ok(false);
     };
     if namesake.is_none() {
+        delete_unpartitioned(replicator, (&rule.from, account), config).await?;
         return create_standby(replicator, account, rule, config).await.map(|()| true);
     }
     let local: Replication = replicator.api.request(account, (Endpoint::SiteInfo, name), &()).await?;
@@ -193,6 +202,42 @@ async fn protect(
         return Ok(false);
     }
     Err(ApiError::replication_refused("this site has a different stream of that name"))
+}
+
+/// Deletes the standby that a stream had before it got partitions, which would keep those from getting theirs. The stream was empty
+/// then, and has become the first partition.
+async fn delete_unpartitioned(
+    replicator: &Replicator,
+    (site, account): (&str, &AccountName),
+    partition: &StreamConfig,
+) -> Result<(), ApiError> {
+    let whole = partition.whole_name();
+    let follows = || {
+        replicator.host.nodes.meta().read(|meta| {
+            let plain = StreamName::parse(whole).ok().and_then(|name| meta.stream(account, &name));
+            plain.is_some_and(|plain| plain.config.standby_of() == Some(site))
+        })
+    };
+    if partition.partition().is_none() || !follows() {
+        return Ok(());
+    }
+    let (first, request) = (partition_name(whole, 0), InfoRequest::default());
+    let first: Replication =
+        request_at(&replicator.host.server, (site, account), (Endpoint::SiteInfo, &first), &request).await?;
+    let deleted = async {
+        let own: Replication = replicator.api.request(account, (Endpoint::SiteInfo, whole), &()).await?;
+        if own.lineage.is_some_and(|own| first.lineage.is_none_or(|first| first.born != own.born)) {
+            return Ok(());
+        }
+        let request = PruneRequest { orphan_of: site.to_owned() };
+        replicator
+            .api
+            .request::<IgnoredAny>(account, (Endpoint::StreamDelete, whole), &request)
+            .await
+            .map(drop)
+    };
+    // All partitions try this at once.
+    deleted.await.or_else(|error| if follows() { Err(error) } else { Ok(()) })
 }
 
 async fn create_standby(

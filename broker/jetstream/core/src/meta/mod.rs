@@ -14,6 +14,7 @@
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `site_records` | how each account stands with other sites |
 //! | `protected` | who may write to a name, also after its stream is gone |
+//! | `protection` | which streams are meant to have a standby |
 //! | `resources` | the documents of the event gateway |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
@@ -32,6 +33,8 @@ mod partitions;
 pub mod placement;
 #[doc(hidden)]
 pub mod protected;
+#[doc(hidden)]
+pub mod protection;
 pub(crate) mod recovery;
 mod replacement;
 mod resources;

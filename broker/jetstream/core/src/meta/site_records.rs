@@ -47,6 +47,19 @@ impl MetaMachine {
         })
     }
 
+    /// An account's records of a kind, by name.
+    pub(super) fn site_records_of<'a, T: DeserializeOwned>(
+        &'a self,
+        account: &'a AccountName,
+        kind: &'a str,
+    ) -> impl Iterator<Item = (&'a str, T)> {
+        let later =
+            self.site_records.all.range((account.clone(), path(kind, ""))..).map(|(_, record)| record);
+        later
+            .take_while(move |record| record.account == *account && record.path[1] == kind)
+            .filter_map(|record| Some((record.path[2].as_str(), serde_json::from_str(&record.body).ok()?)))
+    }
+
     /// The command that writes or deletes a record, unless it changes first.
     #[doc(hidden)]
     pub fn set_site_record<T: Serialize>(

@@ -17,6 +17,13 @@ impl MetaMachine {
         self.protect_rules.iter()
     }
 
+    /// Whether the rule for `site` leaves a stream out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_excluded(&self, account: &AccountName, site: &str, stream: &str) -> bool {
+        super::protection::exclusions(self, account, site).contains(stream)
+    }
+
     pub(super) fn set_protect_rule(&mut self, account: &AccountName, rule: &ProtectRule) -> MetaReply {
         self.protect_rules.retain(|(owner, known)| owner != account || known.from != rule.from);
         if rule.remove {

@@ -11,6 +11,7 @@ use levee_meta::remote_request::REQUEST_TIMEOUT;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
+use levee_protocol::api::site::protection::{LaterAccountsRequest, PruneRequest};
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::ids::AccountName;
@@ -18,9 +19,12 @@ use serde_json::Value;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
-use crate::api::site::body;
+use crate::api::site::{body, protect};
 
-pub(super) fn list(cx: &Context<'_>) -> ApiResult {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    if let Ok(LaterAccountsRequest { later_accounts }) = serde_json::from_slice(cx.body) {
+        return Box::pin(protect::set_for_later_accounts(cx, later_accounts)).await;
+    }
     let StatusRequest { offset, .. } = body(cx)?;
     let known = cx.jetstream.server.accounts();
     let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
@@ -77,12 +81,13 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     }
 }
 
-/// The system account gets no access to messages this way, and creates nothing but standbys.
+/// The system account gets no access to messages this way, and creates and deletes nothing but standbys.
 fn is_of_site_command(endpoint: Endpoint, body: &Value) -> bool {
     match endpoint {
         Endpoint::StreamInfo | Endpoint::ConsumerList => true,
         Endpoint::StreamCreate => serde_json::from_value::<StreamConfig>(body.clone())
             .is_ok_and(|config| config.standby_of().is_some()),
+        Endpoint::StreamDelete => serde_json::from_value::<PruneRequest>(body.clone()).is_ok(),
         Endpoint::SiteImport | Endpoint::SiteLeader | Endpoint::SiteRefresh => false,
         _ => endpoint.words().starts_with("LEVEE.SITE.") && endpoint.caller() == Caller::Anyone,
     }

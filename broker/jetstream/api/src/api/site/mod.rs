@@ -5,8 +5,10 @@ mod check;
 mod info_query;
 mod inventory;
 mod leases;
+mod orphans;
 mod partitions;
 mod promote;
+mod protect;
 mod refresh;
 mod rejoin;
 mod resources;
@@ -26,6 +28,7 @@ use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::remote_info;
 
+pub(super) use self::orphans::require_orphan;
 pub(super) use self::partitions::check_new_standby;
 use crate::api::context::{ApiResult, Context};
 
@@ -39,9 +42,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     match endpoint {
         Endpoint::SiteStatus => status::status(cx).await,
-        Endpoint::SiteProtect => status::protect(cx).await,
+        Endpoint::SiteProtect => Box::pin(protect::handle(cx)).await,
         Endpoint::SiteCheck => check::handle(cx).await,
-        Endpoint::SiteAccounts => accounts::list(cx),
+        Endpoint::SiteAccounts => accounts::handle(cx).await,
         Endpoint::SiteAccount => accounts::request(cx).await,
         Endpoint::SiteResources => resources::resources(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,

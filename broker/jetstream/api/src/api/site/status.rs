@@ -1,18 +1,18 @@
-//! `LEVEE.SITE.STATUS` and `LEVEE.SITE.PROTECT`, from the meta leader.
+//! `LEVEE.SITE.STATUS`, from the meta leader.
 
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use levee_protocol::api::site::{ProtectRule, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest};
-use levee_protocol::api::stream_check::REPLICAS_MAX;
-use levee_protocol::api::{ApiError, Endpoint};
-use levee_protocol::command::MetaCommand;
+use levee_broker_core::meta::{MetaMachine, protection};
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::site::protection::StatusPage;
+use levee_protocol::api::site::{Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::graph::Trigger;
+use levee_protocol::ids::{AccountName, StreamName};
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{body, require_link};
-use crate::api::stream_create;
+use crate::api::site::body;
 
 /// A stream without a leader must not make the whole status time out.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,12 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let unprotected =
         if offset == 0 { cx.jetstream.replicator.shared.unprotected.of(cx.account) } else { Vec::new() };
     let triggers = if wants_triggers { triggers(cx) } else { Vec::new() };
-    Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, triggers, ..status }))
+    let status = SiteStatus { links, streams, unprotected, triggers, ..status };
+    let (protection, without_standby) =
+        cx.jetstream.nodes.meta().read(|meta| {
+            (protection::of_account(meta, cx.account), without_standby(meta, cx.account, &status))
+        });
+    Ok(cx.request.endpoint.success(&StatusPage { status, protection, without_standby }))
 }
 
 fn triggers(cx: &Context<'_>) -> Vec<Trigger> {
@@ -87,18 +92,20 @@ async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
     }
 }
 
-pub(super) async fn protect(cx: &Context<'_>) -> ApiResult {
-    let rule: ProtectRule = body(cx)?;
-    if !rule.remove {
-        require_link(cx, &rule.from)?;
-        if !(0..=REPLICAS_MAX).contains(&rule.replicas) {
-            return Err(ApiError::stream_invalid_config(format_args!(
-                "replicas must be 0 to {REPLICAS_MAX}"
-            )));
+/// Those of the streams that are meant to have a standby, and have none that follows them.
+fn without_standby(meta: &MetaMachine, account: &AccountName, status: &SiteStatus) -> Vec<Unprotected> {
+    let mut found = Vec::new();
+    for state in status.streams.iter().filter(|state| state.error.is_empty() && state.role != Role::Fenced) {
+        let stream = StreamName::parse(&state.stream).ok().and_then(|name| meta.stream(account, &name));
+        for site in stream.into_iter().flat_map(|stream| protection::standby_sites(meta, stream)) {
+            let standbys = state.standbys.iter().filter(|lag| lag.site == site && !lag.is_rival());
+            let is_down = status.links.iter().any(|link| link.site == site && !link.connected);
+            if let Some(reason) =
+                protection::shortfall(&site, standbys.map(|lag| lag.connected).max(), is_down)
+            {
+                found.push(Unprotected { site, stream: state.stream.clone(), reason });
+            }
         }
-        stream_create::check_replicas(cx, rule.replicas)?;
     }
-    let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
-    cx.jetstream.nodes.meta().propose(&command).await.map_err(|error| cx.failed(&error))?;
-    Ok(cx.request.endpoint.success(&rule))
+    found
 }

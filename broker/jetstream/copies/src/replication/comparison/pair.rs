@@ -213,7 +213,9 @@ impl Pair {
     ) -> Result<(), ApiError> {
         for name in &self.standbys {
             let exists = reports.get(name).is_some_and(|report| report.exists);
-            if !exists && !led.leader.ingest.standbys.is_reachable(&self.site) {
+            // The standby from before the stream got partitions has a successor, which is reachable.
+            let is_replaced = self.stream.partition().is_some_and(|own| own.stream == name);
+            if !exists && (is_replaced || !led.leader.ingest.standbys.is_reachable(&self.site)) {
                 let standby = RemoteStream { site: self.site.clone(), stream: name.clone() };
                 propose(server, &led.replica, SiteCommand::RemoveStandby(standby)).await?;
             }

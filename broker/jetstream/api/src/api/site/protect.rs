@@ -1,0 +1,106 @@
+//! `LEVEE.SITE.PROTECT`, from the meta leader, and the rule for later accounts.
+
+use std::time::Duration;
+
+use levee_broker_core::meta::MetaMachine;
+use levee_broker_core::meta::protection::{self, EXCLUDED, LATER_ACCOUNTS, PROTECTED_BY, STOPPED};
+use levee_copies::replication::policies;
+use levee_meta::resources;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::site::ProtectRule;
+use levee_protocol::api::site::protection::{Exclusions, Notice, Policy, ProtectRequest};
+use levee_protocol::api::stream_check::REPLICAS_MAX;
+use levee_protocol::command::MetaCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::AccountName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::site::{body, require_link};
+use crate::api::stream_create;
+
+/// A site that does not respond gets its notice later.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let meta = cx.jetstream.nodes.meta();
+    let policy = match serde_json::from_slice(cx.body) {
+        Ok(ProtectRequest::Notice(notice)) => {
+            require_link(cx, &notice.site)?;
+            notice.exclude.check()?;
+            record(cx, (cx.account, PROTECTED_BY, &notice.site), Some(&notice)).await?;
+            return Ok(cx.request.endpoint.success(&notice));
+        }
+        Ok(ProtectRequest::Policy(policy)) => policy,
+        Err(_) => {
+            let rule: ProtectRule = body(cx)?;
+            Policy { exclude: meta.read(|meta| protection::exclusions(meta, cx.account, &rule.from)), rule }
+        }
+    };
+    check(cx, &policy)?;
+    let Policy { rule, exclude } = policy;
+    let (site, has_records) = (rule.from.as_str(), meta.read(MetaMachine::level) >= FeatureLevel::V6);
+    let had_rule = meta.read(|meta| protection::has_rule(meta, cx.account, site));
+    // The exclusions enclose the rule's life, so that no excluded stream is copied in between.
+    if !rule.remove {
+        record(cx, (cx.account, EXCLUDED, site), (!exclude.0.is_empty()).then_some(&exclude)).await?;
+    } else if has_records && (had_rule || require_link(cx, site).is_ok()) {
+        record(cx, (cx.account, STOPPED, site), Some(&true)).await?;
+    }
+    let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
+    meta.propose(&command).await.map_err(|error| cx.failed(&error))?;
+    if has_records {
+        if rule.remove {
+            record(cx, (cx.account, EXCLUDED, site), None::<&Exclusions>).await?;
+            // The other site may be lost for good. If it still protects this one, it says so again.
+            record(cx, (cx.account, PROTECTED_BY, site), None::<&Notice>).await?;
+        }
+        let _ =
+            tokio::time::timeout(NOTICE_TIMEOUT, policies::notify(&cx.jetstream.server, cx.account, site))
+                .await;
+    }
+    Ok(cx.request.endpoint.success(&rule))
+}
+
+/// From any server.
+pub(super) async fn set_for_later_accounts(cx: &Context<'_>, policy: Policy) -> ApiResult {
+    check(cx, &policy)?;
+    let kept = (!policy.rule.remove).then_some(&policy);
+    resources::catch_up(&cx.jetstream.nodes).await?;
+    record(cx, (&AccountName::system(), LATER_ACCOUNTS, &policy.rule.from), kept).await?;
+    Ok(cx.request.endpoint.success(&policy))
+}
+
+fn check(cx: &Context<'_>, Policy { rule, exclude }: &Policy) -> Result<(), ApiError> {
+    exclude.check()?;
+    if rule.remove {
+        return Ok(());
+    }
+    require_link(cx, &rule.from)?;
+    if !exclude.0.is_empty() {
+        cx.jetstream.nodes.meta().read(|meta| meta.require_level("excluding streams", FeatureLevel::V6))?;
+    }
+    if !(0..=REPLICAS_MAX).contains(&rule.replicas) {
+        return Err(ApiError::stream_invalid_config(format_args!("replicas must be 0 to {REPLICAS_MAX}")));
+    }
+    stream_create::check_replicas(cx, rule.replicas)
+}
+
+/// Writes or deletes a record, unless it is as wanted.
+async fn record<T: DeserializeOwned + PartialEq + Serialize + Sync>(
+    cx: &Context<'_>,
+    (account, kind, site): (&AccountName, &str, &str),
+    wanted: Option<&T>,
+) -> Result<(), ApiError> {
+    let command = cx.jetstream.nodes.meta().read(|meta| {
+        let differs = meta.site_record::<T>(account, kind, site).as_ref() != wanted;
+        differs.then(|| meta.set_site_record(account, kind, site, wanted))
+    });
+    let Some(MetaCommand::ChangeResource(change)) = command.transpose()? else { return Ok(()) };
+    match resources::change(&cx.jetstream.nodes, change).await {
+        // The request is retried.
+        Err(error) if error == ApiError::resource_changed() => Err(ApiError::not_available()),
+        changed => changed,
+    }
+}

@@ -1,0 +1,139 @@
+//! Which streams are meant to have a standby, beyond what a [`ProtectRule`] says. Feature level 6. Field names are stored, and sent
+//! between sites.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ProtectRule, SiteStatus, Unprotected};
+use crate::api::ApiError;
+use crate::ids::StreamName;
+use crate::topic::PartitionName;
+
+const PATTERNS_MAX: usize = 64;
+
+/// Patterns for the names of streams that need no standby. `*` stands for any text.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Exclusions(pub Vec<String>);
+
+impl Exclusions {
+    /// Fails if there are too many, or one can match no name.
+    pub fn check(&self) -> Result<(), ApiError> {
+        if self.0.len() > PATTERNS_MAX {
+            return Err(ApiError::replication_refused(format_args!(
+                "at most {PATTERNS_MAX} patterns can be excluded"
+            )));
+        }
+        let is_invalid = |pattern: &&String| {
+            StreamName::parse(&pattern.replace('*', "x")).is_err() || PartitionName::parse(pattern).is_some()
+        };
+        self.0.iter().find(is_invalid).map_or(Ok(()), |pattern| {
+            Err(ApiError::replication_refused(format_args!(
+                "{pattern:?} is not the name of a whole stream, in which * stands for any text"
+            )))
+        })
+    }
+
+    /// Whether a stream is excluded. A partition goes by the name of its stream.
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|pattern| is_match(pattern, PartitionName::stream_of(name)))
+    }
+}
+
+fn is_match(pattern: &str, name: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else { return pattern == name };
+    let middle = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    middle.and_then(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+}
+
+/// A rule with its exclusions.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Policy {
+    /// The rule.
+    pub rule: ProtectRule,
+    /// The streams that it leaves out.
+    pub exclude: Exclusions,
+}
+
+/// What the site with the standbys tells the site with the origins.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Notice {
+    /// The former.
+    pub site: String,
+    /// False once it has stopped protecting the account.
+    pub protects: bool,
+    /// The streams that it leaves out.
+    pub exclude: Exclusions,
+}
+
+/// Other bodies of `PROTECT`. An earlier release refuses them, because it finds no site in them.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProtectRequest {
+    /// Sets a rule and replaces its exclusions.
+    Policy(Policy),
+    /// Another site says whether it protects this one.
+    Notice(Notice),
+}
+
+/// A body of `ACCOUNTS` that sets or removes the rule for the accounts that a link lists later.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct LaterAccountsRequest {
+    /// What each of them gets.
+    pub later_accounts: Policy,
+}
+
+/// A body of `STREAM.DELETE` that deletes a standby only if its origin is gone. An earlier release refuses it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct PruneRequest {
+    /// The site that had the origin.
+    pub orphan_of: String,
+}
+
+/// How an account is protected.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Protection {
+    /// What this site's rules leave out, by the site of the origins.
+    pub excluded: BTreeMap<String, Exclusions>,
+    /// The sites that protect this one, and what each leaves out.
+    pub protected_by: BTreeMap<String, Exclusions>,
+    /// The rules for later accounts.
+    pub later_accounts: Vec<Policy>,
+}
+
+/// The whole response to `STATUS`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct StatusPage {
+    /// What every release reports.
+    #[serde(flatten)]
+    pub status: SiteStatus,
+    /// The same on each page.
+    pub protection: Protection,
+    /// The streams of this page that lack a standby, each with the site that should have it.
+    pub without_standby: Vec<Unprotected>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_matches_whole_names() {
+        for (pattern, matched, other) in [
+            ("A", "A~3", "AB"),
+            ("TMP_*", "TMP_", "MY_TMP_1"),
+            ("*1", "A1", "A~1"),
+            ("A*A", "AA", "A"),
+            ("*a**b*", "xaybz", "ba"),
+        ] {
+            let exclusions = Exclusions(vec![pattern.to_owned()]);
+            assert!(exclusions.contains(matched) && !exclusions.contains(other), "{pattern}");
+        }
+    }
+}
