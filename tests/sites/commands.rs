@@ -5,6 +5,7 @@ mod backups;
 mod conflicts;
 mod drill;
 mod guards;
+mod protection;
 mod readers;
 mod unit;
 

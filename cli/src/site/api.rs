@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use levee_client::{Client, Error};
 use levee_failover::SiteView;
+use levee_protocol::api::site::protection::{Protection, StatusPage};
 use levee_protocol::api::site::{
-    InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest,
+    InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected,
 };
 use levee_protocol::api::{ApiError, Call, Endpoint, Target, call, code};
 use tokio::time::Instant;
@@ -30,6 +31,9 @@ pub(super) struct Api {
 /// A site, and its state when the command began.
 pub(super) struct Snapshot {
     pub(super) api: Api,
+    pub(super) protection: Protection,
+    /// Its own streams that lack a standby.
+    pub(super) without_standby: Vec<Unprotected>,
     view: SiteView,
 }
 
@@ -56,17 +60,18 @@ impl Snapshot {
 
     pub(super) async fn read(api: Api) -> Result<Self> {
         let (mut streams, mut unprotected, mut offset) = (BTreeMap::new(), Vec::new(), 0);
-        let mut triggers = Vec::new();
+        let (mut triggers, mut without_standby) = (Vec::new(), Vec::new());
         loop {
-            let mut status =
-                api.call(call::site_status(&StatusRequest { offset, triggers: offset == 0 })).await?;
+            let StatusPage { mut status, protection, without_standby: lacking } =
+                api.call(call::site_status_page(&StatusRequest { offset, triggers: offset == 0 })).await?;
             streams.extend(status.streams.drain(..).map(|stream| (stream.stream.clone(), completed(stream))));
             unprotected.append(&mut status.unprotected);
             triggers.append(&mut status.triggers);
+            without_standby.extend(lacking);
             offset += STATUS_PAGE;
             if offset >= status.total {
                 let status = SiteStatus { unprotected, triggers, ..status };
-                return Ok(Self { api, view: SiteView { status, streams } });
+                return Ok(Self { api, protection, without_standby, view: SiteView { status, streams } });
             }
         }
     }
@@ -105,6 +110,11 @@ impl Api {
     /// The API of the site that `client` is connected to, in its user's account if `account` is empty.
     pub(super) fn new(client: Client, timeout: Duration, account: &str) -> Self {
         Self { client, timeout, account: account.to_owned(), remote: String::new() }
+    }
+
+    /// The same API in the user's own account.
+    pub(super) fn in_own_account(&self) -> Self {
+        Self::new(self.client.clone(), self.timeout, "")
     }
 
     /// How long a stream may make no progress before a command stops waiting for it.

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Result, anyhow, ensure};
 use futures::StreamExt as _;
 use levee_failover::copies::is_standby_of;
-use levee_failover::drill::{Evidence, StreamRow, promotable};
+use levee_failover::drill::{Evidence, StreamRow, Verdict, promotable};
 use levee_failover::view::expand;
 use levee_failover::{SiteView, Topology};
 use levee_protocol::api::site::Role;
@@ -22,7 +22,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings};
 use crate::site::contents::{self, Pair};
 use crate::site::loss::late_note;
-use crate::site::{CONCURRENCY, partitions, resources, site_name, stream_name, topology};
+use crate::site::{CONCURRENCY, exclusions, partitions, resources, site_name, stream_name, topology};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Drill {
@@ -93,9 +93,18 @@ impl Drill {
                 "{from} is not the origin of a stream {name}"
             );
         }
+        let patterns = exclusions::of_rule(here, from);
+        let is_excluded = |name: &str| {
+            named.is_empty()
+                && there.as_ref().is_some_and(|there| exclusions::leaves_out(&patterns, (here, there), name))
+        };
         let rows = futures::stream::iter(names)
             .map(|name| row(name, &evidence, &findings, there.as_ref()))
             .buffered(CONCURRENCY)
+            .map(|row| match is_excluded(&row.stream) {
+                true => StreamRow::new(&row.stream, Verdict::Skipped, exclusions::DETAIL.to_owned()),
+                false => row,
+            })
             .map(Row::from);
         let whole = |row: &Row| sites.iter().find_map(|site| site.partition_of(&row.own.stream));
         let mut rows = partitions::fold(rows.collect().await, whole, |name, rows| {
@@ -111,7 +120,7 @@ impl Drill {
         report
             .notes
             .extend(warnings.chain(findings.notes.clone()).map(|note| accounts::note(account, &note)));
-        let resources = resources.of_streams(selects);
+        let resources = resources.of_streams(|name| selects(name) && !is_excluded(name));
         report.notes.extend(resources.trigger_warnings(&here.api).await);
         report.add_resources(account, resources);
         Ok(report)

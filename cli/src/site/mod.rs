@@ -9,6 +9,7 @@ mod catch_up;
 mod check;
 mod contents;
 mod drill;
+mod exclusions;
 mod loss;
 mod partitions;
 mod promote;

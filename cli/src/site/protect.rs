@@ -2,30 +2,37 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use levee_failover::protect::Plan;
+use levee_protocol::api::site::protection::{Exclusions, Policy};
+use levee_protocol::api::site::resources::MQTT_SESSIONS;
 use levee_protocol::api::site::{
     ConflictKind, InfoRequest, ProtectRule, Replication, Role, may_protect, standby_config,
 };
 use levee_protocol::api::{StreamInfoRequest, call, code};
+use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, partitions, resources};
+use crate::site::{Options, accounts, catch_up, exclusions, partitions, resources};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Protect {
     /// Replicas of each new standby. [default: as many as its origin has, at most one for each server here]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..=5))]
     replicas: Option<i32>,
+    /// With --all, leave out the streams whose names match, now and later; may be repeated. * stands for any text. The patterns replace
+    /// those of an earlier run, and an empty one just removes those.
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["streams", "stop"])]
+    exclude: Vec<String>,
     /// Do not wait until the standbys have caught up.
     #[arg(long)]
     no_wait: bool,
-    /// Undo --all for later streams: stop creating standbys for them. Existing standbys stay. Run it in both sites to free the names
-    /// of deleted standbys for unrelated streams.
+    /// Undo --all for later streams: stop creating standbys for them, and reporting those without one. Existing standbys stay. Run it
+    /// in both sites to free the names of deleted standbys for unrelated streams.
     #[arg(long, group = "selection", conflicts_with_all = ["streams", "all"])]
     stop: bool,
     #[command(flatten)]
@@ -35,19 +42,60 @@ pub(crate) struct Protect {
 impl Protect {
     pub(super) async fn run(&self) -> Result<()> {
         let (sites, mut report) = self.options.connect().await?;
+        let exclude = self.exclusions(Exclusions::default());
+        exclude.check()?;
+        require_level(&sites[0], &exclude)?;
         let results =
             futures::stream::iter(&sites).map(|here| self.in_account(here)).buffered(accounts::CONCURRENCY);
         for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
             report.absorb(here.account(), result)?;
         }
+        if self.options.all_accounts {
+            report
+                .notes
+                .push(self.set_later_accounts(&sites[0]).await.context("set the rule for later accounts")?);
+        }
         report.finish(&self.options)
+    }
+
+    /// The patterns of this run, given those of the last.
+    fn exclusions(&self, before: Exclusions) -> Exclusions {
+        if self.exclude.is_empty() {
+            return before;
+        }
+        Exclusions(self.exclude.iter().filter(|pattern| !pattern.is_empty()).cloned().collect())
+    }
+
+    /// What the flags make of an earlier policy.
+    fn policy(&self, replicas: i32, exclude: Exclusions) -> Policy {
+        let (from, replicas) = (self.options.from.clone(), self.replicas.unwrap_or(replicas));
+        Policy { rule: ProtectRule { from, replicas, remove: self.stop }, exclude: self.exclusions(exclude) }
+    }
+
+    /// Returns a note.
+    async fn set_later_accounts(&self, here: &Snapshot) -> Result<String> {
+        if has_policies(here) && !self.options.dry_run {
+            let before = here.protection.later_accounts.iter().find(|one| one.rule.from == self.options.from);
+            let Policy { rule, exclude } = before.cloned().unwrap_or_default();
+            here.api
+                .in_own_account()
+                .call(call::site_later_accounts(self.policy(rule.replicas, exclude)))
+                .await?;
+        }
+        let state = match (self.stop, has_policies(here)) {
+            (true, _) => "are not protected",
+            (false, false) => "are not protected, unless you run this again at feature level 6",
+            (false, true) if self.options.dry_run => "would be protected too",
+            (false, true) => "are protected too",
+        };
+        Ok(format!("Accounts that the link lists later {state}."))
     }
 
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
         let (options, from) = (&self.options, self.options.from.as_str());
         let mut report = Report::new(here.name(), options);
         if self.stop {
-            if !has_rule(here, from) {
+            if !has_rule(here, from) && !here.protection.protected_by.contains_key(from) {
                 here.check_remote(from)?;
             }
             self.set_rule(here).await?;
@@ -57,13 +105,22 @@ impl Protect {
 
         let there = here.of_remote(from).await?;
         report.learn_partitions(&there);
-        let replaced = if options.selects_all() {
+        let patterns = if options.selects_all() {
+            self.exclusions(exclusions::of_rule(here, from))
+        } else {
+            Exclusions::default()
+        };
+        let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
+        let replaced = if options.selects_all() && !is_excluded(MQTT_SESSIONS) {
             resources::replace_mqtt_streams(&here.api, from, options.dry_run).await
         } else {
             BTreeMap::new()
         };
-        let Plan { selected: names, missing, left_out } =
+        let Plan { selected: mut names, mut missing, mut left_out } =
             Plan::new(here, &there, options.selected(), &replaced);
+        names.retain(|name| !is_excluded(name));
+        exclusions::excuse(&patterns, (here, &there), &mut left_out);
+        left_out.extend(missing.extract_if(.., |name| is_excluded(name)).map(exclusions::skipped));
         let mut standbys: Vec<Row> = left_out.iter().map(|stream| Row::left_out(stream, here)).collect();
         let create = async |name: &str| {
             create_standby(here, &there, name, self.replicas, options.dry_run, options).await
@@ -73,7 +130,10 @@ impl Protect {
         if options.selects_all() {
             self.set_rule(here).await.context("protect the streams that are created later")?;
             let verb = if options.dry_run { "would get" } else { "get" };
-            report.notes.push(format!("Streams that {from} creates later {verb} a standby here too."));
+            let except = exclusions::clause(&patterns);
+            report
+                .notes
+                .push(format!("Streams that {from} creates later {verb} a standby here too{except}."));
         }
 
         if self.no_wait || options.dry_run {
@@ -135,14 +195,32 @@ impl Protect {
 
     async fn set_rule(&self, here: &Snapshot) -> Result<()> {
         if !self.options.dry_run {
-            let from = self.options.from.clone();
+            let from = self.options.from.as_str();
             let before = here.status.protects.iter().find(|rule| rule.from == from).map(|rule| rule.replicas);
-            let rule =
-                ProtectRule { from, replicas: self.replicas.or(before).unwrap_or(0), remove: self.stop };
-            here.api.call(call::site_protect(&rule)).await?;
+            set_policy(here, self.policy(before.unwrap_or(0), exclusions::of_rule(here, from))).await?;
         }
         Ok(())
     }
+}
+
+fn has_policies(site: &Snapshot) -> bool {
+    site.status.feature_level >= Some(FeatureLevel::V6)
+}
+
+fn require_level(site: &Snapshot, exclude: &Exclusions) -> Result<()> {
+    ensure!(
+        exclude.0.is_empty() || has_policies(site),
+        "excluding streams needs feature level 6 in {}; upgrade it, and run `levee upgrade finalize`",
+        site.name()
+    );
+    Ok(())
+}
+
+async fn set_policy(site: &Snapshot, policy: Policy) -> Result<()> {
+    require_level(site, &policy.exclude)?;
+    site.api
+        .call(if has_policies(site) { call::site_policy(policy) } else { call::site_protect(&policy.rule) })
+        .await
 }
 
 /// Whether `protect --all` covers the streams that `origin` creates, with standbys in `standby`.
@@ -154,8 +232,10 @@ pub(super) fn has_rule(standby: &Snapshot, origin: &str) -> bool {
 pub(super) async fn reverse_rule(old_origin: &Snapshot, new_origin: &Snapshot) -> String {
     let (site, from) = (old_origin.name(), new_origin.name());
     let rule = ProtectRule { from: from.to_owned(), ..ProtectRule::default() };
-    match old_origin.api.call(call::site_protect(&rule)).await {
-        Ok(_) => format!("Streams that {from} creates later get a standby in {site}."),
+    let exclude = exclusions::of_rule(new_origin, site);
+    let except = exclusions::clause(&exclude);
+    match set_policy(old_origin, Policy { rule, exclude }).await {
+        Ok(()) => format!("Streams that {from} creates later get a standby in {site}{except}."),
         Err(error) => format!("{} The attempt failed: {error:#}", missing_rule(site, from)),
     }
 }

@@ -11,7 +11,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::resource_blockers;
 use crate::site::protect::{create_standby, has_rule, reverse_rule};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, partitions, resources};
+use crate::site::{Options, accounts, catch_up, exclusions, partitions, resources};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -38,6 +38,12 @@ impl Rejoin {
         report.note_divergence(sites[0].name());
         if report.has(Outcome::Done) {
             let selection = options.selection();
+            if report.streams.iter().any(Row::has_diverged) {
+                let site = sites[0].name();
+                report.notes.push(format!(
+                    "To publish them again, run in {from}: levee site republish --from {site} --all"
+                ));
+            }
             report
                 .notes
                 .push(format!("To move the origins here: levee site switchover --from {from} {selection}"));
@@ -48,7 +54,17 @@ impl Rejoin {
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
         let (options, from) = (&self.options, self.options.from.as_str());
         let there = here.of_remote(from).await?;
-        let Plan { selected: names, steps: mut work, left_out } = Plan::new(here, &there, options.selected());
+        let Plan { selected: mut names, steps: mut work, mut left_out } =
+            Plan::new(here, &there, options.selected());
+        if options.selects_all() {
+            let patterns = exclusions::of_failover(here, &there);
+            let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
+            names.retain(|name| !is_excluded(name));
+            exclusions::excuse(&patterns, (here, &there), &mut left_out);
+            left_out.extend(
+                work.extract_if(.., |(name, _)| is_excluded(name)).map(|(name, _)| exclusions::skipped(name)),
+            );
+        }
         let mut report = Report::new(here.name(), options);
         report.learn_partitions(&there);
         report.streams.extend(left_out.iter().map(|stream| Row::left_out(stream, here)));

@@ -167,6 +167,10 @@ impl Row {
         }
     }
 
+    pub(super) const fn has_diverged(&self) -> bool {
+        !self.diverged_stream.is_empty()
+    }
+
     /// The row of a plan that was carried out.
     pub(super) fn carried_out(self) -> Self {
         let result = if self.result == Outcome::Planned { Outcome::Done } else { self.result };
@@ -277,7 +281,7 @@ impl Report {
     /// Adds a note for each stream that holds diverged messages. `site` is where those streams are.
     pub(super) fn note_divergence(&mut self, site: &str) {
         let verb = if self.dry_run { "would keep" } else { "keeps" };
-        for row in self.streams.iter().filter(|row| !row.diverged_stream.is_empty()) {
+        for row in self.streams.iter().filter(|row| row.has_diverged()) {
             let messages = table::count(row.diverged_messages.unwrap_or(0), "message");
             let note = format!(
                 "{site} {verb} the {messages} that diverged in the stream {}, from sequence {} on.",

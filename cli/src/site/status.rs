@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use indicatif::HumanBytes;
 use levee_failover::copies::has_moved;
 use levee_failover::view::expand;
+use levee_protocol::api::site::protection::Protection;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
 use levee_protocol::api::site::resources::ResourceStatus;
 use levee_protocol::api::site::{
@@ -19,7 +20,7 @@ use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
 use crate::site::resources::{self, Resources};
-use crate::site::{loss, partitions, stream_name};
+use crate::site::{exclusions, loss, partitions, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -55,6 +56,8 @@ struct Summary {
     total: usize,
     streams: Vec<InAccount<Replication>>,
     unprotected: Vec<InAccount<Unprotected>>,
+    without_standby: Vec<InAccount<Unprotected>>,
+    protection: Vec<InAccount<Protection>>,
     conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
     notes: Vec<String>,
@@ -104,7 +107,10 @@ impl Status {
         let shown: Vec<&Replication> = names.iter().filter_map(|name| here.streams.get(*name)).collect();
         let hidden = here.streams.keys().map(String::as_str).filter(|name| !names.contains(name));
         let unprotected = here.status.unprotected.iter().filter(|stream| is_named(&stream.stream));
+        let without_standby = here.without_standby.iter().filter(|stream| is_named(&stream.stream));
         let mut summary = Summary {
+            without_standby: InAccount::all(account, without_standby.cloned()).collect(),
+            protection: InAccount::all(account, [here.protection.clone()]).collect(),
             protects: InAccount::all(account, here.status.protects.clone()).collect(),
             total: here.status.total,
             hidden: if self.streams.is_empty() { here.count_streams(hidden) } else { 0 },
@@ -125,7 +131,10 @@ impl Status {
             summary.conflicts.extend(InAccount::all(account, findings.all().cloned()));
             summary.notes.extend(findings.notes);
             if !from.is_empty() && from != IMPORT_SITE {
-                summary.add_resources(account, resources::check(&here.api, from).await.of_streams(is_named));
+                let excluded = exclusions::of_rule(here, from);
+                let is_shown =
+                    |name: &str| is_named(name) && (!excluded.contains(name) || names.contains(&name));
+                summary.add_resources(account, resources::check(&here.api, from).await.of_streams(is_shown));
                 summary.explain_mqtt(here, from).await;
             }
         }
@@ -165,6 +174,8 @@ impl Summary {
         self.hidden += other.hidden;
         self.streams.extend(other.streams);
         self.unprotected.extend(other.unprotected);
+        self.without_standby.extend(other.without_standby);
+        self.protection.extend(other.protection);
         self.conflicts.extend(other.conflicts);
         self.resources.extend(other.resources);
         self.resource_tables.extend(other.resource_tables);
@@ -214,11 +225,20 @@ fn text(status: &Summary, named: &[String]) -> String {
             ["ACCOUNT", "STREAM", "ROLE", "EPOCH", "LAST SEQ", "PEER", "LAG", "LAST CONTACT", "NOTE"];
         parts.push(table::render(header, folded(&status.streams, named).iter().flat_map(stream_rows)));
     }
-    if !(status.unprotected.is_empty() && status.conflicts.is_empty()) {
+    if !(status.unprotected.is_empty() && status.without_standby.is_empty() && status.conflicts.is_empty()) {
         let unprotected = status.unprotected.iter().map(|InAccount { account, item }| {
             let reason = format!("the stream of {} has no standby here: {}", item.site, item.reason);
             [account.clone(), item.stream.clone(), "UNPROTECTED".to_owned(), reason]
         });
+        let unprotected =
+            unprotected.chain(status.without_standby.iter().map(|InAccount { account, item }| {
+                [
+                    account.clone(),
+                    item.stream.clone(),
+                    "UNPROTECTED".to_owned(),
+                    format!("it {}", item.reason),
+                ]
+            }));
         let conflicts = status.conflicts.iter().map(|InAccount { account, item }| {
             let severity = if item.is_warning { "warning" } else { "CONFLICT" };
             [account.clone(), item.stream.clone(), severity.to_owned(), check::describe(item)]
@@ -229,7 +249,8 @@ fn text(status: &Summary, named: &[String]) -> String {
     let rules = status.protects.iter().map(|InAccount { account, item }| {
         accounts::note(account, &format!("New streams of {} get a standby here.", item.from))
     });
-    let mut notes: Vec<String> = rules.chain(status.notes.iter().cloned()).collect();
+    let mut notes: Vec<String> =
+        rules.chain(protection_notes(status)).chain(status.notes.iter().cloned()).collect();
     if status.hidden > 0 {
         notes.push(format!(
             "Not replicated: {} (--all shows them).",
@@ -241,6 +262,29 @@ fn text(status: &Summary, named: &[String]) -> String {
             .then(|| notes.iter().map(|note| table::printable(note) + "\n").collect::<String>()),
     );
     parts.join("\n")
+}
+
+fn protection_notes(status: &Summary) -> Vec<String> {
+    let mut notes = Vec::new();
+    for InAccount { account, item } in &status.protection {
+        let excluded = item
+            .excluded
+            .iter()
+            .map(|(site, all)| format!("Excluded streams of {site}: {}.", all.0.join(", ")));
+        let protectors = item.protected_by.iter().map(|(site, patterns)| {
+            format!("Each origin here is meant to have a standby in {site}{}.", exclusions::clause(patterns))
+        });
+        notes.extend(excluded.chain(protectors).map(|note| accounts::note(account, &note)));
+    }
+    let later = status.protection.iter().take(1).flat_map(|any| &any.item.later_accounts);
+    notes
+        .extend(later.map(|one| {
+            format!("Accounts that the link to {} lists later are protected too.", one.rule.from)
+        }));
+    if status.streams.iter().any(|one| one.item.origin_loss.is_some()) {
+        notes.push("`levee site prune` deletes the standbys of deleted streams.".to_owned());
+    }
+    notes
 }
 
 fn link_row(link: &LinkStatus) -> [String; 6] {

@@ -187,7 +187,8 @@ async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<St
     if !protect::has_rule(here, there.name()) || protect::has_rule(there, here.name()) {
         return None;
     }
-    Some(if here.streams.keys().all(|name| there.streams.contains_key(name)) {
+    let excluded = super::exclusions::of_rule(here, there.name());
+    Some(if here.streams.keys().all(|name| there.streams.contains_key(name) || excluded.contains(name)) {
         protect::reverse_rule(there, here).await
     } else {
         protect::missing_rule(there.name(), here.name())

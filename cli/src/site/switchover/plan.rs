@@ -11,7 +11,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::contents::{self, Pair};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{CONCURRENCY, Options, resources, topology};
+use crate::site::{CONCURRENCY, Options, exclusions, resources, topology};
 
 pub(super) struct Plan<'a> {
     pub(super) here: &'a Snapshot,
@@ -33,6 +33,9 @@ impl<'a> Plan<'a> {
     /// The plan, and the rows of the selected streams that are not part of it.
     pub(super) async fn new(here: &'a Snapshot, there: Snapshot, options: &Options) -> (Self, Report) {
         let mut streams = switchover::Plan::new(here, &there, options.selected());
+        if options.selects_all() {
+            exclusions::excuse(&exclusions::of_failover(here, &there), (here, &there), &mut streams.left_out);
+        }
         let origins = streams.streams_to_read(here, &there);
         streams.order(topology::read(&there, there.name(), origins.into_iter()).await);
         let mut report = Report::new(here.name(), options);
