@@ -5,7 +5,7 @@
 //! the dead letters whose originals a limit could remove are deleted later, once workers have finished those.
 
 mod bystanders;
-mod publisher;
+pub(crate) mod publisher;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::process::ExitCode;
@@ -469,7 +469,7 @@ impl Run<'_> {
 }
 
 /// Cancel safe.
-async fn interrupted([interrupt, terminate]: &mut [Signal; 2]) {
+pub(crate) async fn interrupted([interrupt, terminate]: &mut [Signal; 2]) {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -194,6 +194,8 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     sites.west.restart().await?;
     sites.wait_for_link().await?;
     fields.run(&sites.west.cluster, "site rejoin", &from_east).await?;
+    fields.run(&sites.west.cluster, "site prune", "--from east --stream S --dry-run").await?;
+    fields.run(&sites.east.cluster, "site republish", "--from west --all --dry-run").await?;
     fields.check("sites")
 }
 

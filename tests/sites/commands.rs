@@ -7,6 +7,8 @@ mod drill;
 mod guards;
 mod protection;
 mod readers;
+mod republish;
+mod room;
 mod unit;
 
 use std::time::Duration;

@@ -36,14 +36,14 @@ const BATCH_ROUNDS: usize = 16;
 
 /// All messages that a stream had in a range of sequences.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
-    pub(super) messages: Vec<Record>,
+pub(crate) struct Batch {
+    pub(crate) messages: Vec<Record>,
     /// The end of the range.
-    pub(super) through: u64,
+    pub(crate) through: u64,
 }
 
 /// The read state of one stream on one side.
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     side: &'a Side,
     stream: String,
     pull: Option<Pull>,
@@ -55,7 +55,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(side: &'a Side, stream: &str) -> Self {
+    pub(crate) fn new(side: &'a Side, stream: &str) -> Self {
         let now = Instant::now();
         Self {
             side,
@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads from the start of `range`, which is not empty and ends at or before the last sequence in `info`.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
         info: &StreamInfo,
         range: RangeInclusive<u64>,
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Deletes the temporary consumer.
-    pub(super) async fn close(&mut self) {
+    pub(crate) async fn close(&mut self) {
         if let Some(pull) = self.pull.take() {
             pull.close(self.side).await;
         }
@@ -160,7 +160,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Like [`Self::read`], without a temporary consumer.
-    pub(super) async fn read_by_gets(&mut self, from: u64, last: u64) -> anyhow::Result<Batch> {
+    pub(crate) async fn read_by_gets(&mut self, from: u64, last: u64) -> anyhow::Result<Batch> {
         let mut batch = Batch { messages: Vec::new(), through: from - 1 };
         let mut bytes = 0;
         for _ in 0..BATCH_ROUNDS {

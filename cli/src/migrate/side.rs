@@ -15,11 +15,11 @@ pub(super) const CLIENT_NAME: &str = "levee migrate";
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// A connection to the source or to the target.
-pub(super) struct Side {
+pub(crate) struct Side {
     /// `source` or `target`, for error messages.
     pub(super) name: &'static str,
     pub(super) connection: Connection,
-    pub(super) client: Client,
+    pub(crate) client: Client,
     /// Each temporary consumer holds a clone, so the reference count says how many there are.
     pub(super) pulls: Rc<()>,
     payload_max: OnceCell<usize>,
@@ -45,7 +45,7 @@ pub(super) fn is_transient(error: &anyhow::Error) -> bool {
 }
 
 impl Side {
-    pub(super) async fn connect(name: &'static str, connection: Connection) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(name: &'static str, connection: Connection) -> anyhow::Result<Self> {
         let client = connection.client(CLIENT_NAME).await.with_context(|| format!("the {name}"))?;
         Ok(Self { name, connection, client, pulls: Rc::new(()), payload_max: OnceCell::new() })
     }

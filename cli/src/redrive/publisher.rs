@@ -22,7 +22,7 @@ use crate::connection::raw::RawClient;
 const IDLE_MAX: Duration = Duration::from_secs(1);
 const NO_RESPONDERS: u16 = 503;
 
-pub(super) struct Publisher {
+pub(crate) struct Publisher {
     client: Client,
     connection: Connection,
     raw: Option<RawConnection>,
@@ -37,7 +37,7 @@ struct RawConnection {
 }
 
 impl Publisher {
-    pub(super) const fn new(client: Client, connection: Connection) -> Self {
+    pub(crate) const fn new(client: Client, connection: Connection) -> Self {
         Self { client, connection, raw: None }
     }
 
@@ -49,7 +49,7 @@ impl Publisher {
 
     /// Waits for the PubAck, and returns the stream and the sequence of the earlier copy if it is a duplicate.
     /// A rejection and a missing stream are errors of [`levee_client`].
-    pub(super) async fn publish(
+    pub(crate) async fn publish(
         &mut self,
         subject: &[u8],
         header: Vec<u8>,

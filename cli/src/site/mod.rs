@@ -14,8 +14,10 @@ mod loss;
 mod partitions;
 mod promote;
 mod protect;
+mod prune;
 mod rejoin;
 mod report;
+mod republish;
 mod resources;
 mod status;
 mod switchover;
@@ -51,6 +53,10 @@ pub(crate) enum Site {
     Promote(promote::Promote),
     /// Turn the former origins here into standbys of the site that was promoted.
     Rejoin(rejoin::Rejoin),
+    /// Publish the diverged messages of both sites again here, except those whose ids their stream already has.
+    Republish(republish::Republish),
+    /// List and delete the standbys here of streams that the other site has deleted.
+    Prune(prune::Prune),
     /// Report whether a promotion would work now, and what would be lost. Changes nothing; exits with 3 if there is a problem.
     Drill(drill::Drill),
 }
@@ -63,6 +69,8 @@ impl Site {
             Self::Switchover(switchover) => crate::run("site switchover", switchover.run()),
             Self::Promote(promote) => crate::run("site promote", promote.run()),
             Self::Rejoin(rejoin) => crate::run("site rejoin", rejoin.run()),
+            Self::Republish(republish) => crate::run("site republish", republish.run()),
+            Self::Prune(prune) => crate::run("site prune", prune.run()),
             Self::Drill(drill) => crate::run_with_exit_code("site drill", drill.run()),
         }
     }

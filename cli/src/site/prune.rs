@@ -1,0 +1,112 @@
+//! `levee site prune`: deletes the standbys of streams that the other site has deleted.
+
+use anyhow::{Context as _, Result};
+use indicatif::HumanBytes;
+use levee_failover::copies::{is_other_stream, is_same_stream, is_standby_of};
+use levee_protocol::api::site::{OriginLoss, Replication};
+use levee_protocol::api::{ApiError, call, code};
+
+use crate::site::Options;
+use crate::site::api::Snapshot;
+use crate::site::report::{Outcome, Report, Row};
+use crate::{api_error, table};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Prune {
+    #[command(flatten)]
+    options: Options,
+}
+
+impl Prune {
+    pub(super) async fn run(&self) -> Result<()> {
+        let (sites, mut report) = self.options.connect().await?;
+        // Each account has its own question.
+        for here in &sites {
+            report.absorb(here.account(), self.in_account(here).await)?;
+        }
+        if report.streams.is_empty() {
+            report.notes.push(format!("No standby here has lost its origin in {}.", self.options.from));
+        }
+        report.finish(&self.options)
+    }
+
+    async fn in_account(&self, here: &Snapshot) -> Result<Report> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let there = here.of_remote(from).await;
+        let there = there.with_context(|| format!("nothing was deleted, because {from} must confirm it"))?;
+        let mut report = Report::new(here.name(), options);
+        report.streams = self.plan(here, &there).await;
+        if options.dry_run || !report.has(Outcome::Planned) {
+            return Ok(report);
+        }
+        let planned: Vec<Row> = report.streams.extract_if(.., |row| row.result == Outcome::Planned).collect();
+        let rows =
+            planned.iter().map(|row| [here.account().to_owned(), row.stream.clone(), row.detail.clone()]);
+        let count = table::count(planned.len() as u64, "standby");
+        let question = format!("Delete {count}, and with that the last copy of these messages?");
+        options.confirm(&table::render(["ACCOUNT", "STREAM", "TO DELETE"], rows), &question)?;
+        let delete = async |row: Row| match here.api.call(call::site_prune(&row.stream, from)).await {
+            Err(error) if api_error::has_code(&error, ApiError::not_empty_request().err_code) => row
+                .failed_because(
+                    "this site's release cannot verify that, so upgrade it or use `nats stream rm`",
+                ),
+            // A request that was retried finds its work done.
+            Err(error) if !api_error::has_code(&error, code::STREAM_NOT_FOUND) => row.failed_later(&error),
+            Ok(()) | Err(_) => row.carried_out(),
+        };
+        report.streams.extend(options.for_each("Deleting", planned, delete).await);
+        Ok(report)
+    }
+
+    async fn plan(&self, here: &Snapshot, there: &Snapshot) -> Vec<Row> {
+        let (from, is_all) = (there.name(), self.options.selects_all());
+        // A site that has lost its disks looks as if it had deleted its streams.
+        let has_its_disks = here
+            .streams
+            .values()
+            .any(|own| origin_of(own, there).is_some_and(|other| is_same_stream(own, other)));
+        let orphans = here.streams.values().filter(|stream| loss(stream, there).is_some());
+        let mut rows = Vec::new();
+        for name in self.options.selected().among(orphans, &[&**here]) {
+            let Some(loss) = here.streams.get(name).and_then(|stream| loss(stream, there)) else {
+                let reason = format!("it is not the standby of a stream that {from} has deleted");
+                rows.push(Row::not_applicable(name, reason, &self.options));
+                continue;
+            };
+            let state = match here.api.call(call::stream_info(name)).await {
+                Ok(info) => info.state,
+                Err(error) => {
+                    rows.push(Row::failed(name, &error));
+                    continue;
+                }
+            };
+            let (messages, bytes) = (table::count(state.messages, "message"), HumanBytes(state.bytes));
+            let detail = format!("{messages}, {bytes}; {}", loss.describe(from));
+            let skipped =
+                |doubt| Row::new(name, Outcome::Skipped, format!("{detail}, {doubt}; --stream deletes it"));
+            rows.push(match loss {
+                OriginLoss::Recreated if is_all => skipped("or was restored"),
+                OriginLoss::Deleted if is_all && !has_its_disks => {
+                    skipped("like all others, so that site may have lost its disks")
+                }
+                OriginLoss::Deleted | OriginLoss::Recreated => {
+                    Row::new(name, Outcome::Planned, detail.as_str())
+                }
+            });
+        }
+        rows
+    }
+}
+
+fn origin_of<'a>(standby: &Replication, there: &'a Snapshot) -> Option<&'a Replication> {
+    there.streams.get(standby.origins.first().map_or(&standby.stream, |origin| &origin.stream))
+}
+
+/// By what the other site has now, whatever the standby remembers.
+fn loss(stream: &Replication, there: &Snapshot) -> Option<OriginLoss> {
+    match origin_of(stream, there) {
+        _ if !is_standby_of(stream, there.name()) => None,
+        None => Some(OriginLoss::Deleted),
+        Some(origin) => is_other_stream(stream, origin).then_some(OriginLoss::Recreated),
+    }
+}

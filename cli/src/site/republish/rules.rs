@@ -1,0 +1,130 @@
+//! Which diverged messages can be published again, and with which headers.
+
+use anyhow::{Result, bail};
+use levee_protocol::api::site::resources::MQTT_PREFIX;
+use levee_protocol::api::{StoredMessage, StreamConfig};
+use levee_protocol::record::Record;
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_protocol::{subject, topic};
+
+const ID: &str = "Nats-Msg-Id";
+const EXPECTED_OF_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence";
+const ROLLUP: &str = "Nats-Rollup";
+/// When the message was first stored. It tells a key's republished value from one that an application has written since.
+const TIME: &str = "Levee-Diverged-Time";
+/// The starts of the headers that applied only to the first publish. The last two would mislead the stream's sources and schedules.
+const DROPPED: [&str; 5] =
+    ["Nats-Expected-", "Nats-Batch-", "Nats-Trace-", "Nats-Stream-Source", "Nats-Scheduler"];
+
+/// Fails for a stream whose messages mean something else when they are published later.
+pub(super) fn check_stream(config: &StreamConfig) -> Result<()> {
+    let name = config.name.as_str();
+    let reason = if name.starts_with(MQTT_PREFIX) || name == topic::GROUPS_STREAM {
+        "it holds the state of MQTT or Kafka clients, which have moved on"
+    } else if name.starts_with("OBJ_") {
+        "it is an object store, so put the objects again"
+    } else if config.subjects.is_empty() {
+        "it only copies other streams"
+    } else if config.subject_transform.is_some() {
+        "it would transform their subjects a second time"
+    } else if config.allow_msg_counter {
+        "they hold the totals of counters"
+    } else {
+        return Ok(());
+    };
+    bail!(
+        "its messages cannot be published again: {reason}; delete the diverged stream when you no longer need it"
+    )
+}
+
+/// The message's own id, or else one that every copy of it gets, in whichever site and stream.
+pub(super) fn id(stream: &str, message: &Record) -> Vec<u8> {
+    let own = HeaderBlock(&message.header).get(ID).filter(|id| !id.is_empty());
+    own.map_or_else(
+        || format!("levee.diverged.{stream}.{}.{}", message.seq.0, message.timestamp.0).into_bytes(),
+        <[u8]>::to_vec,
+    )
+}
+
+/// Why a message is never published.
+pub(super) fn obstacle(config: &StreamConfig, message: &Record) -> Option<&'static str> {
+    let header = HeaderBlock(&message.header);
+    if topic::producer_time(&message.header).is_some() {
+        Some("it is a Kafka record, whose producer's retry cannot be recognized")
+    } else if header.get(ROLLUP).is_some_and(|scope| scope.trim_ascii().eq_ignore_ascii_case(b"all")) {
+        Some("its rollup would remove all newer messages")
+    } else if header.get("Nats-Marker-Reason").or_else(|| header.get("Nats-Schedule-Next")).is_some() {
+        Some("it belongs to an expiry or a schedule, which this site runs itself")
+    } else if !config.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), &message.subject)) {
+        Some("the stream does not capture its subject")
+    } else {
+        None
+    }
+}
+
+/// Why a message is published only by force. `fork` is the last sequence that the stream has inherited.
+pub(super) fn doubt(
+    config: &StreamConfig,
+    message: &Record,
+    fork: u64,
+    now: Timestamp,
+) -> Option<&'static str> {
+    let has = |names: &[&str]| names.iter().any(|name| HeaderBlock(&message.header).get(name).is_some());
+    if message.seq.0 <= fork {
+        Some("the stream may have had and removed it")
+    } else if has(&["Nats-Batch-Id"]) {
+        Some("it is part of an atomic batch")
+    } else if has(&[
+        "Nats-Expected-Last-Sequence",
+        "Nats-Expected-Last-Msg-Id",
+        "Nats-Expected-Last-Subject-Sequence-Subject",
+    ]) {
+        Some("its publisher expected an earlier state of the stream")
+    } else if has(&["Nats-Stream-Source", "Nats-Sequence", "Levee-Dead-Subject"]) {
+        Some("it is a copy or a dead letter, which its original may cause again")
+    } else if has(&["Nats-TTL"])
+        || (!config.max_age.is_zero() && now.since(message.timestamp) >= config.max_age)
+    {
+        Some("it would outlive its expiry")
+    } else {
+        None
+    }
+}
+
+/// Whether the message replaces, or builds on, the last one of its subject.
+pub(super) fn has_key(config: &StreamConfig, message: &Record) -> bool {
+    let has = |name| HeaderBlock(&message.header).get(name).is_some();
+    config.max_msgs_per_subject > 0
+        || config.is_compacted()
+        || [ROLLUP, EXPECTED_OF_SUBJECT, "Nats-Schedule"].into_iter().any(has)
+}
+
+/// Whether `last`, the stream's present value of a key, came before the message. The times that it compares are of one history.
+pub(super) fn precedes(last: &StoredMessage, message: &Record, fork: u64) -> bool {
+    match HeaderBlock(&last.header).get_str(TIME).and_then(|time| Timestamp::parse(time).ok()) {
+        Some(time) => time <= message.timestamp,
+        None => last.seq.0 <= fork && last.seq < message.seq && last.time <= message.timestamp,
+    }
+}
+
+/// The header block to publish. Only `stream` accepts it, and only while `last_of_key` is the last sequence of its subject.
+pub(super) fn header(message: &Record, id: &[u8], stream: &str, last_of_key: Option<u64>) -> Vec<u8> {
+    let mut added = HeaderBuilder::new();
+    added.push(ID, id).push("Nats-Expected-Stream", stream).push(TIME, message.timestamp.to_string());
+    if let Some(seq) = last_of_key {
+        added.push_number(EXPECTED_OF_SUBJECT, seq);
+    }
+    let mut own = HeaderBuilder::from_block(&message.header);
+    own.remove(ID).remove(TIME);
+    for prefix in DROPPED {
+        own.remove_prefix(prefix);
+    }
+    let (mut block, own) = (added.finish(), own.finish());
+    // The original lines follow byte for byte, in place of the empty line.
+    if let Some(first_end) = own.iter().position(|byte| *byte == b'\n') {
+        block.truncate(block.len() - "\r\n".len());
+        block.extend_from_slice(&own[first_end + 1..]);
+    }
+    block
+}

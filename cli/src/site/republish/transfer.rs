@@ -1,0 +1,253 @@
+//! Moves the diverged messages of one stream. Like a redrive, it publishes one, waits for the PubAck, deletes it, and only then
+//! continues.
+
+use std::collections::HashMap;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::FutureExt as _;
+use levee_protocol::api::{MessageDeleteRequest, MessageSelector, StreamInfo, call, code};
+use levee_protocol::record::Record;
+use tokio::signal::unix::Signal;
+
+use super::{Diverged, Plan, Republish, rules};
+use crate::migrate::reader::Reader;
+use crate::migrate::side::Side;
+use crate::redrive::interrupted;
+use crate::redrive::publisher::Publisher;
+use crate::site::api::Snapshot;
+use crate::{api_error, table};
+
+const NEWER_VALUE: &str = "its key has been written since the failover";
+const OTHER_PARTITION: &str = "its key belongs to another partition or stream now";
+
+pub(super) struct Transfer<'a> {
+    command: &'a Republish,
+    here: &'a Snapshot,
+    side: &'a Side,
+    plan: &'a Plan<'a>,
+    publisher: Publisher,
+    /// The ids of the diverged messages, each with whether the stream has it.
+    ids: HashMap<Vec<u8>, bool>,
+    published: u64,
+    present: u64,
+    kept: u64,
+    pub(super) is_interrupted: bool,
+}
+
+enum Fate {
+    Published,
+    Present,
+    /// It stays in the diverged stream, unless it is forced.
+    InDoubt(&'static str),
+    /// It stays there in any case.
+    Kept(&'static str),
+}
+
+impl<'a> Transfer<'a> {
+    pub(super) fn new(
+        command: &'a Republish,
+        (here, side): (&'a Snapshot, &'a Side),
+        plan: &'a Plan<'a>,
+    ) -> Self {
+        let publisher = Publisher::new(side.client.clone(), command.options.connection.clone());
+        Self {
+            command,
+            here,
+            side,
+            plan,
+            publisher,
+            ids: HashMap::new(),
+            published: 0,
+            present: 0,
+            kept: 0,
+            is_interrupted: false,
+        }
+    }
+
+    /// Fails if a message stays behind.
+    pub(super) async fn run(&mut self, signals: &mut [Signal; 2]) -> Result<()> {
+        self.is_interrupted = tokio::select! {
+            found = self.find_ids() => found.map(|()| false)?,
+            () = interrupted(signals) => true,
+        };
+        ensure!(!self.is_interrupted, "interrupted");
+        for source in &self.plan.sources {
+            self.empty(source, signals).await?;
+        }
+        ensure!(
+            self.kept == 0 || self.command.options.dry_run,
+            "delete the diverged stream once you have dealt with those"
+        );
+        Ok(())
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let verb = if self.command.options.dry_run { "would be published" } else { "published" };
+        format!("{} {verb}, {} already there, {} kept", self.published, self.present, self.kept)
+    }
+
+    /// Reads the whole stream, because its duplicate window has long forgotten the retries.
+    async fn find_ids(&mut self) -> Result<()> {
+        for source in &self.plan.sources {
+            let mut pages = Pages::new(source.side, &source.info);
+            while let Some(page) = pages.read().await? {
+                self.ids.extend(page.iter().map(|message| (rules::id(source.former, message), false)));
+            }
+        }
+        let target = self.here.api.call(call::stream_info(&self.plan.target.config.name)).await?;
+        let parts = if target.config.is_partitioned() {
+            self.side.client.partitions(&target.config).await?
+        } else {
+            vec![target]
+        };
+        let total = parts.iter().map(|part| part.state.messages).sum();
+        let progress = self.command.options.progress("Looking for ids", "messages", total);
+        for part in &parts {
+            let is_blocked = part.stable_seq.is_some_and(|stable| stable < part.state.last_seq);
+            ensure!(!is_blocked, "an open transaction hides messages of {}", part.config.name);
+            let mut pages = Pages::new(self.side, part);
+            while let Some(page) = pages.read().await? {
+                for message in &page {
+                    self.ids.entry(rules::id(&part.config.name, message)).and_modify(|has| *has = true);
+                }
+                progress.advance(page.len() as u64);
+            }
+        }
+        progress.finish();
+        Ok(())
+    }
+
+    /// Handles the messages of a diverged stream, and deletes it if none stays.
+    async fn empty(&mut self, source: &Diverged<'_>, signals: &mut [Signal; 2]) -> Result<()> {
+        let (name, options) = (source.info.config.name.as_str(), &self.command.options);
+        let progress = options.progress("Publishing", "messages", source.info.state.messages);
+        let mut pages = Pages::new(source.side, &source.info);
+        while let Some(page) = pages.read().await? {
+            for message in page {
+                if interrupted(signals).now_or_never().is_some() {
+                    self.is_interrupted = true;
+                    bail!("interrupted");
+                }
+                self.handle(source, &message)
+                    .await
+                    .with_context(|| format!("message {} of {name}", message.seq.0))?;
+                progress.advance(1);
+            }
+        }
+        progress.finish();
+        if !options.dry_run && source.site.api.call(call::stream_info(name)).await?.state.messages == 0 {
+            source
+                .site
+                .api
+                .call(call::stream_delete(name))
+                .await
+                .with_context(|| format!("delete {name}"))?;
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, source: &Diverged<'_>, message: &Record) -> Result<()> {
+        let (name, seq, id) = (&source.info.config.name, message.seq.0, rules::id(source.former, message));
+        let fate = if self.ids.get(&id) == Some(&true) {
+            Fate::Present
+        } else {
+            self.publish(source, message, &id).await?
+        };
+        match fate {
+            Fate::Published => self.published += 1,
+            Fate::Present => self.present += 1,
+            Fate::InDoubt(reason) | Fate::Kept(reason) => {
+                let subject = table::printable(&String::from_utf8_lossy(&message.subject));
+                let advice = if matches!(fate, Fate::InDoubt(_)) { "; --force publishes it" } else { "" };
+                eprintln!("{seq} of {name} in {}, on {subject}: kept: {reason}{advice}", source.site.name());
+                self.kept += 1;
+                return Ok(());
+            }
+        }
+        self.ids.insert(id, true);
+        if !self.command.options.dry_run {
+            let request = MessageDeleteRequest { seq, no_erase: true };
+            if let Err(error) = source.site.api.call(call::message_delete(name, &request)).await {
+                // An earlier request may have done it.
+                let get = call::message_get(name, &MessageSelector::Seq(message.seq).into());
+                ensure!(matches!(source.side.client.find(get).await, Ok(None)), "delete it: {error:#}");
+            }
+        }
+        Ok(())
+    }
+
+    async fn publish(&mut self, source: &Diverged<'_>, message: &Record, id: &[u8]) -> Result<Fate> {
+        let (config, fork) = (&self.plan.target.config, self.fork(source));
+        if let Some(reason) = rules::obstacle(config, message) {
+            return Ok(Fate::Kept(reason));
+        }
+        let (mut stream, mut last_of_key) = (config.name.as_str(), None);
+        if !self.command.force {
+            if let Some(reason) = rules::doubt(config, message, fork, self.plan.target.ts) {
+                return Ok(Fate::InDoubt(reason));
+            }
+            if rules::has_key(config, message) {
+                if !self.here.streams.contains_key(source.former) {
+                    return Ok(Fate::InDoubt(OTHER_PARTITION));
+                }
+                let request = MessageSelector::Last(&String::from_utf8_lossy(&message.subject)).into();
+                let last = self.side.client.find(call::message_get(source.former, &request)).await?;
+                if last.as_ref().is_some_and(|last| !rules::precedes(last, message, fork)) {
+                    return Ok(Fate::InDoubt(NEWER_VALUE));
+                }
+                (stream, last_of_key) = (source.former, Some(last.map_or(0, |last| last.seq.0)));
+            }
+        }
+        if self.command.options.dry_run {
+            return Ok(Fate::Published);
+        }
+        let header = rules::header(message, id, stream, last_of_key);
+        match self.publisher.publish(&message.subject, header, message.payload.clone()).await {
+            Ok(None) => Ok(Fate::Published),
+            Ok(Some(_)) => Ok(Fate::Present),
+            Err(error) => match api_error::of(&error).map(|error| error.err_code) {
+                Some(code::WRONG_LAST_SEQUENCE | code::WRONG_LAST_SEQUENCE_CONSTANT) => {
+                    Ok(Fate::InDoubt(NEWER_VALUE))
+                }
+                Some(code::STREAM_NOT_MATCH) => Ok(Fate::Kept(OTHER_PARTITION)),
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// The last sequence that the stream has inherited from the epoch of these messages. 0 if that is unknown.
+    fn fork(&self, source: &Diverged<'_>) -> u64 {
+        let lineage = self.here.streams.get(source.former).and_then(|stream| stream.lineage.as_ref());
+        let forks = lineage.into_iter().flat_map(|lineage| &lineage.promotions);
+        forks.filter(|fork| fork.epoch > source.epoch).map(|fork| fork.after_seq).min().unwrap_or(0)
+    }
+}
+
+/// The messages that a stream had at the time of its info.
+struct Pages<'a> {
+    reader: Reader<'a>,
+    info: &'a StreamInfo,
+    through: u64,
+}
+
+impl<'a> Pages<'a> {
+    fn new(side: &'a Side, info: &'a StreamInfo) -> Self {
+        Self { reader: Reader::new(side, &info.config.name), info, through: 0 }
+    }
+
+    async fn read(&mut self) -> Result<Option<Vec<Record>>> {
+        let last = self.info.state.last_seq.0;
+        if self.through >= last {
+            self.reader.close().await;
+            return Ok(None);
+        }
+        // A consumer of a diverged stream would expire while a page is published.
+        let batch = if self.info.config.subjects.is_empty() {
+            self.reader.read_by_gets(self.through + 1, last).await?
+        } else {
+            self.reader.read(self.info, self.through + 1..=last).await?
+        };
+        self.through = batch.through;
+        Ok(Some(batch.messages))
+    }
+}
