@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use levee_broker_core::feed::FeedReader;
 use levee_broker_core::mirror::terms;
+use levee_broker_core::mirror::window::FeedWindow;
 use levee_cluster::site::{Channel, LinkError, Service};
 use levee_meta::server::Server;
 use levee_protocol::api::site::Lag;
@@ -18,6 +19,7 @@ use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_protocol::record::Block;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_replica::stream::ingest::StandbySeqs;
+use levee_runtime::clock::Clock;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -27,9 +29,7 @@ use crate::mirror::loops;
 const BUDGET_BYTES: u64 = 96 << 20;
 /// The window of one feed: 240 MB/s at a round trip of 50 ms, and within the link's window for a channel.
 const WINDOW_BYTES_MAX: u64 = 12 << 20;
-const WINDOW_BYTES_MIN: u64 = 64 << 10;
-/// A new feed's window doubles with each round trip from this size, so a reader that can store nothing transfers little.
-const WINDOW_BYTES_FIRST: u64 = 512 << 10;
+const SHARE_BYTES_MIN: u64 = 64 << 10;
 /// Attempts to find the leader before the reader backs off.
 const REDIRECTS_MAX: usize = 3;
 
@@ -59,6 +59,8 @@ pub(crate) struct Feed {
     site: String,
     channel: Channel,
     reader: FeedReader,
+    window: FeedWindow,
+    clock: Clock,
     /// Received, and not yet returned.
     updates: VecDeque<Update>,
     /// What ends the feed after those.
@@ -126,6 +128,8 @@ impl RemoteOrigin {
             site: self.site.clone(),
             channel,
             reader: FeedReader::default(),
+            window: FeedWindow::new(server.clock().now()),
+            clock: server.clock().clone(),
             updates: VecDeque::new(),
             failure: None,
             status: Arc::clone(&self.status),
@@ -157,6 +161,7 @@ impl RemoteOrigin {
 impl Feed {
     /// The next update, merged with those that have arrived behind it. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Update, Failed> {
+        self.window.on_ready(self.clock.now());
         while self.updates.is_empty() {
             if let Some(failure) = &self.failure {
                 return Err(failure.clone());
@@ -173,6 +178,7 @@ impl Feed {
         let count = FeedReader::mergeable(&self.updates);
         let update = FeedReader::merge(self.updates.drain(..count).collect());
         let update = update.ok_or_else(|| self.malformed("its messages do not decode"))?;
+        self.window.on_taken(self.reader.consumed_bytes(), self.share.is_busy, self.clock.now());
         self.share.set_busy(update.answer.through < update.answer.last_seq || !self.updates.is_empty());
         if terms::report_in(&update.answer).is_none() {
             self.note(&update);
@@ -201,7 +207,7 @@ impl Feed {
 
     fn window_bytes(&self) -> u64 {
         let share = BUDGET_BYTES / self.share.busy_feeds.load(Ordering::Relaxed).max(1);
-        share.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX).min(WINDOW_BYTES_FIRST + self.reader.consumed_bytes())
+        share.clamp(SHARE_BYTES_MIN, WINDOW_BYTES_MAX).min(self.window.bytes())
     }
 
     fn take(&mut self, frame: Result<Option<Bytes>, LinkError>) -> Result<(), Failed> {

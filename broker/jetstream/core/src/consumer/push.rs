@@ -3,14 +3,20 @@
 use bytes::Bytes;
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::wire::headers::HeaderBlock;
 
 use crate::consumer::notice::Notice;
 use crate::consumer::settle::Position;
-use crate::mirror::pushed::NEW_LEADER_HEADER;
+use crate::mirror::pushed::{NEW_LEADER_HEADER, STORE_TIME_HEADER, delivers_to_reader};
+use crate::mirror::window::{Round, Window};
 
-/// The flow control window starts at a sixteenth of its maximum and doubles with every reply.
+/// A client's flow control window starts at a sixteenth of its maximum and doubles with every reply.
 const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const WINDOW_BYTES_FIRST: u64 = WINDOW_BYTES_MAX / 16;
+/// A reader that has never replied gets a client's first window after this time, because its import may lack `$JS.FC`.
+const FIRST_REPLY_TIMEOUT: Nanos = Nanos::from_secs(60);
+/// Readers attach again after ten seconds without a heartbeat.
+const HEARTBEAT_DELAY_MAX: Nanos = Nanos::from_secs(3);
 
 /// The burst size of a rate limit: one message of the usual maximum size, or one second's worth if that is
 /// less.
@@ -54,7 +60,7 @@ impl Push {
             announces_leader: false,
             heartbeat: config.idle_heartbeat,
             heartbeat_at: now.plus(config.idle_heartbeat),
-            flow: config.flow_control.then(|| Flow::new(reply_prefix, now)),
+            flow: config.flow_control.then(|| Flow::new(reply_prefix, delivers_to_reader(config), now)),
             rate_limit: (config.rate_limit_bps > 0).then(|| TokenBucket::new(config.rate_limit_bps / 8, now)),
         }
     }
@@ -71,9 +77,7 @@ impl Push {
 
     /// Whether a message may be sent at all, before its size is known.
     pub(crate) fn open(&self) -> bool {
-        self.bound
-            && self.has_capacity
-            && self.flow.as_ref().is_none_or(|flow| flow.outstanding <= flow.window)
+        self.bound && self.has_capacity && self.flow.as_ref().is_none_or(Flow::is_open)
     }
 
     /// The time until which the rate limit delays the next message.
@@ -88,7 +92,12 @@ impl Push {
             pace.spend(size);
         }
         let flow = self.flow.as_mut()?;
-        flow.sent(size);
+        flow.sent(size, now);
+        if let Some(path) = flow.path.as_ref().filter(|_| flow.outstanding > flow.window) {
+            // The heartbeats of twenty readers that wait for their turn would take an eighth of 256 kbit/s.
+            self.heartbeat_at =
+                self.heartbeat_at.plus(path.round_trip.unwrap_or_default().min(HEARTBEAT_DELAY_MAX));
+        }
         let is_due = room == AckCapacity::None || flow.outstanding > flow.window / 2;
         if is_due { self.request_flow() } else { None }
     }
@@ -100,8 +109,8 @@ impl Push {
     }
 
     /// Handles a flow control reply. Returns false if it does not match the outstanding request.
-    pub(crate) fn on_flow_reply(&mut self, reply: &[u8]) -> bool {
-        self.flow.as_mut().is_some_and(|flow| flow.on_reply(reply))
+    pub(crate) fn on_flow_reply(&mut self, reply: &[u8], header: &[u8], now: Timestamp) -> bool {
+        self.flow.as_mut().is_some_and(|flow| flow.on_reply(reply, header, now))
     }
 
     /// Resets the flow control window.
@@ -117,6 +126,9 @@ impl Push {
             return None;
         }
         self.heartbeat_at = now.plus(self.heartbeat);
+        if let Some(flow) = &mut self.flow {
+            flow.on_heartbeat(now);
+        }
         let stalled = self.flow.as_ref().and_then(|flow| flow.request.as_ref()).map(|asked| &asked.reply[..]);
         let last = if self.is_numbered { last } else { Position::default() };
         let mut notice = Notice::heartbeat(self.subject.clone(), last, stalled);
@@ -142,6 +154,42 @@ struct Flow {
     /// they answered, even from a previous leader. So the counter starts at the time in microseconds, which
     /// advances faster than any client replies.
     count: u32,
+    /// When the last message or heartbeat was sent. A request follows one of them.
+    sent_at: Timestamp,
+    /// Only a mirror or source has one.
+    path: Option<ReaderPath>,
+}
+
+/// What the replies of a mirror or source have shown of the path to it.
+#[derive(Debug)]
+struct ReaderPath {
+    window: Window,
+    /// The time of the last reply, or before that of the first message.
+    round_began: Option<Timestamp>,
+    /// That of the last request.
+    round_trip: Option<Nanos>,
+}
+
+impl ReaderPath {
+    const UNKNOWN: Self = Self { window: Window::FIRST, round_began: None, round_trip: None };
+
+    /// A reply releases half of the flow control window.
+    const fn flow_window(&self) -> u64 {
+        2 * self.window.bytes()
+    }
+
+    fn on_reply(&mut self, asked: &FlowRequest, header: &[u8], now: Timestamp) {
+        let store_time = HeaderBlock(header).get_str(STORE_TIME_HEADER).and_then(|text| text.parse().ok());
+        let busy = now.since(asked.at).max(Nanos::ZERO);
+        let elapsed = now.since(self.round_began.replace(now).unwrap_or(asked.at));
+        self.window.adjust(Round {
+            bytes: asked.covers,
+            elapsed,
+            busy,
+            store_time: Nanos(store_time.unwrap_or(0)),
+        });
+        self.round_trip = Some(busy);
+    }
 }
 
 /// The outstanding flow control request.
@@ -151,23 +199,45 @@ struct FlowRequest {
     /// The bytes that the reply releases: those outstanding when the request was sent, plus later messages
     /// that would keep the window closed.
     covers: u64,
+    at: Timestamp,
 }
 
 impl Flow {
-    fn new(prefix: &str, now: Timestamp) -> Self {
+    fn new(prefix: &str, is_for_reader: bool, now: Timestamp) -> Self {
         let count = (now.0 / 1_000) as u32;
-        Self { prefix: prefix.to_owned(), window: WINDOW_BYTES_FIRST, outstanding: 0, request: None, count }
+        let path = is_for_reader.then_some(ReaderPath::UNKNOWN);
+        let window = path.as_ref().map_or(WINDOW_BYTES_FIRST, ReaderPath::flow_window);
+        Self { prefix: prefix.to_owned(), window, outstanding: 0, request: None, count, sent_at: now, path }
+    }
+
+    /// A window that has shrunk may be full without a request. The next message brings one.
+    fn is_open(&self) -> bool {
+        self.outstanding <= self.window || self.request.is_none()
+    }
+
+    fn on_heartbeat(&mut self, now: Timestamp) {
+        self.sent_at = now;
+        if self.path.as_ref().is_some_and(|path| path.round_trip.is_none())
+            && self.request.as_ref().is_some_and(|asked| now.since(asked.at) >= FIRST_REPLY_TIMEOUT)
+        {
+            self.window = WINDOW_BYTES_FIRST;
+        }
     }
 
     fn reset(&mut self) {
-        self.window = WINDOW_BYTES_FIRST;
+        self.path = self.path.is_some().then_some(ReaderPath::UNKNOWN);
+        self.window = self.path.as_ref().map_or(WINDOW_BYTES_FIRST, ReaderPath::flow_window);
         self.outstanding = 0;
         self.request = None;
     }
 
     /// Accounts for a sent message. The reply must reopen the window, because only a send triggers the next
     /// request, so it also covers messages that would keep the window closed.
-    fn sent(&mut self, size: u64) {
+    fn sent(&mut self, size: u64, now: Timestamp) {
+        self.sent_at = now;
+        if let Some(path) = &mut self.path {
+            path.round_began.get_or_insert(now);
+        }
         self.outstanding += size;
         if let Some(asked) = &mut self.request
             && self.outstanding - asked.covers >= self.window
@@ -182,14 +252,20 @@ impl Flow {
         }
         self.count = self.count.wrapping_add(1);
         let reply = Bytes::from(format!("{}{}", self.prefix, four_digits(self.count)));
-        self.request = Some(FlowRequest { reply: reply.clone(), covers: self.outstanding });
+        self.request = Some(FlowRequest { reply: reply.clone(), covers: self.outstanding, at: self.sent_at });
         Some(reply)
     }
 
-    fn on_reply(&mut self, reply: &[u8]) -> bool {
+    fn on_reply(&mut self, reply: &[u8], header: &[u8], now: Timestamp) -> bool {
         let Some(asked) = self.request.take_if(|asked| asked.reply == reply) else { return false };
         self.outstanding = self.outstanding.saturating_sub(asked.covers);
-        self.window = (self.window * 2).min(WINDOW_BYTES_MAX);
+        self.window = match &mut self.path {
+            Some(path) => {
+                path.on_reply(&asked, header, now);
+                path.flow_window()
+            }
+            None => (self.window * 2).min(WINDOW_BYTES_MAX),
+        };
         true
     }
 }
@@ -244,6 +320,8 @@ impl TokenBucket {
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::api::AckPolicy;
+
     use super::*;
 
     const NOW: Timestamp = Timestamp(1_000_000_000);
@@ -267,11 +345,55 @@ mod tests {
         assert_eq!(push.sent(MIB, AckCapacity::Available, NOW), None, "one request at a time");
         assert!(!push.open());
 
-        assert!(!push.on_flow_reply(b"$JS.FC.S.C.0000"), "not the answer");
+        assert!(!push.on_flow_reply(b"$JS.FC.S.C.0000", b"", NOW), "not the answer");
         assert!(!push.open());
-        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT"));
+        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT", b"", NOW));
         assert!(push.open());
         assert_eq!(push.flow.as_ref().map(|flow| (flow.window, flow.outstanding)), Some((4 * MIB, MIB)));
+    }
+
+    fn to_reader() -> Push {
+        push(ConsumerConfig {
+            ack_policy: AckPolicy::FlowControl,
+            flow_control: true,
+            idle_heartbeat: Nanos::from_secs(1),
+            ..ConsumerConfig::default()
+        })
+    }
+
+    /// Fills the window with messages of 1 KiB, and replies after `millis`. Returns their number.
+    fn round(push: &mut Push, now: &mut Timestamp, millis: i64, header: &[u8]) -> u64 {
+        let (mut count, mut request) = (0, None);
+        while push.open() {
+            request = push.sent(1024, AckCapacity::Available, *now).or(request);
+            count += 1;
+        }
+        *now = now.plus(Nanos::from_millis(millis));
+        assert!(push.on_flow_reply(&request.unwrap().reply.unwrap(), header, *now));
+        count
+    }
+
+    #[test]
+    fn the_window_of_a_reader_follows_its_link_and_not_its_disk() {
+        let (mut push, mut now) = (to_reader(), NOW);
+        let mut eighth =
+            |millis, header: &[u8]| [(); 8].map(|()| round(&mut push, &mut now, millis, header))[7];
+
+        assert!(eighth(3000, b"") <= 5);
+        assert!(eighth(50, b"") > 16_000);
+        assert!(eighth(6000, b"NATS/1.0\r\nLevee-Store-Time: 3000000000\r\n\r\n") > 16_000);
+        assert!((1..=5).contains(&eighth(60_000, b"")));
+    }
+
+    #[test]
+    fn a_reader_that_cannot_reply_gets_the_first_window_of_a_client() {
+        let mut push = to_reader();
+        push.sent(MIB, AckCapacity::Available, NOW);
+
+        for (seconds, is_open) in [(59, false), (60, true)] {
+            push.due(Position::default(), NOW.plus(Nanos::from_secs(seconds)));
+            assert_eq!(push.open(), is_open);
+        }
     }
 
     #[test]
@@ -292,7 +414,7 @@ mod tests {
         assert_eq!(push.sent(5 * MIB, AckCapacity::Available, NOW), None, "one request at a time");
         assert!(!push.open());
 
-        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT"));
+        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT", b"", NOW));
 
         assert!(push.open());
     }

@@ -21,6 +21,8 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
 /// The largest window that a reader is granted.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
+/// A window is not divided into smaller updates, because each costs the reader a commit.
+const PART_BYTES_MIN: u64 = 16 << 10;
 /// Entries of the duplicate window that one update covers: 256 KiB, if all their messages are removed.
 const IDS_MAX: usize = if cfg!(test) { 16 } else { 8192 };
 
@@ -152,7 +154,9 @@ impl FeedSender {
             return Ok(self.await_renewal(machine, limit, now));
         }
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
-        self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
+        // With several updates in a window, the link stays busy while a report returns.
+        let part = (self.window_bytes / 4).clamp(PART_BYTES_MIN, BYTES_MAX);
+        self.request.bytes_max = self.window_bytes.clamp(1, part);
         let mut update = Update { number: self.number, ..Update::default() };
         // Before the tracker advances, so that a poll that ends here can be repeated.
         match self.read(&mut update, machine, view, limit, now) {

@@ -14,13 +14,15 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::position::stored_of_delivered;
-use super::pushed::NEW_LEADER_HEADER;
+use super::pushed::{NEW_LEADER_HEADER, STORE_TIME_HEADER};
 use super::server::{BYTES_MAX, MESSAGES_MAX};
 
 /// How long deliveries from before the reset may still arrive.
 const STRAY_DELIVERY_WINDOW: Nanos = Nanos::from_secs(1);
 /// The heartbeat timeout. The consumer sends a heartbeat every second.
 const HEARTBEAT_TIMEOUT: Nanos = Nanos::from_secs(10);
+/// A shorter time hardly changes the window, and is not reported.
+const STORE_TIME_MIN: Nanos = Nanos::from_millis(100);
 
 /// The state of a reader that receives its messages from a consumer of the origin.
 #[derive(Debug)]
@@ -40,6 +42,9 @@ pub struct Attachment {
     buffered: BufferedMessages,
     /// The sequence at which the next response starts.
     next: u64,
+    /// When the reader took the messages that it is storing.
+    taken_at: Option<Timestamp>,
+    store_time: Nanos,
 }
 
 /// A message received from the consumer.
@@ -102,6 +107,8 @@ impl Attachment {
             pending_reply: None,
             buffered: BufferedMessages::empty(),
             next: origin.from,
+            taken_at: None,
+            store_time: Nanos::ZERO,
             origin,
         }
     }
@@ -113,7 +120,15 @@ impl Attachment {
         from == self.next
     }
 
-    /// Whether heartbeats have timed out, which means that the consumer is deleted or delivers elsewhere.
+    /// The reader is ready for the next response.
+    #[doc(hidden)]
+    pub fn on_ready(&mut self, now: Timestamp) {
+        if let Some(taken_at) = self.taken_at.take() {
+            self.store_time = now.since(taken_at);
+        }
+    }
+
+    /// Whether heartbeats have timed out: the consumer is deleted or delivers elsewhere, or they wait in a link's queue.
     #[must_use]
     pub fn has_timed_out(&self, now: Timestamp) -> bool {
         now.since(self.last_received) > HEARTBEAT_TIMEOUT
@@ -192,6 +207,9 @@ impl Attachment {
         let mut header = HeaderBuilder::new();
         header.push_number("Nats-Last-Consumer", asked.consumer_seq);
         header.push_number("Nats-Last-Stream", asked.stream_seq.0);
+        if self.store_time >= STORE_TIME_MIN {
+            header.push_number(STORE_TIME_HEADER, self.store_time.0.unsigned_abs());
+        }
         Some(FlowReply { to: asked.to, header: header.finish() })
     }
 
@@ -215,6 +233,7 @@ impl Attachment {
         let from = self.next;
         let through = seqs.last().copied().unwrap_or(from - 1);
         self.next = through + 1;
+        self.taken_at = (!seqs.is_empty()).then_some(now);
         FetchAnswer {
             from,
             through,

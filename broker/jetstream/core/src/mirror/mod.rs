@@ -17,6 +17,8 @@ pub mod readers;
 pub mod server;
 #[doc(hidden)]
 pub mod terms;
+#[doc(hidden)]
+pub mod window;
 pub mod witness;
 
 #[cfg(test)]

@@ -9,6 +9,9 @@ pub const PUSHED_KEY: &str = "_levee.reader.pushed";
 /// copy of the store, where the consumer's sequences fit by chance.
 pub(crate) const NEW_LEADER_HEADER: &str = "Levee-New-Leader";
 
+/// In a flow control reply: the nanoseconds that the reader took to store its last block, if that was slow.
+pub(crate) const STORE_TIME_HEADER: &str = "Levee-Store-Time";
+
 /// Whether a consumer delivers to a mirror or source that reads through the client protocol.
 #[must_use]
 pub fn is_pushed(config: &ConsumerConfig) -> bool {

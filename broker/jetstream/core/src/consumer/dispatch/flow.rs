@@ -25,7 +25,7 @@ impl Dispatch {
     /// Handles a flow control reply that was published to `subject`.
     pub fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         self.used_at = now;
-        let is_answer = self.push.as_mut().is_some_and(|push| push.on_flow_reply(subject));
+        let is_answer = self.push.as_mut().is_some_and(|push| push.on_flow_reply(subject, header, now));
         if !is_answer || self.config.ack_policy != AckPolicy::FlowControl {
             return;
         }
