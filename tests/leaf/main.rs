@@ -6,5 +6,6 @@ mod relay;
 mod scripted;
 mod security;
 mod side;
+mod thin;
 mod traffic;
 mod transports;

@@ -18,13 +18,13 @@ use crate::side::{Options, Side, linked, spread};
 const COUNT: u64 = 300;
 const PAYLOAD_BYTES: usize = 10_000;
 
-async fn create(side: &Side, mut config: Value) -> Result<()> {
+pub(crate) async fn create(side: &Side, mut config: Value) -> Result<()> {
     config["num_replicas"] = side.clients.len().into();
     let name = config["name"].as_str().unwrap_or_default();
     api_ok(side.client(), &format!("STREAM.CREATE.{name}"), &config).await.map(drop)
 }
 
-fn origin(side: &Side, stream: &str) -> Value {
+pub(crate) fn origin(side: &Side, stream: &str) -> Value {
     json!({ "name": stream, "external": { "api": format!("$JS.{}.API", side.name) } })
 }
 
@@ -32,7 +32,7 @@ fn payload(number: u64, bytes: usize) -> Bytes {
     number.to_be_bytes().repeat(bytes / 8).into()
 }
 
-async fn publish(side: &Side, subject: &str, count: u64, bytes: usize) -> Result<()> {
+pub(crate) async fn publish(side: &Side, subject: &str, count: u64, bytes: usize) -> Result<()> {
     let (context, mut acks) = (jetstream::new(side.client().clone()), Vec::new());
     for number in 0..count {
         let payload = payload(number, bytes);
@@ -45,7 +45,7 @@ async fn publish(side: &Side, subject: &str, count: u64, bytes: usize) -> Result
     Ok(())
 }
 
-async fn count(side: &Side, stream: &str) -> Result<u64> {
+pub(crate) async fn count(side: &Side, stream: &str) -> Result<u64> {
     let info = api_ok(side.client(), &format!("STREAM.INFO.{stream}"), &Value::Null).await?;
     Ok(info["state"]["messages"].as_u64().unwrap_or_default())
 }
@@ -75,7 +75,7 @@ async fn contents(side: &Side, stream: &str) -> Result<Vec<Stored>> {
     Ok(all)
 }
 
-async fn has(side: &Side, stream: &str, messages: u64) -> Result<()> {
+pub(crate) async fn has(side: &Side, stream: &str, messages: u64) -> Result<()> {
     wait_until(&format!("{stream} at {} has {messages} messages", side.name), PATIENCE, async || {
         let found = count(side, stream).await?;
         ensure!(found == messages, "it has {found}");
@@ -85,7 +85,7 @@ async fn has(side: &Side, stream: &str, messages: u64) -> Result<()> {
 }
 
 /// A hub and a leaf whose links pass a relay.
-async fn relayed(hub: Kind, leaf: Kind) -> Result<(Side, Side, Relay)> {
+pub(crate) async fn relayed(hub: Kind, leaf: Kind) -> Result<(Side, Side, Relay)> {
     let hub = Side::start("hub", hub, Options::default()).await?;
     let relay = Relay::to(hub.addresses()).await?;
     let leaf =

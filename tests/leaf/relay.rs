@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,11 +22,17 @@ struct State {
     /// The bytes that may still pass.
     budget: AtomicU64,
     is_cut: watch::Sender<bool>,
+    /// See [`Relay::limit_uplink`].
+    uplink: watch::Sender<Option<u32>>,
 }
 
 impl Relay {
     pub(crate) async fn to(targets: Vec<String>) -> Result<Self> {
-        let state = Arc::new(State { budget: AtomicU64::new(u64::MAX), is_cut: watch::Sender::new(false) });
+        let state = Arc::new(State {
+            budget: AtomicU64::new(u64::MAX),
+            is_cut: watch::Sender::new(false),
+            uplink: watch::Sender::new(None),
+        });
         let (mut urls, mut listeners) = (Vec::new(), JoinSet::new());
         for target in targets {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -46,6 +53,11 @@ impl Relay {
         self.state.budget.store(bytes, Ordering::SeqCst);
     }
 
+    /// Limits each connection's bytes per second towards the hub. At 0 they wait.
+    pub(crate) fn limit_uplink(&self, rate: Option<u32>) {
+        self.state.uplink.send_replace(rate);
+    }
+
     pub(crate) fn is_cut(&self) -> bool {
         *self.state.is_cut.borrow()
     }
@@ -64,14 +76,25 @@ impl State {
         tokio::select! {
             biased;
             _ = async { is_cut.wait_for(|is_cut| *is_cut).await.is_ok() } => {}
-            () = self.copy(from_near, to_far) => {}
-            () = self.copy(from_far, to_near) => {}
+            () = self.copy(from_near, to_far, true) => {}
+            () = self.copy(from_far, to_near, false) => {}
         }
     }
 
-    async fn copy(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+    async fn pace(&self, bytes: usize) {
+        let mut uplink = self.uplink.subscribe();
+        let rate = uplink.wait_for(|rate| *rate != Some(0)).await.ok().and_then(|rate| *rate);
+        if let Some(rate) = rate {
+            tokio::time::sleep(Duration::from_secs(bytes as u64) / rate).await;
+        }
+    }
+
+    async fn copy(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, is_uplink: bool) {
         let mut buffer = vec![0; 16 << 10];
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
+            if is_uplink {
+                self.pace(count).await;
+            }
             let spend = |left: u64| left.checked_sub(count as u64);
             if self.budget.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend).is_err() {
                 self.is_cut.send_replace(true);

@@ -19,3 +19,4 @@ mod removals;
 mod roles;
 mod standby;
 mod stream;
+mod thin;

@@ -64,6 +64,7 @@ impl Link for Attached {
             };
             let mut reply = |reply| self.reply(host.server.router(), &reply);
             let answer = next_response(&host.server, &request, inbox, &mut attachment, &mut reply).await;
+            let answer = answer.filter(|_| !attachment.has_timed_out(host.server.clock().now()));
             state.attachment = answer.is_some().then_some(attachment);
             answer.unwrap_or_else(unreachable)
         })

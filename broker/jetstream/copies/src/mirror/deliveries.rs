@@ -15,7 +15,7 @@ pub(super) const PENDING_BYTES_MAX: usize = 256 << 20;
 pub(super) const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits for deliveries as long as the request allows. `reply` sends a flow control reply. Returns `None` if
-/// the reader must attach again.
+/// the reader must attach again. The caller checks for missing heartbeats.
 pub(super) async fn next_response(
     server: &Server,
     request: &FetchRequest,
@@ -24,6 +24,7 @@ pub(super) async fn next_response(
     reply: &mut (dyn FnMut(FlowReply) + Send),
 ) -> Option<FetchAnswer> {
     let reader = request.reader.as_ref()?;
+    attachment.on_ready(server.clock().now());
     let until = clock::monotonic() + Duration::from_millis(request.wait_ms);
     loop {
         let now = server.clock().now();
@@ -54,6 +55,5 @@ pub(super) fn drain_inbox(
         let delivered = Delivered { subject: &subject, reply: &reply, header: &header, payload: &payload };
         attachment.on_delivered(delivered, now).ok()?;
     }
-    let is_over = inbox.has_overflowed() || attachment.has_timed_out(now);
-    (!is_over).then_some(())
+    (!inbox.has_overflowed()).then_some(())
 }

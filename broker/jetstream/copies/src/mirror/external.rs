@@ -2,10 +2,11 @@
 //! the origin, as nats-server does, so the origin may be either server.
 //!
 //! It creates a push consumer under the source's API prefix, and checks that deliveries are contiguous. After
-//! a gap, or ten seconds without a heartbeat, it creates another at its stored position. Duplicates are
-//! harmless, because the copying stream stores only what continues that position.
+//! a gap, or when a [`probe`] shows that the heartbeats have ended, it creates another at its stored position.
+//! Duplicates are harmless, because the copying stream stores only what continues that position.
 
 mod api;
+mod probe;
 mod term_pages;
 
 use std::sync::{Arc, Weak};
@@ -18,7 +19,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::site::terms::{TermReport, Terms};
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
-    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
+    AckPolicy, ApiError, Call, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
     SourceConsumer, StreamSource, call, code,
 };
 use levee_protocol::command::meta::StreamAssignment;
@@ -39,8 +40,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
+use self::probe::{INVALID_CREATE, INVALID_RESET, Probe, Waits};
 use self::term_pages::TermPages;
-use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
+use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, drain_inbox, next_response};
 use crate::mirror::link::{Link, unreachable};
 
 /// The API levels from which an origin keeps messages for its readers, and knows its identity.
@@ -61,6 +63,7 @@ pub(super) struct External {
     /// With the account, this distinguishes the stream from others of its name, unless it has inherited a home.
     home: Home,
     state: Mutex<State>,
+    probe_waits: Waits,
 }
 
 #[derive(Default)]
@@ -80,11 +83,43 @@ struct Consumer {
     /// Whether it exists only for this attempt. A durable keeps the origin's messages between attempts.
     is_ephemeral: bool,
     api: OriginApi,
+    probe: Arc<Probe>,
     inbox: LocalClient,
     /// `None` after a delivery was lost.
     attachment: Option<Attachment>,
     /// The first response, while the reader compares the terms that came with it.
     first: Option<FetchAnswer>,
+}
+
+impl Consumer {
+    /// The next response, which is empty only while heartbeats arrive. `None` if the reader must attach again.
+    async fn receive(
+        &mut self,
+        server: &Server,
+        request: &FetchRequest,
+        attachment: &mut Attachment,
+    ) -> Option<FetchAnswer> {
+        let Self { name, api, probe, inbox, .. } = self;
+        let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
+        let mut round_trip = std::pin::pin!(probe.round_trip());
+        let mut is_overtaken = false;
+        let mut answer = next_response(server, request, inbox, attachment, &mut reply).await?;
+        while attachment.has_timed_out(server.clock().now()) && answer.seqs.is_empty() {
+            if is_overtaken {
+                return None;
+            }
+            // The first is cancel safe, and the second is resumed.
+            tokio::select! {
+                biased;
+                () = inbox.arrival() => {}
+                () = &mut round_trip => is_overtaken = true,
+            }
+            let now = server.clock().now();
+            drain_inbox(request.reader.as_ref()?, inbox, attachment, now, &mut reply)?;
+            answer = attachment.take(now);
+        }
+        Some(answer)
+    }
 }
 
 impl External {
@@ -95,6 +130,7 @@ impl External {
             source: source.clone(),
             home: Home { site: server.nodes.domain().to_owned(), created: stream.created.0 },
             state: Mutex::default(),
+            probe_waits: Waits::default(),
         }
     }
 
@@ -104,19 +140,18 @@ impl External {
         if reader.leaves {
             return Some(self.leave(&server, reader, &mut state).await);
         }
-        if let Some(Consumer { name, api, inbox, attachment: slot, first, .. }) = &mut state.consumer
-            && let Some(mut attachment) = slot.take()
+        if let Some(consumer) = &mut state.consumer
+            && let Some(mut attachment) = consumer.attachment.take()
         {
             if request.until == terms::REQUEST {
                 // No other reader has disturbed the consumer, so the first messages of a term need not wait.
                 state.attached_at = None;
-            } else if first.is_some() {
-                *slot = Some(attachment);
-                return first.take();
+            } else if consumer.first.is_some() {
+                consumer.attachment = Some(attachment);
+                return consumer.first.take();
             } else if request.witness == 0 && attachment.continues(request.from) {
-                let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
-                let answer = next_response(&server, request, inbox, &mut attachment, &mut reply).await?;
-                *slot = Some(attachment);
+                let answer = consumer.receive(&server, request, &mut attachment).await?;
+                consumer.attachment = Some(attachment);
                 return Some(answer);
             }
         }
@@ -156,6 +191,7 @@ impl External {
             ReaderStart { identity: known.to_owned(), seq: request.start_seq, time: request.start_time }
                 .add_to(&mut config);
         }
+        let probe = self.probe(server, &mut api, &config)?;
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
         let Response { info, identity: current } =
             self.ask(&mut api, (&config, &presented), reader, page).await?;
@@ -213,7 +249,8 @@ impl External {
             Some(report) => (report, Some(first)),
             None => (first, None),
         };
-        state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment, first });
+        state.consumer =
+            Some(Consumer { name: info.name, is_ephemeral, api, probe, inbox, attachment, first });
         Ok(answer)
     }
 
@@ -306,14 +343,7 @@ impl External {
             if level >= LEVEL_IDENTITY {
                 header.push(IDENTITY_HEADER, identity);
             }
-            let stream_name = self.source.name.clone();
-            let request = ConsumerCreateRequest { stream_name, config: config.clone(), ..Default::default() };
-            // With the filter in the subject, an export can restrict what the reader gets. Without one, nats-server names
-            // only the stream, and exports are written for that.
-            let mut create = call::consumer_create_filtered(&request);
-            if config.filter_subject.is_empty() {
-                create.target = Endpoint::ConsumerCreate.target(&[&self.source.name]);
-            }
+            let create = self.create_call(&config);
             match api.provide(&create, &header.finish()).await {
                 Err(Error::Api(error))
                     if error.err_code == code::STREAM_IDENTITY_MISMATCH && !identity.is_empty() =>
@@ -332,6 +362,31 @@ impl External {
                 outcome => return outcome,
             }
         }
+    }
+
+    fn create_call(&self, config: &ConsumerConfig) -> Call<ConsumerInfo> {
+        let stream_name = self.source.name.clone();
+        let request = ConsumerCreateRequest { stream_name, config: config.clone(), ..Default::default() };
+        // With the filter in the subject, an export can restrict what the reader gets. Without one, nats-server names
+        // only the stream, and exports are written for that.
+        let mut create = call::consumer_create_filtered(&request);
+        if config.filter_subject.is_empty() {
+            create.target = Endpoint::ConsumerCreate.target(&[&self.source.name]);
+        }
+        create
+    }
+
+    fn probe(
+        &self,
+        server: &Server,
+        api: &mut OriginApi,
+        config: &ConsumerConfig,
+    ) -> Result<Arc<Probe>, Error> {
+        let (attach, body) = match &self.source.consumer {
+            Some(consumer) => (call::consumer_reset(&self.source.name, &consumer.name, 0), INVALID_RESET),
+            None => (self.create_call(config), INVALID_CREATE),
+        };
+        api.probe_with((server.router(), &self.account), (&attach, body), self.probe_waits.clone())
     }
 
     fn config(
@@ -466,6 +521,10 @@ impl Link for External {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move { self.state.lock().await.consumer = None })
+    }
+
+    fn stall(&self, mirrors: bool) -> Option<ApiError> {
+        self.probe_waits.any().then(|| self.error(&Reader { mirrors, ..Reader::default() }, Error::Timeout))
     }
 
     fn waits_in_rpc(&self) -> bool {

@@ -37,6 +37,11 @@ pub(super) trait Link: Send + Sync {
         Box::pin(std::future::ready(()))
     }
 
+    /// The error to show for a mirror or source while its fetch is overdue.
+    fn stall(&self, _mirrors: bool) -> Option<ApiError> {
+        None
+    }
+
     /// Whether a fetch that waits for messages occupies one of a peer's RPC slots.
     fn waits_in_rpc(&self) -> bool {
         true
@@ -142,11 +147,28 @@ impl Domain {
 
 impl Link for Domain {
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
-        self.link().fetch(request)
+        if self.links.is_remote(&self.name) {
+            return self.remote.fetch(request);
+        }
+        Box::pin(async move {
+            let mut connected = self.links.connected();
+            let linked =
+                async { while connected.changed().await.is_ok() && !self.links.is_remote(&self.name) {} };
+            // That fetch has no time limit. A cancelled one attaches again.
+            tokio::select! {
+                biased;
+                answer = self.external.fetch(request) => answer,
+                () = linked => unreachable(),
+            }
+        })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
         self.link().close()
+    }
+
+    fn stall(&self, mirrors: bool) -> Option<ApiError> {
+        self.link().stall(mirrors)
     }
 
     fn waits_in_rpc(&self) -> bool {

@@ -172,7 +172,7 @@ impl Receiver {
             (seq > 0 && first <= seq + 1).then(|| skips_recreated(seq))
         });
         let status = self.status();
-        StreamSourceInfo { error: status.error.or(skipped), ..status }
+        StreamSourceInfo { error: self.link.stall(self.mirrors()).or(status.error).or(skipped), ..status }
     }
 
     fn status(&self) -> StreamSourceInfo {

@@ -1,7 +1,9 @@
 //! Consumer requests to an origin under its API prefix, sent like a client's through imports and leaf links.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use levee_broker_core::mirror::FlowReply;
 use levee_protocol::api::{Call, ConsumerInfo, call};
 use levee_protocol::ids::{AccountName, StreamName};
@@ -11,20 +13,23 @@ use levee_router::local_client::{LocalUser, Refusal, RequestError};
 use levee_router::{ClientInfo, MessageRef, Router};
 use levee_stream_handle::{Error, Exchange, Options};
 
+use super::probe::{Probe, Waits};
+
 /// Names the incarnation of the origin.
 pub(super) const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
 /// nats-server's prefix for these reply subjects, which exports and leaf permissions may name.
-const INBOX: &str = "$JSC.R";
+pub(super) const INBOX: &str = "$JSC.R";
 /// The error for an invalid name or API prefix of the origin.
 pub(super) const INVALID_SUBJECT: Error = Error::Request(RequestError::Refused(Refusal::InvalidSubject));
 /// The limit on a request and on unread responses.
-const BYTES_MAX: usize = 8 << 20;
+pub(super) const BYTES_MAX: usize = 8 << 20;
 
 /// A client of one origin's consumer API.
 pub(super) struct OriginApi {
     exchange: Exchange,
     prefix: String,
     stream: StreamName,
+    probe: Option<Arc<Probe>>,
 }
 
 /// A successful response.
@@ -34,12 +39,44 @@ pub(super) struct Response {
     pub(super) identity: String,
 }
 
+fn user(account: &AccountName) -> LocalUser {
+    LocalUser { client: ClientInfo::internal(account.clone()), domain_prefix: None, max_payload: BYTES_MAX }
+}
+
 impl OriginApi {
     pub(super) fn new(router: &Arc<Router>, account: &AccountName, prefix: &str, stream: StreamName) -> Self {
-        let client = ClientInfo::internal(account.clone());
-        let user = LocalUser { client, domain_prefix: None, max_payload: BYTES_MAX };
-        let exchange = Exchange::new(router, user, Options { inbox: INBOX, ..Options::default() }, BYTES_MAX);
-        Self { exchange, prefix: prefix.to_owned(), stream }
+        let exchange =
+            Exchange::new(router, user(account), Options { inbox: INBOX, timeout: Duration::MAX }, BYTES_MAX);
+        Self { exchange, prefix: prefix.to_owned(), stream, probe: None }
+    }
+
+    /// From now on, a request times out only when a probe has overtaken it. That sends `body` to the subject of `attach`.
+    pub(super) fn probe_with(
+        &mut self,
+        (router, account): (&Arc<Router>, &AccountName),
+        (attach, body): (&Call<ConsumerInfo>, &'static [u8]),
+        waits: Waits,
+    ) -> Result<Arc<Probe>, Error> {
+        let subject = self.checked_subject(attach)?;
+        let probe = Probe { router: Arc::clone(router), user: user(account), subject, body, waits };
+        Ok(Arc::clone(self.probe.insert(Arc::new(probe))))
+    }
+
+    async fn call<R>(&mut self, call: &Call<R>, header: &[u8]) -> Result<(R, Bytes), Error> {
+        self.checked_subject(call)?;
+        let Self { exchange, prefix, probe, .. } = self;
+        let lost = async {
+            tokio::time::sleep(Options::default().timeout).await;
+            if let Some(probe) = probe {
+                probe.round_trip().await;
+            }
+        };
+        // Either branch ends the request.
+        tokio::select! {
+            biased;
+            response = exchange.call(prefix, call, header) => response,
+            () = lost => Err(Error::Timeout),
+        }
     }
 
     /// Creates or resets a consumer.
@@ -48,16 +85,14 @@ impl OriginApi {
         call: &Call<ConsumerInfo>,
         header: &[u8],
     ) -> Result<Response, Error> {
-        self.checked_subject(call)?;
-        let (info, header) = self.exchange.call(&self.prefix, call, header).await?;
+        let (info, header) = self.call(call, header).await?;
         let identity = HeaderBlock(&header).get_str(IDENTITY_HEADER).unwrap_or_default().trim().to_owned();
         Ok(Response { info, identity })
     }
 
     pub(super) async fn delete(&mut self, consumer: &str) -> Result<(), Error> {
         let call = call::consumer_delete(self.stream.as_str(), consumer);
-        self.checked_subject(&call)?;
-        self.exchange.call(&self.prefix, &call, b"").await.map(drop)
+        self.call(&call, b"").await.map(drop)
     }
 
     /// Deletes an ephemeral consumer without waiting. If that fails, the consumer expires.
