@@ -11,8 +11,12 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
-const INITIAL_WINDOW: u64 = 128 << 10;
-const WINDOW_PACKETS_MIN: u64 = 8;
+/// Half a second of 256 kbit/s. The keep-alives of the other connections wait behind it.
+const INITIAL_WINDOW: u64 = 16 << 10;
+/// The window has room for this many packets, unless the path takes longer than [`FLOOR_TIME_MAX`] to deliver them.
+const FLOOR_PACKETS: u64 = 8;
+const FLOOR_TIME_MAX: Duration = Duration::from_millis(250);
+const WINDOW_PACKETS_MIN: u64 = 2;
 /// The window in bandwidth-delay products. The excess finds more bandwidth and absorbs jitter.
 const GAIN: f64 = 2.0;
 /// The same while the queue drains for a new measurement of the round trip.
@@ -24,6 +28,8 @@ const RATE_ROUNDS: usize = 10;
 const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 /// Shorter round trips are dominated by scheduling delays.
 const RTT_FLOOR: Duration = Duration::from_millis(10);
+/// Longer ones come from the queue that other connections keep, and a larger window would add to it.
+const RTT_CEILING: Duration = Duration::from_millis(750);
 /// A round is congested if it lost more than this share of its bytes, and enough packets to rule out chance.
 const LOSS_TOLERANCE: f64 = 0.04;
 const LOST_PACKETS_MIN: u64 = 6;
@@ -134,8 +140,10 @@ impl PathModel {
         }
         self.rates[0] = self.rates[0].max(rate);
         let gain = if self.drain_rounds_left > 0 { DRAIN_GAIN } else { GAIN };
-        let product = self.rates.into_iter().fold(0.0, f64::max) * rtt.as_secs_f64();
-        self.window = (gain * product).min(self.cap) as u64;
+        let best_rate = self.rates.into_iter().fold(0.0, f64::max);
+        let product = best_rate * rtt.min(RTT_CEILING).as_secs_f64();
+        let floor = (best_rate * FLOOR_TIME_MAX.as_secs_f64()).min((FLOOR_PACKETS * self.mtu) as f64);
+        self.window = (gain * product).min(self.cap).max(floor) as u64;
     }
 
     fn end_round(&mut self, now: Instant, rate: f64) {
@@ -180,7 +188,7 @@ impl Controller for PathModel {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         if is_persistent {
-            *self = Self { window: WINDOW_PACKETS_MIN * self.mtu, mtu: self.mtu, ..Self::new(now, 0) };
+            *self = Self { mtu: self.mtu, ..Self::new(now, 0) };
         } else if sent >= self.capped_at {
             self.round.lost += lost_bytes;
             self.round.is_marked |= lost_bytes == 0;
