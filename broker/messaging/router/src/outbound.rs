@@ -38,6 +38,8 @@ pub struct Outbound {
     largest_message: AtomicUsize,
     soft_mark: usize,
     write_deadline: Duration,
+    /// How much must be written within each deadline.
+    deadline_bytes: usize,
     pending: AtomicUsize,
     /// Follows `pending` in steps, so that clients which keep up write to nothing shared.
     share: Share,
@@ -133,6 +135,7 @@ impl Outbound {
             largest_message: AtomicUsize::new(0),
             soft_mark: SOFT_MARK.min(max_pending / 4),
             write_deadline,
+            deadline_bytes: DEADLINE_BYTES,
             pending: AtomicUsize::new(0),
             share: Share::default(),
             is_memory_nearly_full: || false,
@@ -155,6 +158,13 @@ impl Outbound {
             wake: Notify::new(),
             drained: Notify::new(),
         }
+    }
+
+    /// For a link to another server, which may be thin: every write starts the deadline again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_link(socket: WriteHalf, max_pending: usize, write_deadline: Duration) -> Self {
+        Self { deadline_bytes: 1, ..Self::new(Some(socket), max_pending, write_deadline) }
     }
 
     /// A budget for the queues of a server's connections.
@@ -531,7 +541,7 @@ impl Outbound {
                     self.record_written(written);
                     self.advance(batch, written);
                     (taken, is_trimmed) = (taken + written, false);
-                    if taken >= DEADLINE_BYTES && !self.ended.load(Ordering::Relaxed) {
+                    if taken >= self.deadline_bytes && !self.ended.load(Ordering::Relaxed) {
                         taken = 0;
                         until = clock::monotonic() + self.write_deadline;
                     }

@@ -288,10 +288,13 @@ impl Outgoing {
     async fn read(&self, receiver: &mut ChannelReceiver) -> ApiError {
         let (mut decoder, mut route) = (Decoder::default(), self.router.batch());
         loop {
-            match tokio::time::timeout(SILENCE_TIMEOUT, receiver.recv()).await {
+            let before = receiver.received_bytes();
+            let received = tokio::time::timeout(SILENCE_TIMEOUT, receiver.recv()).await;
+            match received {
                 Ok(Ok(Some(piece))) => decoder.push(&piece),
                 Ok(Ok(None)) => return ApiError::remote_request_failed(&self.site, CLOSED),
                 Ok(Err(error)) => return link_error(&self.site, &error),
+                Err(_) if receiver.received_bytes() > before => continue,
                 Err(_) => return self.silence(),
             }
             if let Err(error) = self.route_frames(&mut decoder, &mut route) {

@@ -13,8 +13,10 @@ use levee_protocol::api::{ApiError, Endpoint, call, envelope};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
+use levee_runtime::clock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout_at;
 
 use crate::local_api::subject;
 use crate::remote_request::frame::{Decoder, Kind};
@@ -24,6 +26,8 @@ use crate::server::Server;
 pub const CLOSED: &str = "it closed the channel";
 /// Clients wait five seconds, and the other site answers within four if a stream has no leader.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+/// More than the heartbeats that arrive within a timeout.
+const PROGRESS_BYTES_MIN: u64 = 1024;
 
 /// Sends an API request to another site.
 pub async fn request_at<T: DeserializeOwned>(
@@ -103,30 +107,38 @@ fn exchange_within<'a>(
     account: &'a AccountName,
     message: MessageRef<'a>,
 ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
-    Box::pin(async move {
-        let timed_out =
-            |_| Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")));
-        tokio::time::timeout(timeout, exchange(links, site, account, message)).await.unwrap_or_else(timed_out)
-    })
+    Box::pin(exchange(timeout, links, site, account, message))
 }
 
-/// Uses a channel of its own, so the request does not queue behind those of clients.
+/// Uses a channel of its own, so the request does not queue behind those of clients. The timeout starts again while a
+/// response is arriving.
 async fn exchange(
+    timeout: Duration,
     links: &Links,
     site: &str,
     account: &AccountName,
     message: MessageRef<'_>,
 ) -> Result<Bytes, ApiError> {
     let failed = |cause: &str| ApiError::remote_request_failed(site, cause);
-    let mut channel =
-        links.open(site, account, Service::Api, None).await.map_err(|error| link_error(site, &error))?;
+    let timed_out = || failed(&format!("no response within {timeout:?}"));
+    let mut deadline = clock::monotonic() + timeout;
+    let opened = timeout_at(deadline, links.open(site, account, Service::Api, None)).await;
+    let mut channel = opened.map_err(|_| timed_out())?.map_err(|error| link_error(site, &error))?;
     let mut out = Vec::new();
     frame::encode(&mut out, Kind::Request, 1, message);
-    let sent = frame::send(&mut channel.sender, out).await;
-    let mut decoder = Decoder::default();
+    let sent = timeout_at(deadline, frame::send(&mut channel.sender, out)).await.map_err(|_| timed_out())?;
+    let (mut decoder, mut received_bytes) = (Decoder::default(), 0);
     loop {
+        let received = timeout_at(deadline, channel.receiver.recv()).await;
+        let Ok(piece) = received else {
+            if channel.receiver.received_bytes() < received_bytes + PROGRESS_BYTES_MIN {
+                return Err(timed_out());
+            }
+            (deadline, received_bytes) = (clock::monotonic() + timeout, channel.receiver.received_bytes());
+            continue;
+        };
         // A refusal explains a failed send, and arrives here.
-        let piece = channel.receiver.recv().await.map_err(|error| link_error(site, &error))?;
+        let piece = piece.map_err(|error| link_error(site, &error))?;
         let Some(piece) = piece else {
             return Err(sent.err().map_or_else(|| failed(CLOSED), |error| link_error(site, &error)));
         };

@@ -99,6 +99,13 @@ pub struct ChannelReceiver {
 }
 
 impl ChannelReceiver {
+    /// The bytes that [`recv`](Self::recv) has read, including those of an incomplete frame.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn received_bytes(&self) -> u64 {
+        self.reader.received_bytes
+    }
+
     /// The next frame, or `None` at a clean end. Cancel safe. An error is final.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, LinkError> {
         if let Some(error) = &self.failed {
@@ -127,6 +134,7 @@ pub(super) struct FrameReader {
     reader: Reader,
     chunks: VecDeque<Bytes>,
     decoder: FrameDecoder,
+    received_bytes: u64,
 }
 
 pub(super) enum FrameError {
@@ -137,7 +145,7 @@ pub(super) enum FrameError {
 
 impl FrameReader {
     pub(super) fn new(reader: Reader) -> Self {
-        Self { reader, chunks: VecDeque::new(), decoder: FrameDecoder::default() }
+        Self { reader, chunks: VecDeque::new(), decoder: FrameDecoder::default(), received_bytes: 0 }
     }
 
     /// The next frame, of at most `limit` bytes. Cancel safe.
@@ -155,6 +163,7 @@ impl FrameReader {
             if !self.reader.read(&mut self.chunks).await.map_err(FrameError::Failed)? {
                 return if self.decoder.is_between_frames() { Ok(None) } else { Err(FrameError::Truncated) };
             }
+            self.received_bytes += self.chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
         }
     }
 

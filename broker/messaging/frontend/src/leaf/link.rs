@@ -87,7 +87,7 @@ impl Link {
         let (router, account) = (links.sessions.router(), terms.identity.account.clone());
         let end = Arc::new(terms.end(links));
         let max_pending = links.sessions.limits().max_pending;
-        let outbound = Outbound::new(Some(writer), max_pending, links.settings().write_deadline);
+        let outbound = Outbound::of_link(writer, max_pending, links.settings().write_deadline);
         let outbound = Arc::new(
             outbound.within(&links.sessions.unread.load_full(), levee_config::memory::is_nearly_full),
         );

@@ -65,8 +65,8 @@ impl Registration {
         direction: Direction,
     ) -> Result<(Self, Input), Ending> {
         let sessions = &gateway.sessions;
-        let outbound = Arc::new(Outbound::new(
-            Some(writer),
+        let outbound = Arc::new(Outbound::of_link(
+            writer,
             sessions.limits().max_pending,
             gateway.settings().write_deadline,
         ));
