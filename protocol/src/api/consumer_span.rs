@@ -81,17 +81,19 @@ impl ConsumerConfig {
         part
     }
 
+    /// Whether it is an ordered consumer. No field says so, but those of all clients have these in common.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ordered(&self) -> bool {
+        !self.is_durable() && self.ack_policy == AckPolicy::None && self.mem_storage && self.num_replicas == 1
+    }
+
     /// Refuses what the parts could not serve independently.
     pub fn check_spanning(&self, whole: &StreamConfig) -> Result<(), ApiError> {
         let stream = &whole.name;
-        // No field says so, but the ordered consumers of all clients have these in common.
-        let is_ordered = !self.is_durable()
-            && self.ack_policy == AckPolicy::None
-            && self.mem_storage
-            && self.num_replicas == 1;
         let needs_one_sequence = [
             (self.direct || self.sourcing, "a mirror, or a source in another account or domain,"),
-            (is_ordered, "an ordered consumer"),
+            (self.is_ordered(), "an ordered consumer"),
             (self.deliver_policy == DeliverPolicy::ByStartSequence, "a start sequence"),
             (self.deliver_policy == DeliverPolicy::Last, "the deliver policy last"),
             (self.ack_policy == AckPolicy::All, "the ack policy all"),

@@ -62,10 +62,19 @@ impl Directory {
 
     /// Whether a stream is a standby.
     pub fn is_standby(&self, account: &AccountName, stream: &str) -> bool {
-        let group = self.group(account, stream);
-        group.is_some_and(|group| {
-            self.streams.read().by_group.get(&group).is_some_and(|known| known.is_standby)
-        })
+        self.group(account, stream).is_some_and(|group| self.is_standby_group(group))
+    }
+
+    /// The same for a stream's group.
+    #[doc(hidden)]
+    pub fn is_standby_group(&self, group: GroupId) -> bool {
+        self.streams.read().by_group.get(&group).is_some_and(|known| known.is_standby)
+    }
+
+    /// Whether a stream is a standby or fenced.
+    #[doc(hidden)]
+    pub fn is_passive(&self, group: GroupId) -> bool {
+        self.is_standby_group(group) || self.streams.read().is_fenced(group)
     }
 
     /// Whether a publish, a pull or an ack would only be refused here, because its stream is fenced or does not exist.

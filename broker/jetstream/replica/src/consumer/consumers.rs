@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report};
 use levee_broker_core::stream::{Event, ReadFailed};
+use levee_protocol::api::ConsumerConfig;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
@@ -205,7 +206,9 @@ impl<H: Host> Consumers<H> {
                         driver.ledger_changed();
                     }
                 }
-                Event::ConsumerDeleted { name, .. } => self.remove(name),
+                Event::ConsumerDeleted { name, config } => {
+                    self.remove(name, self.reason_for_removal(name, config))
+                }
                 Event::Released => self.listeners.released(),
                 Event::Configured
                 | Event::TransactionEnded
@@ -439,14 +442,25 @@ impl<H: Host> Consumers<H> {
         });
     }
 
-    /// Ends the driver of a deleted consumer.
-    fn remove(&self, name: &ConsumerName) {
+    /// A fence removes all consumers. But a durable one only moves to another site, and an ordered one is created again by its
+    /// client, so their readers must not stop.
+    fn reason_for_removal(&self, name: &ConsumerName, config: &ConsumerConfig) -> Ended {
+        let continues = self
+            .cx
+            .host
+            .replica()
+            .is_some_and(|replica| replica.read(|machine, _| machine.outlives_removal(name, config)));
+        if continues { Ended::Interrupted } else { Ended::Deleted }
+    }
+
+    /// Ends the driver of a consumer that the stream no longer has.
+    fn remove(&self, name: &ConsumerName, why: Ended) {
         let driver = self.drivers.write().remove(name);
         if let Some(driver) = driver {
-            self.end_driver(&driver, Ended::Deleted);
+            self.end_driver(&driver, why);
         }
         let buffered = self.startup_buffer.lock().take(name);
-        self.reject_buffered(&buffered, Ended::Deleted);
+        self.reject_buffered(&buffered, why);
         // An ended driver never registers with either again.
         self.timers.remove(name);
         self.listeners.remove(name);

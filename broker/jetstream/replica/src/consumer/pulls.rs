@@ -10,6 +10,7 @@
 //! | `held_acks` | the way of acks, which may wait for the next leader |
 //! | `stop` | passing requests and acks on when this node stops |
 //! | `reconnects` | requests that wait for their clients to come back |
+//! | `moved` | requests for a consumer that is in another site |
 //! | `workers` | the connections that have pulled, and the reports of their ends |
 //! | `leaders` | the way to a stream's leader, and whether it still responds |
 //! | `frames` | requests and reports between nodes |
@@ -19,6 +20,7 @@ mod frames;
 mod held_acks;
 mod kept;
 mod leaders;
+mod moved;
 mod reconnects;
 mod reply_subjects;
 mod spanning;
@@ -218,7 +220,7 @@ impl Pulls {
 
     /// Passes a request to its consumer on this node, or tells its owner or its client why not.
     pub fn serve(self: &Arc<Self>, pull: &RoutedPull) {
-        let Err(mut end) = self.enqueue(pull) else { return };
+        let Err(mut end) = self.enqueue_or_return(pull) else { return };
         let (account, message) = (&pull.account, pull.request());
         let is_whole = pull.tracking.is_none_or(|tracking| tracking.ticket.scope == PullScope::Whole);
         if end == PullEnd::Missing && is_whole {
@@ -327,10 +329,7 @@ impl Pulls {
 
     /// Answers a request for a consumer that a group does not have.
     fn reject(&self, account: &AccountName, group: GroupId, pull: MessageRef<'_>) {
-        let is_standby =
-            self.directory.name(group).is_some_and(|name| self.directory.is_standby(account, &name));
-        // A standby lacks its origin's consumers. It announces no pulls, so the request cannot come back.
-        if !(is_standby && self.router.pass_pull_on(account, pull)) {
+        if !self.pass_to_origin(account, group, pull) {
             reject_pull(&self.router, account, pull.reply, pull.subject);
         }
     }

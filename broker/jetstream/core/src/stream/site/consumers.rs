@@ -3,7 +3,7 @@
 //! From feature level 3 on, a promotion loses no consumer. One that it can not restore is *stranded*: it stays parked and counts
 //! as needing every message, until a client creates or deletes a consumer of its name.
 
-use levee_protocol::api::site::Role;
+use levee_protocol::api::site::{DIVERGED_FROM_KEY, IMPORT_SITE, Role};
 use levee_protocol::api::{
     ConflictEffect, ConsumerConfig, ConsumerConflict, ConsumerCreateAction, ConsumerLimits, DeliverPolicy,
     RetentionPolicy, StreamConfig,
@@ -34,6 +34,29 @@ impl StreamMachine {
     /// and a promotion would not replace them.
     pub(in crate::stream) fn may_consume_frozen(&self, name: &ConsumerName) -> bool {
         self.role() == Role::Standby && !self.acks_remove() && !self.site.parked.contains_key(name)
+    }
+
+    /// Whether a consumer of this name is in another site, and comes here with a promotion. A new standby does not know its
+    /// origin's consumers yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_consumer(&self, name: &ConsumerName) -> bool {
+        let is_new = self.level >= FeatureLevel::V4
+            && self.site.parked.is_empty()
+            && self.site.standby().is_some_and(|standby| !standby.has_caught_up);
+        let is_imported = self.config().and_then(StreamConfig::standby_of) == Some(IMPORT_SITE);
+        self.is_frozen() && !is_imported && (is_new || self.site.parked.contains_key(name))
+    }
+
+    /// Whether the readers of a consumer that has just been removed can go on, because only the stream's role has changed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outlives_removal(&self, name: &ConsumerName, config: &ConsumerConfig) -> bool {
+        if config.is_ordered() {
+            return self.role() == Role::Fenced
+                || self.config().is_some_and(|own| own.metadata.contains_key(DIVERGED_FROM_KEY));
+        }
+        self.is_frozen() && self.site.parked.contains_key(name)
     }
 
     /// The consumers that a standby of this stream gets.

@@ -55,6 +55,8 @@ pub(super) enum Ending {
     Expired,
     /// No leader has served it.
     Unavailable,
+    /// Its consumer is in another site.
+    Moved,
     Closed(Closed),
     /// The owner has too many.
     Refused,
@@ -167,7 +169,7 @@ impl Pulls {
                 Some(stream) => return self.pass_on(account, &stream, pull),
                 None => Notice::closed(to, Closed::Deleted),
             },
-            Ending::Unavailable
+            Ending::Unavailable | Ending::Moved
                 if pull.served.messages == 0
                     && Notice::is_unavailable_fatal(only_message(&pull.message).payload) =>
             {
@@ -180,8 +182,16 @@ impl Pulls {
                 }
                 Notice::unavailable(to, left)
             }
+            Ending::Moved if pull.served.messages == 0 => {
+                // nats.js and nats.java pull again at the first status, and nats.go at the second.
+                self.notify(account, &Notice::unavailable(to.clone(), left));
+                if request.idle_heartbeat.is_zero() {
+                    return;
+                }
+                Notice::closed(to, Closed::LeadershipChange)
+            }
             // A part of a batch does not look like an empty queue, and some clients would discard it on an error.
-            Ending::Expired | Ending::Unavailable => Notice::request_timeout(to, left),
+            Ending::Expired | Ending::Unavailable | Ending::Moved => Notice::request_timeout(to, left),
             Ending::Closed(Closed::Shutdown) => Notice::server_shutdown(to, left),
             Ending::Closed(Closed::LeadershipChange) => Notice::leadership_change(to, left),
             Ending::Closed(Closed::Deleted) => Notice::closed(to, Closed::Deleted),

@@ -91,6 +91,11 @@ impl Pulls {
         consumer: ConsumerName,
         message: MessageRef<'_>,
     ) -> Option<NodeId> {
+        let first = self.directory.partitions(account, stream).and_then(|all| *all.groups.first()?);
+        let request = MessageRef { header: &[], ..message };
+        if first.is_some_and(|group| self.pass_to_origin(account, group, request)) {
+            return None;
+        }
         match self.push_spanning(account, stream, consumer, message, None) {
             Ok(span) => self.advance(&span, false).1,
             Err(refusal) => {

@@ -57,7 +57,7 @@ struct StreamPulls {
 }
 
 /// What a review does with a request.
-enum Decision {
+pub(super) enum Decision {
     /// Nothing: the leader has it.
     Settled,
     /// Review it again.
@@ -193,7 +193,7 @@ impl Pulls {
         let (account, leader, now) = (account.clone(), self.leader(group).filter(is_ready), now());
         let deletion = is_deleted.then_some(Closed::Deleted);
         let ended = pulls.end(|id, pull| {
-            match self.decide(&account, pull, (leader, deletion), now) {
+            match self.decide((&account, group), pull, (leader, deletion), now) {
                 Decision::Settled => {}
                 Decision::Wait => is_unsettled = true,
                 Decision::Assign(holder) => {
@@ -249,7 +249,7 @@ impl Pulls {
 
     fn decide(
         &self,
-        account: &AccountName,
+        (account, group): (&AccountName, GroupId),
         pull: &mut Pull,
         (leader, deletion): (Option<Holder>, Option<Closed>),
         now: Timestamp,
@@ -271,6 +271,9 @@ impl Pulls {
         let Place::Unassigned(returned) = pull.place else { return Decision::Settled };
         if !self.has_client(account, pull) {
             return Decision::End(Ending::Disconnected);
+        }
+        if let Some(decision) = self.decide_moved((account, group), pull, now) {
+            return decision;
         }
         if deletion.is_some() || leader.is_some_and(|leader| !leader.sends_reports()) {
             return closed;
