@@ -12,7 +12,7 @@ use levee_protocol::api::kept_options::{self, Metadata, keeps};
 use levee_protocol::api::options::{
     CLEANUP_POLICY_KEY, Definition, INTERNAL, KEEP_KEY, PREFIX, Scope, Values,
 };
-use levee_protocol::api::site::StatusRequest;
+use levee_protocol::api::site::{SYNC_SITE_KEY, StatusRequest};
 use levee_protocol::api::stream_metadata::is_topic_config;
 use levee_protocol::api::{Endpoint, StreamConfig, call, leader_tags};
 use levee_protocol::feature_level::FeatureLevel;
@@ -203,6 +203,14 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
     }
     config["metadata"] = json!(request);
     owner.write(client, &config).await?;
+    // A stream that has changed sites takes this for an application's declaration, and may keep its own value.
+    if let Some(site) = changes.get(SYNC_SITE_KEY).filter(|site| !site.is_empty()) {
+        let (_, stored) = owner.read(client).await?;
+        ensure!(
+            stored.get(SYNC_SITE_KEY) == Some(site),
+            "sync_site was not set: it must name another site, and one that is not lost"
+        );
+    }
 
     for (key, value) in &changes {
         let line = match (name_of(key), value.as_str()) {

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::option_change::OptionChange;
+use crate::api::site::declarations;
 use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
 
 /// Ephemeral consumers get a name of this many characters.
@@ -80,6 +81,7 @@ pub(super) async fn create(
     };
     let default_max = admitted(cx, led, (name, &config), tier)?;
     let is_restarted = sourcing::is_restarted(&config);
+    let resumes_watcher = declarations::resumes_watcher(&config);
     config.store_metadata();
     let command = StreamCommand::CreateConsumer {
         now: cx.jetstream.server.clock().now(),
@@ -115,6 +117,9 @@ pub(super) async fn create(
                     if is_from_earlier_attempt(led, name, &info) { before_deliveries(info) } else { info }
                 })
             }
+            Ok(Reply::Rejected(error)) if resumes_watcher => {
+                return Err(declarations::refusal_for_watcher(error));
+            }
             Ok(Reply::Rejected(error)) => return Err(error),
             Ok(_) => return Err(ApiError::not_available()),
             Err(error) => return Err(not_created(given, &error)),
@@ -132,8 +137,9 @@ pub(super) fn validated(
     cx: &Context<'_>,
     led: &LeaderHandle,
     name: &ConsumerName,
-    request: ConsumerCreateRequest,
+    mut request: ConsumerCreateRequest,
 ) -> Result<(ConsumerConfig, usize), ApiError> {
+    declarations::fit_consumer(cx, (led, name), &mut request);
     let mut config = request.config;
     stream_create::check_replicas(cx, config.num_replicas)?;
     stream_create::check_wildcards(config.filter_subjects.iter())?;

@@ -33,10 +33,13 @@ const NO_SUITABLE_PEERS: u16 = 10005;
 const WILDCARDS_MAX: usize = 2000;
 
 /// Reads and checks the configuration in a create or update request, with the options that it keeps.
-pub(super) fn requested_config<'a>(cx: &Context<'a>) -> Result<(StreamConfig, OptionChange<'a>), ApiError> {
+pub(super) async fn requested_config<'a>(
+    cx: &Context<'a>,
+) -> Result<(StreamConfig, OptionChange<'a>), ApiError> {
     let mut request: StreamConfigRequest = envelope::parse_request(cx.body, cx.strictness())?;
     // Clients base an update on the configuration in an info.
     request.config.metadata.remove(MISSING_KEY);
+    Box::pin(super::site::declarations::fit_stream(cx, &mut request.config)).await;
     let options = OptionChange::of_stream(cx, &mut request.config)?;
     Ok((checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))?, options))
 }
@@ -212,7 +215,7 @@ pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiE
 }
 
 /// There is one cluster to place streams in.
-fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+pub(super) fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let in_super_cluster = cx.jetstream.server.router().gateway_name();
     let own = in_super_cluster.unwrap_or_else(|| &cx.jetstream.nodes.identity().cluster);
     let wanted = config.placement.as_ref().map_or("", |placement| &placement.cluster);
@@ -362,7 +365,7 @@ pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline
 }
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (config, options) = requested_config(cx)?;
+    let (config, options) = requested_config(cx).await?;
     Box::pin(super::site::check_new_standby(cx, &config)).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;

@@ -18,7 +18,7 @@ use crate::api::context::{ApiResult, Context};
 use crate::api::{self, partitioned, stream_create};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (config, options) = stream_create::requested_config(cx)?;
+    let (config, options) = stream_create::requested_config(cx).await?;
     let ended_standby = check_standby(cx, &config)?;
     // An update through the name of a partition changes the whole stream.
     let (whole, partitions) = cx.jetstream.nodes.meta().read(|meta| {

@@ -227,6 +227,15 @@ impl MetaMachine {
         tags.is_empty() || self.node(node).is_some_and(|node| unmatched(node, tags).is_none())
     }
 
+    /// Whether the cluster has enough nodes, online or not, for a stream's replicas and tags.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_place(&self, config: &StreamConfig) -> bool {
+        let nodes: Vec<NodeId> = self.nodes().map(|node| node.id).collect();
+        let candidates = self.candidates(config.placement.as_ref(), &nodes);
+        placement::choose(config.replica_count(), &candidates, &self.load).is_some()
+    }
+
     /// Nodes that a stream may be placed on.
     pub(crate) fn candidates(&self, placement: Option<&Placement>, alive: &[NodeId]) -> Candidates {
         let tags = placement.map_or(&[][..], |placement| &placement.tags);

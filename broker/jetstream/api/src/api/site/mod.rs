@@ -2,6 +2,7 @@
 
 mod accounts;
 mod check;
+pub(super) mod declarations;
 mod info_query;
 mod inventory;
 mod leases;
