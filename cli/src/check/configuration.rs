@@ -16,5 +16,10 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let remarks = config.warnings.iter().chain(&config.notes).cloned().chain(unmigrated_streams(config));
     findings.extend(remarks.map(|remark| Verdict::Warning.of(CHECK, remark)));
     findings.extend(config.open_ports().into_iter().map(|detail| Verdict::Warning.of("security", detail)));
+    if config.levee.links.as_ref().is_some_and(|links| links.promote_by_update) {
+        let detail = "an application that updates its streams here promotes their standbys, which can undo a failover; \
+                      set `levee.links.promote_by_update: false`";
+        findings.push(Verdict::Warning.of(CHECK, detail));
+    }
     findings
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind};
+use levee_protocol::api::site::outlook::Outlook;
+use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Conflict, ConflictKind};
 use levee_protocol::api::{StreamConfig, call};
 
 use crate::site::api::Snapshot;
@@ -16,8 +17,12 @@ const REQUEST_BYTES_MAX: usize = 512 << 10;
 #[derive(Default)]
 pub(super) struct Findings {
     conflicts: BTreeMap<String, Vec<Conflict>>,
-    /// What could not be checked.
+    /// What could not be checked, and remarks that are no conflicts.
     pub(super) notes: Vec<String>,
+    /// By stream, the settings that a promotion changes.
+    differences: BTreeMap<String, Vec<String>>,
+    /// Whether an update promotes a standby in the site that was asked.
+    promotes_by_update: bool,
 }
 
 /// The change of role that is checked.
@@ -93,15 +98,34 @@ impl Findings {
         names: &[&str],
         failover: Failover,
     ) -> Result<Self> {
-        Self::collect(there, pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) }))
-            .await
+        let requests = pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) });
+        let mut findings = Self::collect(there, requests).await?;
+        findings.warn_of_updates(there.name(), "undo a failover that leaves its clients there");
+        Ok(findings)
+    }
+
+    /// Adds a note if an update promotes a standby in `site`, which has made these findings.
+    pub(super) fn warn_of_updates(&mut self, site: &str, effect: &str) {
+        if self.promotes_by_update {
+            self.notes.push(format!(
+                "Warning: an application that updates its streams in {site} would {effect}. Set \
+                 `levee.links.promote_by_update: false` in {site}."
+            ));
+        }
+    }
+
+    /// Adds a note for each stream whose settings will differ in `site`.
+    pub(super) fn note_differences(&mut self, site: &str) {
+        for (stream, settings) in &self.differences {
+            self.notes.push(format!("Once promoted in {site}, {stream} has {}.", settings.join(", ")));
+        }
     }
 
     async fn collect(at: &Snapshot, requests: impl IntoIterator<Item = CheckRequest>) -> Result<Self> {
         let mut findings = Self::default();
         for request in requests {
-            let checked = at.api.call_if_supported(call::site_check(&request)).await;
-            let Some(Checked { conflicts }) =
+            let checked = at.api.call_if_supported(call::site_outlook(&request)).await;
+            let Some(Outlook { conflicts, differences, promote_by_update }) =
                 checked.with_context(|| format!("check the streams in {}", at.name()))?
             else {
                 findings.notes.push(format!(
@@ -111,6 +135,8 @@ impl Findings {
                 break;
             };
             conflicts.into_iter().for_each(|conflict| findings.add(conflict));
+            findings.differences.extend(differences);
+            findings.promotes_by_update |= promote_by_update;
         }
         Ok(findings)
     }

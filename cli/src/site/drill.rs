@@ -147,6 +147,8 @@ async fn gather<'a>(
         topology::read(here, from, here.streams.values().filter(|stream| is_standby_of(stream, from)))
     );
     let (mut findings, mut origins) = (findings?, Topology::default());
+    findings.note_differences(here.name());
+    findings.warn_of_updates(here.name(), "promote their standbys");
     if let Some(there) = there {
         origins =
             topology::read(there, from, there.streams.values().filter(|stream| stream.role != Role::Standby))

@@ -39,6 +39,8 @@ mod config;
 #[doc(hidden)]
 pub mod inventory;
 #[doc(hidden)]
+pub mod outlook;
+#[doc(hidden)]
 pub mod protection;
 pub mod resources;
 #[doc(hidden)]

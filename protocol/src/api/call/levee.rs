@@ -6,6 +6,7 @@ use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
 use crate::api::site::inventory::{Inventory, InventoryRequest};
+use crate::api::site::outlook::Outlook;
 use crate::api::site::protection::{LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage};
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::terms::{TermReport, TermRequest};
@@ -145,6 +146,13 @@ pub fn site_prune(stream: &str, site: &str) -> Call<()> {
 /// Whether promotions and rejoins would work.
 #[must_use]
 pub fn site_check(request: &CheckRequest) -> Call<Checked> {
+    typed(Endpoint::SiteCheck, &[], json(request))
+}
+
+/// The same request, with all of its response.
+#[doc(hidden)]
+#[must_use]
+pub fn site_outlook(request: &CheckRequest) -> Call<Outlook> {
     typed(Endpoint::SiteCheck, &[], json(request))
 }
 

@@ -3,13 +3,15 @@
 //! The changes are applied, one after the other, to a copy of the account's part of meta. So the check has no rules of its own
 //! that could differ from those of a real change, and it finds streams that exclude each other.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
+use levee_protocol::api::site::outlook::Outlook;
 use levee_protocol::api::site::{
-    CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind, InfoRequest, Replication, Role,
-    diverged_config, diverged_name, promoted_config, refreshed_config, standby_config,
+    CHECK_STREAMS_MAX, CheckRequest, Conflict, ConflictKind, InfoRequest, Replication, Role, diverged_config,
+    diverged_name, promoted_config, refreshed_config, standby_config,
 };
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::tiering::{self, LocalRetention};
@@ -22,7 +24,7 @@ use levee_runtime::clock;
 use tokio::time::Instant;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{require_link, validate};
+use crate::api::site::{declarations, require_link, validate};
 use crate::api::tiers;
 
 /// How long the streams' leaders have to report, all together. A stream without one must not make the check time out.
@@ -48,13 +50,16 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         reports(cx, &request.rejoin, &plain, begun)
     );
     let meta = cx.jetstream.nodes.meta().read(|meta| meta.copy_of_account(cx.account));
-    let mut trial = Trial { cx, request: &request, meta, begun, conflicts: Vec::new() };
+    let mut trial =
+        Trial { cx, request: &request, meta, begun, conflicts: Vec::new(), differences: BTreeMap::new() };
     run_blocking(|| {
         standbys.iter().try_for_each(|stream| trial.promote(stream))?;
         request.protect.iter().try_for_each(|origin| trial.protect(origin))?;
         origins.iter().try_for_each(|stream| trial.rejoin(stream))
     })?;
-    Ok(cx.request.endpoint.success(&Checked { conflicts: trial.conflicts }))
+    let Trial { conflicts, differences, .. } = trial;
+    let promote_by_update = cx.jetstream.server.links().may_promote_by_update();
+    Ok(cx.request.endpoint.success(&Outlook { conflicts, differences, promote_by_update }))
 }
 
 /// The state of each stream, in the order of `names`.
@@ -96,6 +101,7 @@ struct Trial<'a> {
     meta: MetaMachine,
     begun: Instant,
     conflicts: Vec<Conflict>,
+    differences: BTreeMap<String, Vec<String>>,
 }
 
 impl Trial<'_> {
@@ -154,6 +160,10 @@ impl Trial<'_> {
         let conflict = |kind, reason: String| Conflict::new(&current.config.name, kind, reason);
         let sync_site = origin.sync_site().filter(|_| request.planned).map(|_| request.from.as_str());
         let config = promoted_config(&current.config, origin, sync_site);
+        let differences = declarations::differences(origin, &config);
+        if !differences.is_empty() {
+            self.differences.insert(config.whole_name().to_owned(), differences);
+        }
         let warnings = shortfalls(self.cx, &config).into_iter();
         self.conflicts.extend(warnings.map(|reason| conflict(ConflictKind::Configuration, reason).warning()));
         if let Err(reason) = self.change_role(current, config, RoleChange::InPlace { keeps_seed: false }) {
