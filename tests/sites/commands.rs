@@ -3,6 +3,7 @@
 mod accounts;
 mod backups;
 mod conflicts;
+mod declarations;
 mod drill;
 mod guards;
 mod protection;
@@ -10,6 +11,7 @@ mod readers;
 mod republish;
 mod room;
 mod unit;
+mod workers;
 
 use std::time::Duration;
 
