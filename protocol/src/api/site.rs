@@ -35,6 +35,8 @@
 
 mod accounts;
 mod check;
+#[doc(hidden)]
+pub mod clients;
 mod config;
 #[doc(hidden)]
 pub mod inventory;

@@ -122,6 +122,19 @@ impl AuthConfig {
         self.operator.is_some() || self.callout.is_some()
     }
 
+    /// Whether this is one of the users as which an auth callout service connects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_callout_user(&self, identity: &Identity) -> bool {
+        match (&identity.issued, &self.callout) {
+            (Some(issued), _) => issued.account.as_ref().is_some_and(|account| {
+                account.token.claims.authorization.auth_users.contains(&issued.user.subject)
+            }),
+            (None, Some(callout)) => callout.settings.auth_users.contains(&identity.user),
+            (None, None) => false,
+        }
+    }
+
     /// Whether a client without credentials is rejected.
     #[must_use]
     pub fn rejects_anonymous(&self) -> bool {

@@ -18,6 +18,8 @@ pub mod api;
 pub mod api_stats;
 mod assembly;
 pub mod health;
+#[doc(hidden)]
+pub mod homes;
 mod lanes;
 mod leaf_interest;
 mod options;

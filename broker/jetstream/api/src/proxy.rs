@@ -218,7 +218,9 @@ impl Proxy {
                 self.pulls.remove_stream(group);
             }
         };
-        let Some(domain) = self.catalog.refresh(&self.peers, node, apply).await else { return false };
+        let Some(domain) = self.catalog.refresh(&self.peers, node, self.router.homes(), apply).await else {
+            return false;
+        };
         self.leaves.learn_domain(&self.directory, &domain);
         if self.source.lock().replace(node).is_none() {
             // Cached routes say that nothing responds on the API's subjects.
@@ -303,6 +305,14 @@ impl Services for Proxy {
 
     fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.directory.defers(account, subject)
+    }
+
+    fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
+        self.directory.passive_capturing(account, subject)
+    }
+
+    fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
+        self.directory.passive_stream(account, only)
     }
 
     fn generation(&self) -> u64 {

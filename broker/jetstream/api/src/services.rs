@@ -103,6 +103,14 @@ impl Services for StreamServices {
         self.remote.resolve(subject).is_none() && self.jetstream.server.directory().defers(account, subject)
     }
 
+    fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
+        self.jetstream.server.directory().passive_capturing(account, subject)
+    }
+
+    fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
+        self.jetstream.server.directory().passive_stream(account, only)
+    }
+
     fn generation(&self) -> u64 {
         self.jetstream.server.directory().generation()
     }

@@ -8,11 +8,12 @@ mod partitions;
 mod roles;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
+use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::{Trie, has_wildcard};
@@ -31,6 +32,8 @@ pub struct Directory {
     leaders: RwLock<HashMap<GroupId, LeaderEntry, RandomState>>,
     /// Incremented when cached lookups may be stale.
     generation: AtomicU64,
+    /// Whether a stream was ever fenced or a standby. Until then, lookups of such streams take no lock.
+    has_had_passive: AtomicBool,
     observer: OnceLock<Observer>,
     waiters: LeaderWaiters,
 }
@@ -71,6 +74,8 @@ struct StreamEntry {
     partition_of: Option<String>,
     is_zero_loss: bool,
     is_standby: bool,
+    /// Whether it is the standby of a stream that another site still has.
+    has_remote_origin: bool,
     allows_direct: bool,
     settings: PublishSettings,
 }
@@ -136,6 +141,7 @@ impl Directory {
             streams: RwLock::new(Streams::default()),
             leaders: RwLock::default(),
             generation: AtomicU64::new(1),
+            has_had_passive: AtomicBool::new(false),
             observer: OnceLock::new(),
             waiters: LeaderWaiters::default(),
         }
@@ -154,6 +160,7 @@ impl Directory {
         let was_known = streams.remove(group);
         if let Some(assignment) = assignment {
             streams.insert(assignment);
+            self.has_had_passive.fetch_or(assignment.config.standby_of().is_some(), Ordering::Relaxed);
         } else if was_known {
             streams.fences.remove(&group);
         }
@@ -459,6 +466,8 @@ impl Streams {
             standby_subjects: assignment.config.standby_subjects().map(str::to_owned).collect(),
             partition_of: assignment.partition().map(|partition| partition.stream.to_owned()),
             is_standby: assignment.config.standby_of().is_some(),
+            has_remote_origin: assignment.config.standby_of().is_some_and(|site| site != IMPORT_SITE)
+                && assignment.config.origin_loss().is_none(),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             settings: PublishSettings {

@@ -45,6 +45,8 @@ pub enum Call {
     LevelApplied = 33,
     /// The state of the peer's links to other sites. Feature level 2.
     LinkStatus = 40,
+    /// The peer counts an account's clients, or sends them to another site. Feature level 6.
+    Clients = 195,
     /// Opens, polls or reports to a feed of a stream that the peer leads. Feature level 2.
     FeedTunnel = 47,
     /// A stream that the peer leads finishes its republishing, because a destination is about to be fenced. Feature level 3.

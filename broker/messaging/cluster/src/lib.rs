@@ -31,6 +31,8 @@
 mod binding;
 #[doc(hidden)]
 pub mod calls;
+#[doc(hidden)]
+pub mod clients;
 mod clock_skew;
 mod connect;
 mod connection;

@@ -22,6 +22,7 @@
 //! | [`interest`] | interest propagation to and from peers |
 //! | [`leaf`] | leaf links: their interest, and what crosses them |
 //! | [`super_cluster`] | cluster gateways, which are leaf links for all accounts |
+//! | `homes`, `misdirected` | which site serves an account's clients; those that write in the wrong one |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`services`], [`sink`] | the registry of services, such as JetStream, and how they receive publishes |
 //!
@@ -33,9 +34,12 @@ pub(crate) mod changes;
 pub mod closing;
 pub mod crossing;
 pub mod encoding;
+#[doc(hidden)]
+pub mod homes;
 pub mod interest;
 pub mod leaf;
 pub mod local_client;
+mod misdirected;
 mod no_responders;
 pub mod outbound;
 pub mod peer_frames;
@@ -97,6 +101,8 @@ pub struct Router {
     /// The cluster's name, if it has a cluster gateway.
     gateway_name: OnceLock<String>,
     bucket_lookups: super_cluster::buckets::BucketLookups,
+    homes: homes::Homes,
+    misdirected: misdirected::Writers,
 }
 
 /// A borrowed message.
@@ -126,6 +132,8 @@ impl Router {
             watchers: Watchers::default(),
             crossings: crossing::registry::Registry::default(),
             gateway_name: OnceLock::new(),
+            homes: homes::Homes::default(),
+            misdirected: misdirected::Writers::default(),
         })
     }
 
@@ -186,6 +194,12 @@ impl Router {
     #[must_use]
     pub fn has_literal_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.find_account(account).is_some_and(|table| table.has_literal_interest(subject))
+    }
+
+    /// Which site serves each account's clients.
+    #[doc(hidden)]
+    pub fn homes(&self) -> &homes::Homes {
+        &self.homes
     }
 
     /// Whether a session has pulled from a consumer.

@@ -334,6 +334,27 @@ impl Outbound {
         self.end_locked(&mut self.state.lock(), reason, last_words);
     }
 
+    /// Holds the output back until `wait` resolves, and then writes it together with the last words. Not cancel safe.
+    #[doc(hidden)]
+    pub async fn hold_and_end(&self, wait: impl Future, reason: CloseReason, last_words: &[u8]) {
+        let mut wait = std::pin::pin!(wait);
+        let held = loop {
+            let idle = self.state.lock().socket.take();
+            if idle.is_some() {
+                wait.as_mut().await;
+                break idle;
+            }
+            // The socket is in use for a write.
+            if tokio::time::timeout(CLOSED_POLL_INTERVAL, &mut wait).await.is_ok() {
+                break None;
+            }
+        };
+        self.end(reason, last_words);
+        if held.is_some() {
+            self.open(held);
+        }
+    }
+
     /// Why the connection ended, if it did.
     #[must_use]
     pub fn ended(&self) -> Option<CloseReason> {

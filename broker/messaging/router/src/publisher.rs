@@ -174,6 +174,9 @@ impl Publisher {
     ) -> Published {
         let Some(account) = &self.account else { return Published::default() };
         let route = self.routes.route(at);
+        if let Some(misdirection) = &mut route.misdirection {
+            misdirection.note(&self.router, &account.name, self.subscriber.cid);
+        }
         let copies = self.stage.deliver(&account.name, at, route, staged, Recipients::All);
         // A client retries after "no responders", so this publish must have no effect, even if a stream has a
         // leader by now.

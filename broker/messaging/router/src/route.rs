@@ -16,6 +16,7 @@ use crate::crossing::{Crossing, Entry, RouteBuilder};
 use crate::encoding::Encoding;
 use crate::leaf::Origin;
 use crate::leaf::route::{LeafMembers, LeafTarget};
+use crate::misdirected::Misdirection;
 use crate::stage::{Stage, Staged};
 use crate::table::{AccountTable, Interest, Subscription};
 use crate::{Router, repeat};
@@ -44,6 +45,8 @@ pub struct Route {
     pub(crate) verdict: Verdict,
     /// Whether it is on the stage's list of routes with deliveries to count.
     pub(crate) is_uncounted: bool,
+    /// Set if it is meant for a fenced stream or a standby.
+    pub(crate) misdirection: Option<Box<Misdirection>>,
 }
 
 /// A local subscription, and where its messages are staged.
@@ -146,6 +149,7 @@ impl Route {
         self.leaves.clear();
         self.sinks.clear();
         self.responders = false;
+        self.misdirection = None;
         self.is_uncounted = false;
     }
 
@@ -226,6 +230,11 @@ impl Route {
             let resolved = router.services().resolve(&table.name, subject);
             self.responders = resolved.responders;
             self.sinks.extend(resolved.sinks.into_iter().map(|sink| stage.sink_slot(&table.name, sink)));
+            // Another cluster or a leaf node may have the origin.
+            if self.leaves.is_empty() {
+                self.misdirection =
+                    router.services().passive_capturing(&table.name, subject).map(Misdirection::new);
+            }
         }
         looked_at
     }

@@ -30,6 +30,18 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
+    /// The fenced stream or standby that a publish is meant for.
+    #[doc(hidden)]
+    fn passive_capturing(&self, _account: &AccountName, _subject: &[u8]) -> Option<String> {
+        None
+    }
+
+    /// Any stream of the account whose writes another site takes, or only the one of this name.
+    #[doc(hidden)]
+    fn passive_stream(&self, _account: &AccountName, _only: Option<&str>) -> Option<String> {
+        None
+    }
+
     /// Increases when a result of [`Self::resolve`] may have changed.
     fn generation(&self) -> u64 {
         0
@@ -122,6 +134,15 @@ impl ServiceRegistry {
     /// See [`Services::defers`].
     pub(super) fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.entries().any(|entry| entry.services.defers(account, subject))
+    }
+
+    pub(super) fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
+        let mut of_streams = self.entries().filter(|entry| entry.prefix.is_empty());
+        of_streams.find_map(|entry| entry.services.passive_capturing(account, subject))
+    }
+
+    pub(super) fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
+        self.entries().find_map(|entry| entry.services.passive_stream(account, only))
     }
 
     /// Changes when a result of [`Self::resolve`] may have changed, other than by a registration.

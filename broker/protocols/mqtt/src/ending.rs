@@ -48,6 +48,10 @@ impl Ending {
         Self::new(CloseReason::DuplicateClientId, reason::SESSION_TAKEN_OVER, text)
     }
 
+    pub(crate) fn moved(refusal: String) -> Self {
+        Self::new(CloseReason::Kicked, reason::USE_ANOTHER_SERVER, refusal)
+    }
+
     pub(crate) fn shutting_down() -> Self {
         Self::new(CloseReason::ServerShutdown, reason::SERVER_SHUTTING_DOWN, "the server is shutting down")
     }

@@ -43,6 +43,9 @@ pub(crate) async fn check(store: &Store) -> Result<(), StoreError> {
     if !(store.parts.may_be_linked)() {
         return Ok(());
     }
+    if let Some(refusal) = store.router().homes().refusal(&store.account) {
+        return Err(StoreError::Elsewhere(refusal));
+    }
     let called = clock::monotonic();
     let checked = timeout(2 * store.timeout(), store.roles.checked.lock()).await;
     let mut checked = checked.map_err(|_| StoreError::timed_out())?;

@@ -21,6 +21,7 @@ mod statsz;
 mod streams;
 mod subsz;
 mod varz;
+mod writablez;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +60,7 @@ pub(crate) use self::parameters::Parameters;
 pub use self::process::{processor_seconds, resident_bytes};
 pub(crate) use self::report::{Document, Report, ReportError};
 pub use self::streams::{ReplicaFacts, Streams};
+pub(crate) use self::writablez::write_refusal;
 use super::http_port::ConnectionSlot;
 use crate::groups::{GroupFacts, QueueFacts};
 use crate::http_port::{HttpPort, track_request};
@@ -106,6 +108,11 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
     fn health(&self, query: &HealthQuery) -> Vec<HealthProblem>;
+    /// Why this site takes no writes of an account, or to one of its streams, through this node.
+    #[doc(hidden)]
+    fn write_refusal(&self, _account: &AccountName, _stream: Option<&str>) -> Option<String> {
+        None
+    }
     /// Everything that the node knows to be wrong. May block on the disk.
     fn problem_list(&self) -> Problemz {
         Problemz::default()
@@ -452,6 +459,7 @@ pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
         .route("/ipqueuesz", report_route("/ipqueuesz", Report::Ipqueuesz))
         .route("/problemz", report_route("/problemz", Report::Problemz))
         .route("/healthz", get(healthz))
+        .route("/writablez", get(writablez))
         .route("/metrics", get(metrics))
         .with_state(monitoring)
         .merge(console);
@@ -546,6 +554,14 @@ async fn healthz(
         Ok((status, document)) => document_response(&parameters, status, &document),
         Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     }
+}
+
+async fn writablez(
+    State(monitoring): State<Arc<Monitoring>>,
+    Query(parameters): Query<Parameters>,
+) -> Response {
+    let (status, document) = writablez::document(monitoring.source.as_ref(), &parameters);
+    document_response(&parameters, status, &document)
 }
 
 async fn metrics(State(monitoring): State<Arc<Monitoring>>, headers: HeaderMap) -> Response {

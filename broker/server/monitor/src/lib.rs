@@ -290,6 +290,10 @@ impl MonitoringSource for Monitor {
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, query))
     }
 
+    fn write_refusal(&self, account: &AccountName, stream: Option<&str>) -> Option<String> {
+        http::write_refusal(self, account, stream)
+    }
+
     fn protocol_reports(&self) -> serde_json::Map<String, Value> {
         let frontends = self.frontends().unwrap_or_default();
         let reports = frontends.iter().filter_map(|frontend| frontend.report());

@@ -13,6 +13,7 @@ use std::time::Duration;
 use levee_auth::keyring;
 use levee_frontend::Frontend;
 use levee_jetstream::health;
+use levee_protocol::api::site::clients::HomeState;
 use levee_protocol::time::Timestamp;
 use levee_reports::problemz::{self, Affected, Problem, Problemz, kinds};
 use levee_runtime::{clock, tasks};
@@ -132,6 +133,22 @@ impl Monitor {
         found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));
         let permission = active.config.unexpanded_permissions().pop_first();
         found.extend(permission.map(|cause| kinds::SETTING_INEFFECTIVE.of(server(), cause)));
+        for ((account, stream), count) in self.sessions.router().count_misdirected() {
+            let clients = if count == 1 { "client still writes" } else { "clients still write" };
+            let cause = format!("is fenced or a standby, but {count} {clients} to it through this server");
+            found.push(
+                kinds::CLIENTS_MISDIRECTED
+                    .of(Affected::stream(account.as_str(), &stream).on(&self.name), cause),
+            );
+        }
+        for (account, home) in self.sessions.router().homes().all() {
+            if home.state == HomeState::Moving {
+                let cause =
+                    format!("no site admits clients until the failover to site {} is finished", home.site);
+                let affected = Affected { account: Some(account.to_string()), ..Affected::default() };
+                found.push(kinds::CLIENTS_MISDIRECTED.of(affected, cause));
+            }
+        }
         if let Some(fault) = self.peers.clock_fault() {
             found.push(kinds::CLOCK_WRONG.of(server(), format!("its clock {fault}")));
         }

@@ -18,7 +18,7 @@ use levee_frontend::nats_ports::NatsPorts;
 use levee_frontend::super_cluster::{ClusterGateway, GatewayParts, SuperClusterFrontend};
 use levee_frontend::{Frontend, settings};
 use levee_jetstream::proxy::Proxy;
-use levee_jetstream::{JetStream, readiness};
+use levee_jetstream::{JetStream, homes, readiness};
 use levee_monitor::system::System;
 use levee_monitor::{Monitor, http, otlp, prometheus};
 use levee_protocol::ids::NodeId;
@@ -252,6 +252,7 @@ impl Base {
                 has_store,
             ),
         );
+        tasks.spawn("send clients away", sessions.follow_homes(&peers));
         tasks.spawn("metrics", prometheus::run_upkeep());
         let memory = storage.map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();
         let addresses_of_peers = Arc::<Peers>::clone(&peers);
@@ -331,6 +332,7 @@ impl Base {
         })?;
         self.protocols.protocols.iter().for_each(|protocol| protocol.attach(&jetstream, tasks));
         links::start(config, sites, &jetstream, tasks);
+        tasks.spawn("homes of clients", homes::run(Arc::clone(&jetstream.server)));
         Ok(Streams { jetstream: Some(jetstream), proxy: None })
     }
 
@@ -424,7 +426,7 @@ impl Base {
         };
         // Cancel safe: both only wait. A stopping node need not become ready.
         tokio::select! {
-            () = readiness::wait(jetstream) => {}
+            () = readiness::wait(jetstream) => homes::catch_up(&jetstream.server).await,
             () = self.stop.stopped() => {}
         }
         store::report_unmigrated_streams(&self.config, jetstream);

@@ -5,6 +5,7 @@ use crate::api::endpoint::Endpoint;
 use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
+use crate::api::site::clients::{CLIENTS, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::outlook::Outlook;
 use crate::api::site::protection::{LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage};
@@ -196,6 +197,20 @@ pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory>
 #[must_use]
 pub fn site_terms(stream: &str) -> Call<TermReport> {
     typed(Endpoint::SiteInfo, &[stream], json(&TermRequest { terms: true }))
+}
+
+/// Where the account's clients belong, and how many are in this site.
+#[doc(hidden)]
+#[must_use]
+pub fn site_clients(detail: Detail) -> Call<ClientsStatus> {
+    typed(Endpoint::SiteStatus, &[], json(&ClientsQuery { clients: detail }))
+}
+
+/// Moves the account's clients.
+#[doc(hidden)]
+#[must_use]
+pub fn site_move_clients(request: &MoveRequest) -> Call<Moved> {
+    typed(Endpoint::SitePromote, &[CLIENTS], json(request))
 }
 
 /// Stops writes at an origin.

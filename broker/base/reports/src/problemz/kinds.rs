@@ -48,6 +48,8 @@ pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServe
 #[doc(hidden)]
 pub const STREAM_UNPROTECTED: Kind = warning("stream_unprotected", "LeveeStreamUnprotected");
 #[doc(hidden)]
+pub const CLIENTS_MISDIRECTED: Kind = warning("clients_misdirected", "LeveeClientsMisdirected");
+#[doc(hidden)]
 pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");
 #[doc(hidden)]
 pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");

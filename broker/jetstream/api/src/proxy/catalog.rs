@@ -10,8 +10,10 @@ use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
+use levee_protocol::api::site::clients::Home;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_router::homes::Homes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -43,6 +45,9 @@ struct Difference {
     /// The JetStream domain. Earlier releases do not send it.
     #[serde(default)]
     domain: String,
+    /// Where the accounts' clients belong.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    homes: BTreeMap<AccountName, Home>,
 }
 
 impl Catalog {
@@ -51,13 +56,17 @@ impl Catalog {
         &self,
         peers: &Peers,
         node: NodeId,
+        known_homes: &Homes,
         apply: impl Fn(GroupId, Option<&StreamAssignment>),
     ) -> Option<String> {
         let mut known = self.0.lock().await;
         loop {
             let request = Json(known.iter().map(|(group, version)| (*group, *version)).collect());
             let response = peers.call(node, CatalogRpc, request, CALL_TIMEOUT).await;
-            let Ok(Some(Json(Difference { changed, removed, domain }))) = response else { return None };
+            let Ok(Some(Json(Difference { changed, removed, domain, homes }))) = response else {
+                return None;
+            };
+            homes.iter().for_each(|(account, home)| known_homes.learn(&domain, account, home));
             for group in removed {
                 known.remove(&group);
                 apply(group, None);
@@ -84,7 +93,11 @@ async fn answer(server: Arc<Server>, Json(known): Json<Vec<(GroupId, Version)>>)
     let known = BTreeMap::from_iter(known);
     let is_served = |account: &AccountName| server.accounts().may_have_streams(account);
     let difference = server.nodes.meta().read(|machine| difference(machine, &known, is_served));
-    Some(Json(Difference { domain: server.nodes.domain().to_owned(), ..difference }))
+    Some(Json(Difference {
+        domain: server.nodes.domain().to_owned(),
+        homes: server.router().homes().all(),
+        ..difference
+    }))
 }
 
 fn difference(
@@ -105,6 +118,7 @@ fn difference(
         changed: changed.into_iter().take(PAGE_STREAMS_MAX).cloned().collect(),
         removed: known.keys().copied().filter(is_removed).collect(),
         domain: String::new(),
+        homes: BTreeMap::new(),
     }
 }
 

@@ -22,10 +22,10 @@ use levee_router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink, no_respon
 use levee_runtime::{clock, nuid};
 use tokio::sync::mpsc;
 
-use crate::JetStream;
 use crate::proxy::requests::decode_client;
 use crate::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::remote_api::subject::Purpose;
+use crate::{JetStream, homes};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const INBOX_TOKEN_CHARS: usize = 22;
@@ -57,6 +57,7 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     let (private, private_responses) = mpsc::channel(1);
     let requests = Requests {
         jetstream: Arc::clone(&jetstream),
+        site: site.clone(),
         account: account.clone(),
         client: Arc::new(client),
         prefix: prefix.clone(),
@@ -93,6 +94,7 @@ enum Closed {
 /// Passes the requests of a channel to this server's services.
 struct Requests {
     jetstream: Arc<JetStream>,
+    site: String,
     account: AccountName,
     client: Arc<ClientInfo>,
     /// Reply subjects are `<prefix>r.<id>`, and `<prefix>p.<id>` for pulls.
@@ -141,6 +143,11 @@ impl Requests {
             }
             Kind::Request if frame.subject == export::SUBJECT => {
                 let payload = export::respond(&self.jetstream.nodes, &self.account, &frame.payload).await;
+                self.respond_privately(id, &payload).await?;
+            }
+            Kind::Request if frame.subject == homes::SUBJECT => {
+                let payload =
+                    homes::respond(&self.jetstream.server, &self.site, &self.account, &frame.payload).await;
                 self.respond_privately(id, &payload).await?;
             }
             Kind::Request if frame.subject == names::SUBJECT => {

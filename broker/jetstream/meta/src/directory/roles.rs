@@ -2,6 +2,8 @@
 //!
 //! A fence is part of a stream's own state, so its leader reports it to all nodes.
 
+use std::sync::atomic::Ordering;
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
@@ -9,7 +11,7 @@ use levee_protocol::api::{AckReply, Endpoint, call};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 
-use super::Directory;
+use super::{Directory, Streams};
 
 /// A leader's report on its stream.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +20,15 @@ pub struct FenceState {
     pub raft_term: u64,
     /// Whether the stream is fenced.
     pub is_fenced: bool,
+}
+
+impl Streams {
+    /// The name by which clients know a stream, if another site takes its writes.
+    fn passive_name(&self, group: GroupId) -> Option<&str> {
+        let known =
+            self.by_group.get(&group).filter(|known| known.has_remote_origin || self.is_fenced(group))?;
+        Some(known.partition_of.as_deref().unwrap_or(&known.settings.name))
+    }
 }
 
 impl Directory {
@@ -52,6 +63,7 @@ impl Directory {
             return;
         }
         streams.fences.insert(group, state);
+        self.has_had_passive.fetch_or(state.is_fenced, Ordering::Relaxed);
         let account = streams.account(group);
         drop(streams);
         if known.is_some_and(|known| known.is_fenced) != state.is_fenced {
@@ -75,6 +87,36 @@ impl Directory {
     #[doc(hidden)]
     pub fn is_passive(&self, group: GroupId) -> bool {
         self.is_standby_group(group) || self.streams.read().is_fenced(group)
+    }
+
+    /// The fenced stream or standby that a publish is meant for.
+    #[doc(hidden)]
+    pub fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
+        let streams = self.has_had_passive.load(Ordering::Relaxed).then(|| self.streams.read())?;
+        let known = streams.by_account.get(account)?;
+        let group = [&known.captures, &known.standby_captures]
+            .into_iter()
+            .find_map(|all| all.find_match(subject, |_| true))?;
+        streams.passive_name(*group).map(str::to_owned)
+    }
+
+    /// Any stream of the account whose writes another site takes, or only the one of this name.
+    #[doc(hidden)]
+    pub fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
+        let streams = self.has_had_passive.load(Ordering::Relaxed).then(|| self.streams.read())?;
+        let known = streams.by_account.get(account)?;
+        let passive = |group: &GroupId| streams.passive_name(*group);
+        let name = match only {
+            // The partitions of a stream have one role.
+            Some(name) => passive(
+                known
+                    .by_name
+                    .get(name)
+                    .or_else(|| known.partitioned.get(name)?.groups.iter().flatten().next())?,
+            ),
+            None => known.by_name.values().filter_map(passive).min(),
+        };
+        name.map(str::to_owned)
     }
 
     /// Whether a publish, a pull or an ack would only be refused here, because its stream is fenced or does not exist.

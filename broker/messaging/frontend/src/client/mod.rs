@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use levee_auth::rate_limits::Turn;
 use levee_auth::{ClientDetails, ConnectionType, Credentials, Identity, Rejection, TlsDetails};
+use levee_protocol::ids::AccountName;
 use levee_protocol::subject;
 use levee_protocol::wire::quoted;
 use levee_router::closing::CloseReason;
@@ -87,7 +88,7 @@ pub struct Reservation {
 pub enum Denial {
     /// Its credentials are not, or no longer, valid. The cause is logged.
     Unauthorized,
-    /// Its account is at its connection limit.
+    /// Its account takes no further connection here: it is at its limit, or its clients belong to another site.
     AccountFull,
 }
 
@@ -171,8 +172,38 @@ impl<S> Client<S> {
         });
         self.login = [user, password].map(str::to_owned);
         self.reauthenticate().await?;
+        if self.site_refusal().is_some() {
+            return Err(Denial::AccountFull);
+        }
         self.port.sessions.announce_connect(&self.handle);
         Ok(())
+    }
+
+    /// Why it may not stay in this site. When that begins, it [needs reauthorization](Self::needs_reauthorization), and is
+    /// closed a moment later.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn site_refusal(&self) -> Option<String> {
+        self.port.sessions.site_refusal(&self.handle)
+    }
+
+    /// Whether this site would turn it away whichever user it is, apart from those of the system account.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_refused_before_login(&self) -> bool {
+        let (auth, sessions) = (self.port.auth.load(), &self.port.sessions);
+        let (config, limits) = (auth.of(&self.handle).0.config(), sessions.limits());
+        let is_refused = |account: &AccountName| sessions.router().homes().refusal(account).is_some();
+        let has_refused_login = config.anonymous().map_or_else(
+            || config.users.iter().any(|user| is_refused(&user.account)),
+            |guest| is_refused(&guest.account),
+        );
+        has_refused_login
+            && !config.is_external()
+            && config
+                .users
+                .iter()
+                .all(|user| user.account == limits.system_account || is_refused(&user.account))
     }
 
     /// See [`levee_auth::Authenticator::password_of`].

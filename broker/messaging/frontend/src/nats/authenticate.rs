@@ -64,7 +64,7 @@ pub(super) async fn identify(
 }
 
 /// Awaits a slow check. A client that awaits the response to its CONNECT would mistake a PING for it.
-async fn without_pings<T>(
+pub(super) async fn without_pings<T>(
     listener: &ListenerConfig,
     handle: &SessionHandle,
     check: impl Future<Output = T>,

@@ -48,6 +48,8 @@ pub struct SessionHandle {
     pub(crate) identity: ArcSwapOption<Identity>,
     /// Whether its connect event was reported, so that a disconnect event must follow.
     pub(crate) is_announced: AtomicBool,
+    /// Whether it is being sent to another site.
+    pub(crate) is_leaving: AtomicBool,
     /// The user as which it failed to authenticate.
     pub(crate) refused_user: OnceLock<String>,
     encryption: OnceLock<Arc<Encryption>>,
@@ -101,6 +103,7 @@ impl SessionHandle {
             nonce: OnceLock::new(),
             identity: ArcSwapOption::empty(),
             is_announced: AtomicBool::new(false),
+            is_leaving: AtomicBool::new(false),
             refused_user: OnceLock::new(),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),

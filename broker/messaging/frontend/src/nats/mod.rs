@@ -10,6 +10,7 @@
 //! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
+//! | [`moved`] | sends clients to another site |
 //! | [`observer`] | connection events, and system requests about one client |
 //! | [`listener_config`] | the settings of each client listener |
 //! | [`reauthorize`], [`reload_signal`] | applies a configuration reload to connected clients |
@@ -23,6 +24,7 @@ mod cluster_tests;
 pub mod handle;
 pub mod listener_config;
 mod message_trace;
+mod moved;
 mod observer;
 mod ops;
 #[cfg(test)]

@@ -258,6 +258,9 @@ impl Session {
             let round_trip = clock::since(self.handle.liveness.accepted.load(Ordering::Relaxed)).as_nanos();
             self.set_round_trip(round_trip);
         }
+        if self.sessions.router().homes().is_arriving(&identity.account) {
+            Box::pin(self.sessions.wait_for_arrival(&self.handle, &identity, &options.name)).await;
+        }
         self.connected = true;
         self.handle.subscriber.headers.store(options.headers, Ordering::Relaxed);
         self.publisher.set_echo(options.echo);
@@ -331,7 +334,7 @@ impl Session {
         self.become_user(identity)
     }
 
-    /// Fails if the account is at its connection limit.
+    /// Fails if the account is at its connection limit, or its clients belong to another site.
     fn become_user(&mut self, identity: Identity) -> Result<(), Ending> {
         // A second CONNECT gives up the place of the first.
         self.admission = Admission::default();
@@ -340,6 +343,13 @@ impl Session {
         let permissions = identity.permissions.clone();
         self.join_account(identity);
         self.set_permissions(permissions);
+        if let Some(refusal) = self.sessions.site_refusal(&self.handle) {
+            // Before the first PONG, an error that is not about credentials makes a library try its next address.
+            let mut last_words = Vec::new();
+            encode::err(&mut last_words, &refusal);
+            self.handle.outbound.end(CloseReason::Kicked, &last_words);
+            return Err(Ending::silently(CloseReason::Kicked));
+        }
         Ok(())
     }
 

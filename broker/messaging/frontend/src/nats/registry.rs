@@ -667,7 +667,7 @@ impl Sessions {
         self.alive.read().get(&cid).cloned()
     }
 
-    fn handles(&self) -> Vec<Arc<SessionHandle>> {
+    pub(super) fn handles(&self) -> Vec<Arc<SessionHandle>> {
         self.alive.read().values().cloned().collect()
     }
 

@@ -113,6 +113,10 @@ impl Producer {
         let busy = || Refusal::of_append(&ApiError::too_many_requests());
         let (stream, records) = (stream_name(topic)?, records.unwrap_or_default());
         let (log, sent_bytes) = (user.log(&stream, index), records.len());
+        let (server, account) = (&user.server.jetstream.server, &user.account.name);
+        if server.directory().passive_stream(account, Some(&stream)).is_some() {
+            server.router().note_misdirected(account, &stream, user.client.cid);
+        }
         // Before any refusal: a batch counts most if it fails.
         let producer =
             Batch::producer(&records).map(|(id, epoch, sequence)| ProducerBatch { id, epoch, sequence });

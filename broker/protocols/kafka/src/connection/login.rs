@@ -37,6 +37,11 @@ pub(super) async fn run(
     client: &mut Client<Settings>,
     frames: &mut Frames,
 ) -> Result<Option<Request>, Closed> {
+    // A client without SASL takes a broker for up once it has its versions, and returns to its bootstrap servers only when all
+    // brokers are down.
+    if client.is_refused_before_login() {
+        return Err(CloseReason::Kicked.into());
+    }
     let timeout = client.connect_timeout();
     let mut login = Login { client, frames, client_id: String::new(), is_bare: false, awaited: None };
     // Clients open connections before they need them, so a silent one is anonymous.
@@ -161,12 +166,12 @@ impl Login<'_> {
     }
 
     async fn authenticate(&mut self, user: &str, password: &str) -> Result<(), Closed> {
-        Ok(self.client.authenticate(&self.client_id, user, password).await.map_err(
-            |denial| match denial {
-                Denial::Unauthorized => CloseReason::AuthenticationFailure,
-                Denial::AccountFull => CloseReason::MaximumAccountConnectionsExceeded,
-            },
-        )?)
+        let outcome = self.client.authenticate(&self.client_id, user, password).await;
+        Ok(outcome.map_err(|denial| match denial {
+            Denial::Unauthorized => CloseReason::AuthenticationFailure,
+            Denial::AccountFull if self.client.site_refusal().is_some() => CloseReason::Kicked,
+            Denial::AccountFull => CloseReason::MaximumAccountConnectionsExceeded,
+        })?)
     }
 }
 

@@ -146,17 +146,23 @@ impl Connection<'_> {
     async fn run(&mut self) -> Result<std::convert::Infallible, Closed> {
         let (mut housekeeping, mut active_at) =
             (tokio::time::interval(HOUSEKEEPING_INTERVAL), clock::ticks());
+        let mut is_leaving = false;
         loop {
             self.unread.update(self.client.queued_bytes())?;
             if self.client.needs_reauthorization() {
+                is_leaving = self.client.site_refusal().is_some();
                 Box::pin(self.reauthorize()).await?;
                 // Its rate limits may have changed.
                 if let Some(Throttled { header, request, reserved, .. }) = self.throttled.take() {
                     self.take(Request { header, body: Body::Produce(request) }, reserved)?;
                 }
             }
+            // A producer would send unacknowledged records to the other site again.
+            if is_leaving && self.produces.is_empty() {
+                return Err(CloseReason::Kicked.into());
+            }
             let has_room = self.produces.len() < IN_FLIGHT_MAX && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX;
-            let takes_frames = !self.client.is_congested() && has_room && !self.is_busy();
+            let takes_frames = !self.client.is_congested() && has_room && !self.is_busy() && !is_leaving;
             // A producer that wants no acknowledgment may send its last request and disconnect.
             let outlives_client =
                 self.throttled.as_ref().is_some_and(|throttled| throttled.request.acks == 0);

@@ -160,9 +160,9 @@ async fn authenticate(client: &mut Client, connect: &v5::Connect) -> Result<(), 
     let password = connect.password.as_deref().unwrap_or_default();
     let password = std::str::from_utf8(password)
         .map_or_else(|_| Cow::from(percent_encode(password, NON_ALPHANUMERIC)), Cow::from);
-    Ok(client
-        .authenticate(&connect.client_id, connect.username.as_deref().unwrap_or_default(), &password)
-        .await?)
+    let user = connect.username.as_deref().unwrap_or_default();
+    let outcome = client.authenticate(&connect.client_id, user, &password).await;
+    outcome.map_err(|denial| client.site_refusal().map_or_else(|| denial.into(), Ending::moved))
 }
 
 /// `None` if the client may not publish it, which is no reason to refuse the client.

@@ -126,6 +126,11 @@ impl Connection {
         let mut read_size = READ_MIN;
         loop {
             if self.client.needs_reauthorization() {
+                if let Some(refusal) = self.client.site_refusal() {
+                    // The client would send unacknowledged messages to the other site again.
+                    Box::pin(self.settle()).await.map_err(|error| self.account.failed(error))?;
+                    return Err(Ending::moved(refusal));
+                }
                 Box::pin(self.reauthorize()).await?;
             }
             if self.burst.is_over() {

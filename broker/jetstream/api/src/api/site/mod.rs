@@ -2,6 +2,7 @@
 
 mod accounts;
 mod check;
+mod clients;
 pub(super) mod declarations;
 mod info_query;
 mod inventory;
@@ -34,6 +35,9 @@ pub(super) use self::partitions::check_new_standby;
 use crate::api::context::{ApiResult, Context};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    if clients::is_addressed(cx) {
+        return clients::handle(cx).await;
+    }
     let endpoint = cx.request.endpoint;
     if !matches!(
         endpoint,

@@ -1,0 +1,214 @@
+//! Stores where each account's clients belong, and passes that on to this site's servers and to the other sites
+//! (broker/design/sites.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::{join, join_all};
+use levee_cluster::clients::{ClientsCall, ClientsRpc};
+use levee_cluster::rpc::Json;
+use levee_meta::remote_request::request_as_server;
+use levee_meta::resources;
+use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::site::clients::{Census, Home, OTHERS_MAX};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::AccountName;
+use tokio::time::{sleep, timeout};
+
+/// A site sends the home that it knows, if any, and gets the other's. No client can send this subject over a link.
+pub(crate) const SUBJECT: &str = "$LEVEE.CLIENTS";
+/// The kind and the name of meta's record.
+const KIND: &str = "clients";
+const NAME: &str = "home";
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// A server needs up to 2.2 s to send its clients away.
+const SERVER_TIMEOUT: Duration = Duration::from_millis(2500);
+const CENSUS_TIMEOUT: Duration = Duration::from_millis(500);
+const SITE_TIMEOUT: Duration = Duration::from_millis(3500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a starting server tries to reach the other sites before it accepts clients.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
+const START_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Exchanges with other sites at a time.
+const CONCURRENCY: usize = 64;
+/// Several servers may store the same home at once.
+const STORE_ATTEMPTS: usize = 3;
+
+/// Follows the meta state, and informs the other sites. Runs until dropped.
+pub async fn run(server: Arc<Server>) {
+    let follow = async {
+        let mut changes = server.nodes.meta().changes();
+        load(&server);
+        while changes.changed().await.is_ok() {
+            load(&server);
+        }
+    };
+    join(follow, inform_sites(&server)).await;
+}
+
+/// The last step before clients are accepted: another site may have taken them over while this one was down.
+pub async fn catch_up(server: &Server) {
+    load(server);
+    if require_level(server).is_err() {
+        return;
+    }
+    let mut asked = BTreeSet::new();
+    server.nodes.meta().read(|meta| {
+        for (account, _, record) in meta.protected_names().filter(|(.., record)| record.tenure.is_some()) {
+            asked.extend(record.peers.iter().map(|site| (account.clone(), site.clone())));
+        }
+    });
+    let mut questions = Vec::new();
+    for (account, site) in &asked {
+        questions.push(ask(server, site, account));
+    }
+    let _ =
+        timeout(START_TIMEOUT, futures::stream::iter(questions).buffer_unordered(CONCURRENCY).count()).await;
+}
+
+async fn ask(server: &Server, site: &str, account: &AccountName) {
+    while exchange(server, site, account, None).await.is_err_and(|error| error.code == 503) {
+        sleep(START_RETRY_INTERVAL).await;
+    }
+}
+
+pub(crate) fn require_level(server: &Server) -> Result<(), ApiError> {
+    server.nodes.meta().read(|meta| meta.require_level("moving clients between sites", FeatureLevel::V6))
+}
+
+/// The latest home that this server knows of.
+pub(crate) fn current(server: &Server, account: &AccountName) -> Option<Home> {
+    let stored: Option<Home> = server.nodes.meta().read(|meta| meta.site_record(account, KIND, NAME));
+    stored.max(server.router().homes().of(account))
+}
+
+fn load(server: &Server) {
+    server.nodes.meta().read(|meta| {
+        for (account, _, home) in meta.site_records::<Home>(KIND) {
+            server.router().homes().learn(server.nodes.domain(), account, &home);
+        }
+    });
+}
+
+/// Returns when the meta state has this home, or a later one.
+pub(crate) async fn store(server: &Server, account: &AccountName, home: &Home) -> Result<(), ApiError> {
+    for _ in 0..STORE_ATTEMPTS {
+        let command = server.nodes.meta().read(|meta| {
+            let is_news = meta.site_record::<Home>(account, KIND, NAME).as_ref() < Some(home);
+            is_news.then(|| meta.set_site_record(account, KIND, NAME, Some(home))).transpose()
+        })?;
+        let Some(MetaCommand::ChangeResource(change)) = command else { return Ok(()) };
+        match resources::change(&server.nodes, change).await {
+            Err(error) if error == ApiError::resource_changed() => resources::catch_up(&server.nodes).await?,
+            outcome => return outcome,
+        }
+    }
+    Err(ApiError::not_available())
+}
+
+/// Waits until this site's servers have acted on a home, if one is given, and counts their clients. A server that does not respond
+/// learns the home from the meta state.
+pub(crate) async fn call_servers(server: &Server, account: &AccountName, home: Option<&Home>) -> Census {
+    let (peers, limit) = (server.nodes.peers(), if home.is_some() { SERVER_TIMEOUT } else { CENSUS_TIMEOUT });
+    let call =
+        ClientsCall { site: server.nodes.domain().to_owned(), account: account.clone(), home: home.cloned() };
+    let mut calls = vec![peers.call(server.nodes.node(), ClientsRpc, Json(call.clone()), limit)];
+    for peer in peers.peers() {
+        if peers.supports(peer.node, FeatureLevel::V6) {
+            calls.push(peers.call(peer.node, ClientsRpc, Json(call.clone()), limit));
+        }
+    }
+    let mut sum = Census::default();
+    for Json(census) in join_all(calls).await.into_iter().flatten() {
+        sum.connections += census.connections;
+        for (stream, count) in census.misdirected {
+            *sum.misdirected.entry(stream).or_default() += count;
+        }
+    }
+    sum
+}
+
+/// Sends each home to the sites that it names, until they have stored it. Every server does, so that this needs no meta leader.
+async fn inform_sites(server: &Server) {
+    let (mut changes, mut connected) = (server.router().homes().changes(), server.links().connected());
+    let mut confirmed = BTreeMap::<(AccountName, String), i64>::new();
+    loop {
+        let mut due = Vec::new();
+        for (account, home) in server.router().homes().all() {
+            for site in server.links().sites_of(&account) {
+                let (key, home) = ((account.clone(), site), home.clone());
+                if home.names(&key.1) && confirmed.get(&key) != Some(&home.version) {
+                    due.push(async move {
+                        exchange(server, &key.1, &key.0, Some(&home)).await.ok()?;
+                        Some((key, home.version))
+                    });
+                }
+            }
+        }
+        let outcomes: Vec<_> = futures::stream::iter(due).buffer_unordered(CONCURRENCY).collect().await;
+        let has_failed = outcomes.contains(&None);
+        confirmed.extend(outcomes.into_iter().flatten());
+        // All are cancel safe, and the server keeps both senders.
+        tokio::select! {
+            biased;
+            // The other site may have been set up anew.
+            _ = connected.changed() => confirmed.clear(),
+            _ = changes.changed() => {}
+            () = sleep(RETRY_INTERVAL), if has_failed => {}
+        }
+    }
+}
+
+/// Returns when another site has stored a home and acted on it, and learns the home that it has.
+pub(crate) async fn exchange(
+    server: &Server,
+    site: &str,
+    account: &AccountName,
+    home: Option<&Home>,
+) -> Result<(), ApiError> {
+    let body = serde_json::to_vec(&home).expect("a home is plain JSON");
+    let response = request_as_server(server.links(), site, account, (SUBJECT, &body), SITE_TIMEOUT).await?;
+    let response = response.ok_or_else(|| {
+        ApiError::replication_refused(format_args!(
+            "site {site} runs an earlier release, which can not move clients"
+        ))
+    })?;
+    let theirs: Result<Option<Home>, ApiError> =
+        serde_json::from_slice(&response).map_err(|error| ApiError::remote_request_failed(site, error))?;
+    if let Some(theirs) = theirs?.filter(|theirs| binds_both(server, site, account, theirs)) {
+        server.router().homes().learn(server.nodes.domain(), account, &theirs);
+    }
+    Ok(())
+}
+
+/// Responds to a server of another site, which the link has authenticated and allowed the account.
+pub(crate) async fn respond(server: &Server, site: &str, account: &AccountName, request: &[u8]) -> Vec<u8> {
+    let response = accept(server, site, account, request).await.map(|()| current(server, account));
+    serde_json::to_vec(&response).expect("a response is plain JSON")
+}
+
+async fn accept(server: &Server, site: &str, account: &AccountName, request: &[u8]) -> Result<(), ApiError> {
+    if request.len() > REQUEST_BYTES_MAX {
+        return Err(ApiError::bad_request());
+    }
+    let home: Option<Home> = serde_json::from_slice(request).map_err(ApiError::invalid_json)?;
+    let Some(home) = home else { return Ok(()) };
+    if !binds_both(server, site, account, &home) {
+        return Err(ApiError::bad_request());
+    }
+    require_level(server)?;
+    // The servers act on it even while their site has no quorum to store it.
+    join(store(server, account, &home), call_servers(server, account, Some(&home))).await.0
+}
+
+/// The system account has no streams, so its clients are never moved.
+fn binds_both(server: &Server, site: &str, account: &AccountName, home: &Home) -> bool {
+    home.names(site)
+        && home.names(server.nodes.domain())
+        && home.others.len() <= OTHERS_MAX
+        && server.accounts().may_have_streams(account)
+}

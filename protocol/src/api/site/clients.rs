@@ -1,0 +1,133 @@
+//! Which site serves an account's clients (broker/design/sites.md). Feature level 6.
+//!
+//! The key `clients` in the body selects these forms of two requests.
+//!
+//! | subject | request | response |
+//! |---|---|---|
+//! | `STATUS` | [`ClientsQuery`] | [`ClientsStatus`] |
+//! | `PROMOTE.$CLIENTS` | [`MoveRequest`] | [`Moved`] |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// In place of a stream's name, so that moving the clients needs the permissions of a failover of all streams.
+pub const CLIENTS: &str = "$CLIENTS";
+/// The most sites that a [`Home`] names besides its own.
+pub const OTHERS_MAX: usize = 64;
+
+/// Where an account's clients belong. The greater of two wins. Field names are stored, and sent between sites.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct Home {
+    /// The time of the decision in nanoseconds, but higher than any version that its site knew.
+    pub version: i64,
+    /// The site that serves them.
+    pub site: String,
+    /// The sites that have given them up.
+    pub others: BTreeSet<String>,
+    /// Which of these sites admit them now.
+    pub state: HomeState,
+}
+
+/// Which sites admit an account's clients.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HomeState {
+    /// None, because the streams are changing their roles.
+    Moving,
+    /// Only [`Home::site`].
+    Moved,
+    /// All, as if they had never been moved.
+    Anywhere,
+}
+
+impl Home {
+    /// The sites that it binds. It does not concern other linked sites, such as those at the edge.
+    pub fn sites(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.site).chain(&self.others).map(String::as_str)
+    }
+
+    /// Whether it binds this site.
+    #[must_use]
+    pub fn names(&self, site: &str) -> bool {
+        self.sites().any(|named| named == site)
+    }
+
+    /// Why a site turns the clients away, if it does.
+    #[must_use]
+    pub fn refusal(&self, site: &str) -> Option<String> {
+        match self.state {
+            HomeState::Moving => {
+                Some(format!("the clients of this account are moving to site {}", self.site))
+            }
+            HomeState::Moved if self.others.contains(site) => {
+                Some(format!("the clients of this account have moved to site {}", self.site))
+            }
+            HomeState::Moved | HomeState::Anywhere => None,
+        }
+    }
+}
+
+/// Whether a connection of this name is one of the `levee` commands, which every site admits. Connectors are applications.
+#[must_use]
+pub fn is_command(name: &str) -> bool {
+    name.starts_with("levee ") && !name.starts_with("levee connect ")
+}
+
+/// Asks for a [`ClientsStatus`].
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct ClientsQuery {
+    /// What it is to contain.
+    pub clients: Detail,
+}
+
+/// How much a [`ClientsStatus`] contains.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Detail {
+    /// Only the home, which needs no other server.
+    Home,
+    /// The census too.
+    Census,
+}
+
+/// An account's clients in one site.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct ClientsStatus {
+    /// `None` if they were never moved.
+    pub home: Option<Home>,
+    /// Of the servers that responded.
+    pub census: Census,
+}
+
+/// Counts of an account's connections.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Census {
+    /// Those that a move sends away.
+    pub connections: u64,
+    /// By fenced stream or standby, those that have recently written to it.
+    pub misdirected: BTreeMap<String, u64>,
+}
+
+/// Gives an account's clients another [`Home`]. The response comes when this site's servers act on it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct MoveRequest {
+    /// Its state.
+    pub clients: HomeState,
+    /// The site that gives them up.
+    pub from: String,
+    /// The site that serves them. One of the two receives the request.
+    pub to: String,
+    /// Waits for the other site's servers too. That site learns of the move in any case, once it is reachable.
+    #[serde(default)]
+    pub confirm: bool,
+}
+
+/// The response to a [`MoveRequest`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Moved {
+    /// Why the other site has not confirmed the move, if it was asked to.
+    pub unconfirmed: Option<String>,
+}
