@@ -7,6 +7,7 @@ mod accounts;
 mod api;
 mod catch_up;
 mod check;
+mod clients;
 mod contents;
 mod drill;
 mod exclusions;
@@ -51,6 +52,8 @@ pub(crate) enum Site {
     Switchover(switchover::Switchover),
     /// Unplanned failover: make the standbys here writable. Messages that they have not received are missing from them.
     Promote(promote::Promote),
+    /// Show or set which site admits the clients, without moving a stream.
+    Clients(clients::Clients),
     /// Turn the former origins here into standbys of the site that was promoted.
     Rejoin(rejoin::Rejoin),
     /// Publish the diverged messages of both sites again here, except those whose ids their stream already has.
@@ -68,6 +71,7 @@ impl Site {
             Self::Protect(protect) => crate::run("site protect", protect.run()),
             Self::Switchover(switchover) => crate::run("site switchover", switchover.run()),
             Self::Promote(promote) => crate::run("site promote", promote.run()),
+            Self::Clients(clients) => crate::run("site clients", clients.run()),
             Self::Rejoin(rejoin) => crate::run("site rejoin", rejoin.run()),
             Self::Republish(republish) => crate::run("site republish", republish.run()),
             Self::Prune(prune) => crate::run("site prune", prune.run()),

@@ -2,7 +2,7 @@
 //!
 //! This is an emergency, so a stream that can not be promoted stops no other, and nothing waits for the other site.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use levee_protocol::graph::waves;
 
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
+use crate::site::clients::moves::{self, Moves};
 use crate::site::report::{Outcome, Report, Row};
 use crate::site::{Options, accounts, loss, partitions, resources, topology};
 use crate::{progress, table};
@@ -27,6 +28,10 @@ const SET_ASIDE_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Promote {
+    /// Move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away,
+    /// once it is reachable. Implies --leave-gap.
+    #[arg(long)]
+    move_clients: bool,
     /// With --all, also promote the standbys of streams that were deleted or created again in the other site.
     #[arg(long)]
     include_deleted: bool,
@@ -66,7 +71,17 @@ impl Promote {
         let include_deleted = self.include_deleted || self.ask_about_deleted(&sites)?;
         let plans = futures::stream::iter(&sites).map(|here| self.plan(here, include_deleted));
         let plans: Vec<Plan<'_>> = plans.buffered(accounts::CONCURRENCY).collect().await;
-        let (site, text) = (sites[0].name(), describe(&plans, from));
+        let mut clients = Moves::new(sites.iter().filter(|_| self.move_clients).collect(), from).await?;
+        let concerned =
+            accounts_where(&plans, |plan| !plan.standbys.is_empty() || plan.report.has(Outcome::Unchanged));
+        clients.retain(|here| concerned.contains(here.account()));
+        // The accounts that this site has, also after a switchover that was interrupted before its first fence.
+        let mut arrived = accounts_where(&plans, |plan| {
+            plan.standbys.is_empty()
+                && !plan.report.has(Outcome::Failed)
+                && plan.here.streams.values().any(|stream| stream.role == Role::Origin)
+        });
+        let (site, text) = (sites[0].name(), describe(&plans, from) + &clients.describe());
         let (mut standbys, mut count) = (Vec::new(), 0);
         for plan in plans {
             count +=
@@ -76,11 +91,22 @@ impl Promote {
         }
         if standbys.is_empty() {
             let scope = accounts::scope(options.all_accounts);
-            ensure!(!report.streams.is_empty(), "site {site} has no standbys of {from} in {scope}");
+            ensure!(
+                !report.streams.is_empty() || !clients.is_empty(),
+                "site {site} has no standbys of {from} in {scope}"
+            );
+            if !report.has(Outcome::Failed) {
+                clients.without_streams(&mut report, options).await?;
+            }
             return report.finish(options);
         }
 
         options.confirm(&text, &format!("Promote {} in {site}?", table::count(count as u64, "stream")))?;
+        if !options.dry_run
+            && let Err(error) = clients.begin(false).await
+        {
+            report.notes.push(format!("The clients were not sent away before the promotion: {error:#}"));
+        }
         let has = |loss| standbys.iter().any(|standby| standby.loss == loss);
         let is_zero_loss =
             has(AcknowledgedLoss::NoneInZeroLossMode) && !has(AcknowledgedLoss::PossibleInZeroLossMode);
@@ -101,8 +127,16 @@ impl Promote {
                 let late = result.as_ref().and_then(|promoted| promoted.replication.set_aside.clone());
                 set_aside.extend(late.map(|late| set_aside_note(here, row.stream.clone(), *late)));
                 report.streams.push(row);
+                arrived.extend(result.is_some().then(|| here.account()));
                 promoted.extend(result);
             }
+        }
+        let has_arrived = |here: &Snapshot| arrived.contains(here.account());
+        let moved = if options.dry_run { Ok(()) } else { clients.end(has_arrived, &mut report).await };
+        if !self.move_clients {
+            let changed =
+                sites.iter().filter(|here| has_arrived(here) && by_account.contains_key(here.account()));
+            moves::readmit(changed.collect(), &mut report, options).await;
         }
         report.notes.extend(futures::future::join_all(set_aside).await);
         for (account, streams) in by_account {
@@ -110,8 +144,13 @@ impl Promote {
         }
         let is_zero_loss = is_zero_loss && report.streams.iter().all(|row| row.result != Outcome::Failed);
         report.notes.extend(is_zero_loss.then(|| AcknowledgedLoss::zero_loss_note(from)));
+        if !self.move_clients && !promoted.is_empty() {
+            report.notes.push(format!("Point the clients at {site}."));
+        }
         report.notes.extend(notes(site, &promoted, options));
-        report.finish(options)
+        // The report is printed even if the clients could not be moved.
+        let reported = report.finish(options);
+        moved.and(reported)
     }
 
     /// Whether the operator wants the streams back that were deleted at the origin. Without a terminal, they stay standbys.
@@ -181,6 +220,12 @@ impl Promote {
             here.account(),
             cuts.iter().map(|cut| format!("Warning: {}, and {} is not promoted.", cut.edge, cut.staying)),
         );
+        if self.move_clients && !moving.is_empty() {
+            report.note(
+                here.account(),
+                moves::left_behind(here, (from, here.name()), |name| moving.contains(name)),
+            );
+        }
         report.add_findings(here.account(), &findings);
         report.add_resources(
             here.account(),
@@ -196,6 +241,10 @@ impl Promote {
         let standbys = selected.streams.into_iter().map(standby).collect();
         Plan { here, standbys, findings, report }
     }
+}
+
+fn accounts_where<'a>(plans: &[Plan<'a>], is_wanted: impl Fn(&Plan<'a>) -> bool) -> BTreeSet<&'a str> {
+    plans.iter().filter(|plan| is_wanted(plan)).map(|plan| plan.here.account()).collect()
 }
 
 /// The last known lag and what it means, and all else that the operator should know before confirming.
@@ -302,7 +351,7 @@ fn notes(site: &str, promoted: &[Promoted], options: &Options) -> Vec<String> {
         return Vec::new();
     }
     let (from, selection) = (&options.from, options.selection());
-    let mut notes = vec![format!("Point the clients at {site}.")];
+    let mut notes = Vec::new();
     if promoted.iter().any(|promoted| !promoted.replication.unfenced_site.is_empty()) {
         notes.push(format!(
             "If {from} is running, it may accept writes until a link to it is up and fences it."

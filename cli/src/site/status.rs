@@ -118,6 +118,7 @@ impl Status {
             unprotected: InAccount::all(account, unprotected.cloned()).collect(),
             ..Summary::default()
         };
+        summary.notes.extend(super::clients::status_notes(here).await);
         // By the site that they follow. A promoted stream follows none, and may have consumers that are still parked.
         let mut checked: BTreeMap<&str, Vec<&str>> =
             here.status.protects.iter().map(|rule| (rule.from.as_str(), Vec::new())).collect();

@@ -17,12 +17,16 @@ use levee_protocol::api::site::{ConflictKind, Role};
 
 use self::plan::{Plan, Stage};
 use crate::site::api::{Snapshot, is_refusal};
+use crate::site::clients::moves::{self, Moves};
 use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, loss, protect, resources};
+use crate::site::{Options, accounts, catch_up, clients, loss, protect, resources};
 use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Switchover {
+    /// Move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away.
+    #[arg(long)]
+    move_clients: bool,
     /// Move the selected streams even if they exchange messages with streams that stay. Those messages may be lost.
     #[arg(long)]
     allow_split: bool,
@@ -37,6 +41,9 @@ impl Switchover {
         let site = sites[0].name();
         sites[0].check_remote(from)?;
         let plans = self.plan(&sites, &mut report).await?;
+        let arriving: Vec<&Snapshot> =
+            plans.iter().filter(|plan| plan.takes_over()).map(|plan| plan.here).collect();
+        let clients = self.plan_clients(&plans, &mut report).await?;
         let count_of = |plan: &Plan<'_>| {
             plan.here
                 .count_streams(plan.streams.standbys.keys().chain(&plan.streams.promoted).map(String::as_str))
@@ -49,6 +56,9 @@ impl Switchover {
                 "site {site} has no standbys of {from} in {}",
                 accounts::scope(options.all_accounts)
             );
+            if !report.has(Outcome::Failed) {
+                clients.without_streams(&mut report, options).await?;
+            }
             return report.finish(options);
         }
 
@@ -58,12 +68,13 @@ impl Switchover {
         }
         let question = format!("Move {} from {from} to {site}?", table::count(count as u64, "stream"));
         if options.dry_run {
-            options.confirm(&describe(&plans, &[], from), &question)?;
+            options.confirm(&(describe(&plans, &[], from) + &clients.describe()), &question)?;
             report.append(checked);
             report.streams.extend(rows(&plans, Outcome::Planned, &swapped(site, from)));
             return report.finish(options);
         }
-        options.confirm(&describe(&plans, &checked.notes, from), &question)?;
+        let warnings = [checked.notes.clone(), self.left_behind(&plans)].concat();
+        options.confirm(&(describe(&plans, &warnings, from) + &clients.describe()), &question)?;
         if checked.has_conflict(ConflictKind::LocalConsumer) {
             let question = format!("Let later failovers take the standbys' own consumers away from {site}?");
             progress::confirm(&question, options.yes)?;
@@ -77,10 +88,11 @@ impl Switchover {
             return self.refuse(&plans, report, checked);
         }
         report.append(checked);
-        tokio::select! {
-            () = phases::run(&plans, &mut report, options) => {}
-            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {}", if_fenced(site, from)),
-        }
+        let unfinished = if self.move_clients { format!("{}. ", moves::UNFINISHED) } else { String::new() };
+        let moved = tokio::select! {
+            moved = phases::run(&plans, &clients, &mut report, options) => moved,
+            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {unfinished}{}", if_fenced(site, from)),
+        };
         report.note_divergence(from);
         if report.has(Outcome::Done) {
             for plan @ Plan { here, there, .. } in
@@ -95,9 +107,33 @@ impl Switchover {
             for plan in plans.iter().filter(|_| options.selects_all()) {
                 report.note(plan.here.account(), protect_later_streams(plan).await);
             }
-            report.notes.push(format!("Point the clients at {site}."));
+            if !self.move_clients {
+                moves::readmit(arriving, &mut report, options).await;
+                report.notes.push(format!("Point the clients at {site}."));
+            }
         }
-        report.finish(options)
+        // The report is printed even if the clients could not be moved.
+        let reported = report.finish(options);
+        moved.and(reported)
+    }
+
+    async fn plan_clients<'a>(&'a self, plans: &[Plan<'a>], report: &mut Report) -> Result<Moves<'a>> {
+        let mut sites = Vec::new();
+        for plan in plans.iter().filter(|plan| self.move_clients && plan.takes_over()) {
+            clients::require_level(&plan.there)?;
+            sites.push(plan.here);
+        }
+        report.notes.extend(self.left_behind(plans));
+        Moves::new(sites, &self.options.from).await
+    }
+
+    fn left_behind(&self, plans: &[Plan<'_>]) -> Vec<String> {
+        let warning = |plan: &Plan<'_>| {
+            let sites = (plan.there.name(), plan.here.name());
+            let warning = moves::left_behind(&plan.there, sites, |name| plan.moves(name))?;
+            Some(accounts::note(plan.here.account(), &warning))
+        };
+        plans.iter().filter(|plan| self.move_clients && plan.takes_over()).filter_map(warning).collect()
     }
 
     async fn plan<'a>(&self, sites: &'a [Snapshot], report: &mut Report) -> Result<Vec<Plan<'a>>> {

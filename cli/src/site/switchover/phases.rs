@@ -9,19 +9,34 @@ use levee_protocol::api::call;
 use levee_protocol::api::site::{Rejoined, Replication};
 
 use crate::site::api::is_refusal;
+use crate::site::clients::moves::{Moves, UNFINISHED};
 use crate::site::report::{Outcome, Report, Row};
 use crate::site::switchover::if_fenced;
 use crate::site::switchover::plan::Plan;
 use crate::site::{Options, catch_up};
 
-/// Adds a row for each stream of the plans.
-pub(super) async fn run(plans: &[Plan<'_>], report: &mut Report, options: &Options) {
+/// Adds a row for each stream of the plans. Fails if the clients could not be moved.
+pub(super) async fn run(
+    plans: &[Plan<'_>],
+    clients: &Moves<'_>,
+    report: &mut Report,
+    options: &Options,
+) -> Result<()> {
     let accounts: Vec<Account<'_>> = plans
         .iter()
         .map(|plan| Account { here: plan.here, there: &plan.there, plan: &plan.streams })
         .collect();
     let (mut progress, mut rejoins) = (Progress::new(&accounts), BTreeMap::new());
+    if let Err(error) = clients.begin(true).await {
+        end_move(clients, &progress, report).await?;
+        return Err(error.context("this command has fenced nothing"));
+    }
+    let mut moved = None;
     while let Some(Wave { phase, steps }) = progress.next_wave() {
+        // The streams accept writes now, and the clients need not wait for their standbys.
+        if phase == Phase::Rejoin && moved.is_none() {
+            moved = Some(end_move(clients, &progress, report).await);
+        }
         let take_step = async |(at, step): (usize, Step)| {
             let member = &progress.members()[at];
             (at, take(&plans[member.account], member.name, step).await)
@@ -48,6 +63,19 @@ pub(super) async fn run(plans: &[Plan<'_>], report: &mut Report, options: &Optio
         let rows = rows(plan, member, rejoins.get(&at));
         report.streams.extend(rows.into_iter().map(|row| row.in_account(plan.here.account())));
     }
+    match moved {
+        Some(moved) => moved,
+        None => end_move(clients, &progress, report).await,
+    }
+}
+
+/// Gives the clients the site that has the streams. One that is stuck does not keep them from the others.
+async fn end_move(clients: &Moves<'_>, progress: &Progress<'_>, report: &mut Report) -> Result<()> {
+    if !clients.is_empty() && progress.members().iter().all(Member::is_stuck) {
+        report.notes.push(format!("{UNFINISHED}."));
+        return Ok(());
+    }
+    clients.end(|_| progress.is_irrevocable(), report).await
 }
 
 const fn label(phase: Phase) -> &'static str {

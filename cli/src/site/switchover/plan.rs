@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use futures::TryStreamExt as _;
-use levee_failover::switchover;
+use levee_failover::{LeftOutKind, switchover};
 use levee_protocol::api::site::{ConflictKind, Lag};
 
 use crate::site::api::Snapshot;
@@ -47,6 +47,14 @@ impl<'a> Plan<'a> {
     /// Whether the stream, or its partitions, take over.
     pub(super) fn moves(&self, stream: &str) -> bool {
         self.streams.moves(self.here, stream)
+    }
+
+    /// Whether this site takes over any stream of the account, or has done so already.
+    pub(super) fn takes_over(&self) -> bool {
+        let switchover::Plan { standbys, promoted, left_out, .. } = &self.streams;
+        !standbys.is_empty()
+            || !promoted.is_empty()
+            || left_out.iter().any(|stream| matches!(stream.kind, LeftOutKind::Unchanged))
     }
 
     pub(super) fn pair<'b>(&'b self, name: &'b str) -> Pair<'b> {

@@ -1,0 +1,162 @@
+//! `levee site clients`: shows or sets which site admits an account's clients. [`moves`] does that within a failover.
+
+pub(super) mod moves;
+
+use anyhow::{Result, ensure};
+use futures::StreamExt as _;
+use levee_protocol::api::call;
+use levee_protocol::api::site::clients::{ClientsStatus, Detail, Home, HomeState, MoveRequest};
+use levee_protocol::feature_level::FeatureLevel;
+use serde_json::json;
+
+use crate::connection::Connection;
+use crate::site::accounts::{self, Accounts, InAccount};
+use crate::site::api::Snapshot;
+use crate::site::site_name;
+use crate::{progress, table};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Clients {
+    /// The site that is to send the clients away, and turn new ones away.
+    #[arg(long, value_name = "SITE", value_parser = site_name, requires = "to")]
+    from: Option<String>,
+    /// The site that is to admit them.
+    #[arg(long, value_name = "SITE", value_parser = site_name, requires = "from")]
+    to: Option<String>,
+    /// Let every site admit them again.
+    #[arg(long, conflicts_with_all = ["from", "to"])]
+    anywhere: bool,
+    /// Act on every account that the link lists. Needs a user of the system account.
+    #[arg(long)]
+    all_accounts: bool,
+    /// Show what would be done, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation. Required for a change without a terminal.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Clients {
+    pub(super) async fn run(&self) -> Result<()> {
+        let mut sites = Accounts::connect(&self.connection, self.all_accounts, None).await?.snapshots;
+        let site = sites[0].name().to_owned();
+        if let Some((from, to)) = self.from.as_ref().zip(self.to.as_ref()) {
+            ensure!(
+                (*from == site) != (*to == site),
+                "this is site {site}: name it with either --from or --to"
+            );
+            require_level(&sites[0])?;
+            let other = if *to == site { from } else { to };
+            sites = Accounts::connect(&self.connection, self.all_accounts, Some(other)).await?.snapshots;
+        }
+        let notes = self.change(&sites).await?;
+        let mut statuses = Vec::new();
+        for here in &sites {
+            statuses.extend(InAccount::all(here.account(), [read(here, Detail::Census).await?]));
+        }
+        table::print(&if self.json {
+            serde_json::to_string_pretty(&json!({ "site": site, "accounts": statuses, "notes": notes }))?
+                + "\n"
+        } else {
+            let rows = statuses.into_iter().map(|InAccount { account, item }| {
+                [account, admitted_in(item.home.as_ref()), item.census.connections.to_string()]
+            });
+            let notes: String = notes.iter().map(|note| table::printable(note) + "\n").collect();
+            table::render(["ACCOUNT", "ADMITTED IN", "CONNECTIONS HERE"], rows) + &notes
+        });
+        Ok(())
+    }
+
+    /// Makes the change that the flags ask for, if any, and returns notes on it.
+    async fn change(&self, sites: &[Snapshot]) -> Result<Vec<String>> {
+        let (mut requests, mut plan) = (Vec::new(), Vec::new());
+        for here in sites {
+            let mut say = |text: String| plan.push(accounts::note(here.account(), &text));
+            if let Some((from, to)) = self.from.as_ref().zip(self.to.as_ref()) {
+                say(format!("{from} will send the clients away, and only {to} will admit them."));
+                moves::left_behind(here, (from, to), |_| false).into_iter().for_each(say);
+                requests.push((here, request(HomeState::Moved, (from, to), true)));
+            } else if self.anywhere
+                && let Some(home) = read(here, Detail::Home).await?.home
+            {
+                say("Every site will admit the clients.".to_owned());
+                let other = home.sites().find(|site| *site != here.name()).unwrap_or_default();
+                requests.push((here, request(HomeState::Anywhere, (other, here.name()), true)));
+            }
+        }
+        if self.dry_run {
+            plan.push("This was a dry run: nothing was changed.".to_owned());
+        }
+        if self.dry_run || requests.is_empty() {
+            return Ok(plan);
+        }
+        plan.iter().for_each(|line| eprintln!("{}", table::printable(line)));
+        progress::confirm("Continue?", self.yes)?;
+        let unconfirmed = send(requests).await?.into_iter();
+        Ok(unconfirmed.map(|why| format!("{why}. That site follows as soon as it can.")).collect())
+    }
+}
+
+fn admitted_in(home: Option<&Home>) -> String {
+    match home.map(|home| (home.state, &home.site)) {
+        Some((HomeState::Moved, site)) => site.clone(),
+        Some((HomeState::Moving, site)) => {
+            format!("no site, until the failover to {site} is finished or canceled")
+        }
+        Some((HomeState::Anywhere, _)) | None => "every site".to_owned(),
+    }
+}
+
+/// What `levee site status` says about the clients.
+pub(super) async fn status_notes(here: &Snapshot) -> Vec<String> {
+    let ClientsStatus { home, census } = read(here, Detail::Census).await.unwrap_or_default();
+    let home = home.filter(|home| home.state != HomeState::Anywhere);
+    let home = home.map(|home| format!("Clients are admitted in {}.", admitted_in(Some(&home))));
+    let misdirected = census.misdirected.iter().map(|(stream, count)| {
+        let clients = table::count(*count, "client");
+        format!("{stream} is fenced or a standby, and still gets writes from {clients}; see `levee site clients --help`.")
+    });
+    home.into_iter().chain(misdirected).map(|note| accounts::note(here.account(), &note)).collect()
+}
+
+pub(super) fn require_level(site: &Snapshot) -> Result<()> {
+    ensure!(
+        site.status.feature_level >= Some(FeatureLevel::V6),
+        "moving clients needs feature level 6: upgrade site {}, and run `levee upgrade finalize` there",
+        site.name()
+    );
+    Ok(())
+}
+
+async fn read(site: &Snapshot, detail: Detail) -> Result<ClientsStatus> {
+    if require_level(site).is_err() {
+        return Ok(ClientsStatus::default());
+    }
+    site.api.call(call::site_clients(detail)).await
+}
+
+fn request(clients: HomeState, (from, to): (&str, &str), confirm: bool) -> MoveRequest {
+    MoveRequest { clients, from: from.to_owned(), to: to.to_owned(), confirm }
+}
+
+/// Sends all requests, even if one fails. Returns why the other site has not confirmed some.
+async fn send(requests: Vec<(&Snapshot, MoveRequest)>) -> Result<Vec<String>> {
+    let send = async |(here, request): (&Snapshot, MoveRequest)| {
+        let in_account = |text: &str| accounts::note(here.account(), text);
+        match here.api.call(call::site_move_clients(&request)).await {
+            Ok(moved) => Ok(moved
+                .unconfirmed
+                .map(|why| in_account(&format!("The other site has not confirmed: {why}")))),
+            Err(error) => Err(error.context(in_account("move the clients"))),
+        }
+    };
+    let results: Vec<Result<Option<String>>> =
+        futures::stream::iter(requests).map(send).buffered(super::CONCURRENCY).collect().await;
+    results.into_iter().filter_map(Result::transpose).collect()
+}
