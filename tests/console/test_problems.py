@@ -582,6 +582,8 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await of_west.sees(stream_unprotected="S: has no standby in site east")
     await run(east)
     await of_east.sees(stream_fenced="stream S: is fenced")
+    await fill(east, "s", 1, size=1)
+    await of_east.sees(clients_misdirected="1 client still writes")
 
     await east.levee("site", "rejoin", "--from", "west", "--all", "--yes", "--no-context")
     await of_west.sees_end("link_down", "stream_unprotected")
@@ -592,7 +594,7 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await east.api.create_stream("S", "s")
     await of_east.sees(two_origins="both sites accept writes")
     await east.levee("site", "rejoin", "--from", "west", "--stream", "S", "--yes", "--no-context")
-    await of_east.sees_end("two_origins")
+    await of_east.sees_end("two_origins", "clients_misdirected")
 
 
 async def a_full_account_dead_letters_and_a_hook(scraped):
