@@ -587,6 +587,16 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeStreamUnprotected", job="levee", site="west"}', value: 1}
 
+  - name: clients that write in the wrong site
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="clients_misdirected", account="A", stream="S"}', values: 1x3}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LeveeClientsMisdirected", job="levee", account="A", stream="S"}', value: 1}
+
   - name: a stream with two origins
     interval: 1m
     input_series:

@@ -474,6 +474,14 @@ groups:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} refuse writes, because site {{ $labels.site }} has taken over."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamfenced
 
+      - alert: LeveeClientsMisdirected
+        expr: max by (job, account, stream) (levee_problem{kind="clients_misdirected"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of account {{ $labels.account }} use cluster {{ $labels.job }}, which does not take their writes."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclientsmisdirected
+
       - alert: LeveeTwoOrigins
         expr: max by (job, account, stream, site) (levee_problem{kind="two_origins"})
         for: 1m
