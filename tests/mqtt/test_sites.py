@@ -163,7 +163,8 @@ def test_a_session_with_thousands_of_filters_continues_in_the_other_site(two_sit
     assert (resumed.session_present, resumed.payloads(2)) == (True, wanted)
 
 
-def test_a_sequence_that_a_promotion_gives_to_another_message_is_delivered(two_sites):
+@pytest.mark.parametrize("leave_gap", [False, True])
+def test_the_message_after_one_that_a_promotion_has_lost_is_delivered(two_sites, leave_gap):
     east, west = two_sites
     meter = Raw.connected(east.mqtt, "meter", **PERSISTENT)
     meter.subscribe("charge", 2)
@@ -181,7 +182,8 @@ def test_a_sequence_that_a_promotion_gives_to_another_message_is_delivered(two_s
     until(lambda: api(west, "LEVEE.SITE.INFO.$MQTT_sessions").get("last_seq", 0) >= saved)
     east.kill()
     for stream in STREAMS:
-        assert "error" not in api(west, f"LEVEE.SITE.PROMOTE.{stream}", {"from": "east"})
+        request = {"from": "east", "leave_gap": leave_gap}
+        assert "error" not in api(west, f"LEVEE.SITE.PROMOTE.{stream}", request)
 
     publish(west, "charge", b"new", qos=2)
 

@@ -35,6 +35,14 @@ class Copy:
     error: str
 
 
+def sequences(state):
+    """Those of a stream's messages. Nothing lists the gap of a promotion, so with one, its bounds and removals."""
+    span, deleted = range(max(state["first_seq"], 1), state["last_seq"] + 1), state.get("deleted", [])
+    if len(span) > state["messages"] + len(deleted):
+        return [span, deleted]
+    return [seq for seq in span if seq not in deleted]
+
+
 def held(streams, name):
     """The messages of one of a site's streams, which may be missing."""
     return set(streams[name].messages) if name in streams else set()
@@ -162,12 +170,11 @@ class Application:
         messages = Counter(state.get("subjects"))
         if count := messages.pop(HOT_KEY, 0):
             messages[await self.hot_value(site, name)] = count
-        span = range(max(state["first_seq"], 1), state["last_seq"] + 1)
         lags = replication.get("origins") or []
         return Copy(
             role=replication["role"],
             messages=messages,
-            sequences=[seq for seq in span if seq not in state.get("deleted", [])],
+            sequences=sequences(state),
             subjects=replication.get("origin_config", {}).get("subjects") or [],
             error="".join(lag.get("error", "") for lag in lags),
         )

@@ -227,7 +227,9 @@ impl Model {
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),
             StreamCommand::Return { .. } => Err("a return that no operator requested".to_owned()),
-            StreamCommand::Site { .. } | StreamCommand::RenewLease { .. } => {
+            StreamCommand::Site { .. }
+            | StreamCommand::RequestGap { .. }
+            | StreamCommand::RenewLease { .. } => {
                 Err("a site command in a stream without a standby".to_owned())
             }
             StreamCommand::Compact { .. } => Err("a compaction of a stream that is not compacted".to_owned()),

@@ -8,6 +8,7 @@ mod commands;
 mod compression;
 mod dev;
 mod faults;
+mod gaps;
 mod histories;
 mod links;
 mod mirrors;

@@ -236,7 +236,7 @@ async fn a_rejoin_after_diverging_overwrites_ends_equal_and_keeps_the_lost_write
 
     // East's overwrites remove common messages that west still has, so the rejoin must fetch those again.
     sites.proxy().cut();
-    new.promote("east").await?;
+    let end = new.promote("east").await?["replication"]["last_seq"].as_u64().unwrap_or(0);
     let west_bucket = jetstream::new(west.clone()).get_key_value("B").await?;
     for key in ["east", "both", "only-east"] {
         east_bucket.put(key, "from east".into()).await?;
@@ -259,12 +259,12 @@ async fn a_rejoin_after_diverging_overwrites_ends_equal_and_keeps_the_lost_write
     old.replication_until("it is a standby", |state| state["role"] == "standby" && state["seeding"] == false)
         .await?;
 
-    assert_eq!(old.equals(&new).await?, [1, 2, 5, 6, 7]);
+    assert_eq!(old.equals(&new).await?, [1, 2, 5, end + 1, end + 2]);
     let name = rejoined["diverged_stream"].as_str().unwrap_or_default();
     assert!(name.starts_with("KV_B_DIVERGED_"), "{rejoined}");
     assert_eq!(Stream::named(&east, name).holds(4).await?, lost);
     west_bucket.put("untouched", "later".into()).await?;
-    assert_eq!(old.equals(&new).await?, [2, 5, 6, 7, 8]);
+    assert_eq!(old.equals(&new).await?, [2, 5, end + 1, end + 2, end + 3]);
     let again = api(&east, "LEVEE.SITE.REJOIN.KV_B", &json!({ "from": "west" })).await?;
     assert_eq!(again["changed"], false, "{again}");
     Ok(())

@@ -14,6 +14,7 @@ use levee_failover::promote::{Included, follows};
 use levee_failover::topology::Rank;
 use levee_protocol::api::call;
 use levee_protocol::api::site::{ConflictKind, PromoteRequest, Promoted, Replication, Role, SetAside};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::waves;
 
 use crate::site::api::Snapshot;
@@ -38,6 +39,9 @@ pub(crate) struct Promote {
     /// With --all, also promote standbys that are still rejoining, and have only a part of their messages.
     #[arg(long)]
     include_seeding: bool,
+    /// Skip the sequences that the other site may have used, so that running clients miss no new message. Buckets always do.
+    #[arg(long)]
+    leave_gap: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -68,6 +72,12 @@ impl Promote {
         if !sites.iter().flat_map(|here| here.streams.values()).any(|stream| follows(stream, from)) {
             sites[0].check_remote(from)?;
         }
+        let leaves_gap = self.leave_gap || self.move_clients;
+        // An earlier release would ignore the request, and promote.
+        ensure!(
+            !leaves_gap || sites[0].status.feature_level >= Some(FeatureLevel::V6),
+            "--leave-gap and --move-clients need feature level 6; upgrade this site, and run `levee upgrade finalize`"
+        );
         let include_deleted = self.include_deleted || self.ask_about_deleted(&sites)?;
         let plans = futures::stream::iter(&sites).map(|here| self.plan(here, include_deleted));
         let plans: Vec<Plan<'_>> = plans.buffered(accounts::CONCURRENCY).collect().await;
@@ -114,7 +124,7 @@ impl Promote {
         let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
-                let outcome = promote(&standby, options).await;
+                let outcome = promote(&standby, options, leaves_gap).await;
                 (standby, outcome)
             });
             for (Standby { here, state, loss, .. }, (row, result)) in results.await {
@@ -298,13 +308,14 @@ fn describe(plans: &[Plan<'_>], from: &str) -> String {
     text
 }
 
-async fn promote(standby: &Standby<'_>, options: &Options) -> (Row, Option<Promoted>) {
+async fn promote(standby: &Standby<'_>, options: &Options, leaves_gap: bool) -> (Row, Option<Promoted>) {
     let (here, name) = (standby.here, &standby.state.stream);
     let (mut row, promoted) = if options.dry_run {
         (Row::new(name, Outcome::Planned, "would accept writes").with_state(standby.state), None)
     } else {
         let request = PromoteRequest { from: options.from.clone(), planned: false };
-        match here.api.call(call::site_promote(name, &request)).await {
+        let promotion = if leaves_gap { call::site_promote_with_gap } else { call::site_promote };
+        match here.api.call(promotion(name, &request)).await {
             Ok(promoted) => {
                 let was_zero_loss = standby.loss == AcknowledgedLoss::NoneInZeroLossMode;
                 let mode = if promoted.left_zero_loss_mode || was_zero_loss {

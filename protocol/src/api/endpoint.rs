@@ -220,7 +220,7 @@ endpoints! {
     /// Stop writes at an origin.
     SiteFence "LEVEE.SITE.FENCE" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Let a fenced origin accept writes again.
-    SiteReclaim "LEVEE.SITE.RECLAIM" Stream Stream Empty Anyone "levee_site_info_response" "";
+    SiteReclaim "LEVEE.SITE.RECLAIM" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Tell a standby which server leads its origin.
     SiteLeader "LEVEE.SITE.LEADER" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Make a standby the origin.

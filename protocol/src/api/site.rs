@@ -19,6 +19,8 @@
 //! Servers send `REFRESH.<stream>` to make a standby follow its origin's configuration, `RECLAIM.<stream>` to promote a fenced
 //! stream, and `LEADER.<stream>` with a [`LeaderNotice`].
 //!
+//! From feature level 6 on, `PROMOTE` also takes `"leave_gap": true`, and then reuses no sequence that the origin may have assigned.
+//!
 //! From feature level 4 on, `FENCE`, `PROMOTE` and `REJOIN` of a partition act on its whole stream, and the last two also take that
 //! stream's name. Only a standby of [`IMPORT_SITE`] is promoted singly.
 //!

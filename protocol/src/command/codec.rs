@@ -54,6 +54,7 @@ mod number {
     pub(super) const COPY_CONSUMER: u8 = 90;
     pub(super) const ADVANCE_CONSUMER: u8 = 91;
     pub(super) const END_TRANSACTION: u8 = 92;
+    pub(super) const REQUEST_GAP: u8 = 104;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -112,6 +113,7 @@ impl StreamCommand {
                 let bounds = ranges.iter().flat_map(|(first, last)| [first.0, last.0]).collect();
                 framed(number::SKIP_LOST, &SkipLostBody { now: now.0, bounds })
             }
+            Self::RequestGap { now } => framed(number::REQUEST_GAP, &TickBody { now: now.0 }),
             Self::Tick { now } => framed(number::TICK, &TickBody { now: now.0 }),
             Self::CreateConsumer { now, name, config, action, default_max } => framed(
                 number::CREATE_CONSUMER,
@@ -223,6 +225,9 @@ impl StreamCommand {
                 let SkipLostBody { now, bounds } = message(body)?;
                 let ranges = bounds.chunks_exact(2).map(|range| (Seq(range[0]), Seq(range[1]))).collect();
                 Ok(Self::SkipLost { now: Timestamp(now), ranges })
+            }
+            number::REQUEST_GAP => {
+                message(body).map(|TickBody { now }| Self::RequestGap { now: Timestamp(now) })
             }
             number::TICK => {
                 let TickBody { now } = message(body)?;

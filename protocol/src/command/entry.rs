@@ -218,6 +218,11 @@ pub enum StreamCommand {
         /// The standby, and its last contact.
         registration: Registration,
     },
+    /// The promotion of this standby or fenced stream is to leave a gap, if it may lose messages. Feature level 6.
+    RequestGap {
+        /// The leader's time.
+        now: Timestamp,
+    },
 }
 
 impl StreamCommand {
@@ -249,6 +254,7 @@ impl StreamCommand {
             | Self::UnconfirmedCopies { now, .. }
             | Self::Return { now, .. }
             | Self::RenewLease { now, .. }
+            | Self::RequestGap { now }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }

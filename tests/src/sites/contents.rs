@@ -43,9 +43,20 @@ impl Message {
 /// When a message can not be read, or their number differs from the one in stream info.
 pub async fn contents(client: &Client, stream: &str) -> Result<Vec<Message>> {
     let [first, last, count] = state(client, stream).await?;
-    let reads = futures::stream::iter(first.max(1)..=last).map(|seq| read(client, stream, seq));
-    let found: Vec<Option<Message>> = reads.buffered(128).try_collect().await?;
-    let messages: Vec<Message> = found.into_iter().flatten().collect();
+    let (mut messages, mut from) = (Vec::new(), first.max(1));
+    while from <= last {
+        let through = last.min(from + 255);
+        let reads =
+            futures::stream::iter(from..=through).map(|seq| read(client, stream, json!({ "seq": seq })));
+        let found: Vec<Option<Message>> = reads.buffered(128).try_collect().await?;
+        from = through + 1;
+        if found.iter().all(Option::is_none) {
+            // The gap of a promotion is too wide to walk.
+            let next = read(client, stream, json!({ "seq": from, "next_by_subj": ">" })).await?;
+            from = next.map_or(last + 1, |message| message.seq);
+        }
+        messages.extend(found.into_iter().flatten());
+    }
     ensure!(messages.len() as u64 == count, "{stream} counts {count} messages and has {}", messages.len());
     Ok(messages)
 }
@@ -75,15 +86,16 @@ async fn state(client: &Client, stream: &str) -> Result<[u64; 3]> {
     Ok([number("first_seq")?, number("last_seq")?, number("messages")?])
 }
 
-async fn read(client: &Client, stream: &str, seq: u64) -> Result<Option<Message>> {
-    let response = api(client, &format!("STREAM.MSG.GET.{stream}"), &json!({ "seq": seq })).await?;
+async fn read(client: &Client, stream: &str, request: Value) -> Result<Option<Message>> {
+    let response = api(client, &format!("STREAM.MSG.GET.{stream}"), &request).await?;
     if response["error"]["err_code"] == NO_MESSAGE_FOUND {
         return Ok(None);
     }
-    let message = response.get("message").with_context(|| format!("read {seq} of {stream}: {response}"))?;
+    let message =
+        response.get("message").with_context(|| format!("read {request} of {stream}: {response}"))?;
     let text = |name: &str| message[name].as_str().unwrap_or_default();
     Ok(Some(Message {
-        seq,
+        seq: message["seq"].as_u64().context("no sequence")?,
         time: text("time").to_owned(),
         subject: text("subject").to_owned(),
         headers: String::from_utf8(STANDARD.decode(text("hdrs"))?)?,

@@ -237,6 +237,15 @@ pub fn site_promote(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
     typed(Endpoint::SitePromote, &[stream], json(request))
 }
 
+/// Like [`site_promote`], and skips the sequences that the former origin may have used. Feature level 6.
+#[doc(hidden)]
+#[must_use]
+pub fn site_promote_with_gap(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
+    let mut body = serde_json::json!(request);
+    body["leave_gap"] = true.into();
+    typed(Endpoint::SitePromote, &[stream], json(&body))
+}
+
 /// Makes a former origin a standby.
 #[must_use]
 pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {

@@ -454,6 +454,14 @@ fn a_renewal_has_the_bytes_of_an_added_standby_with_one_more_field() {
 }
 
 #[test]
+fn a_request_for_a_gap_is_unknown_to_the_released_enum() {
+    let command = StreamCommand::RequestGap { now: Timestamp(1) };
+
+    pinned(&command, "68090100000000000000");
+    assert_eq!(Released::from_entry(command), None);
+}
+
+#[test]
 fn a_return_has_the_bytes_of_a_delivery_with_attempt_0() {
     let name = ConsumerName::parse("c").unwrap();
     let command = StreamCommand::Return { now: Timestamp(1), name, incarnation: 5, seq: Seq(7) };

@@ -44,7 +44,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     info.config = info.config.shown();
 
     if request.deleted_details {
-        info.state.deleted = led.replica.read(|machine, _| one_by_one(machine.deleted()));
+        info.state.deleted = led.replica.read(|machine, _| one_by_one(machine.deleted_outside_gaps()));
     }
     let Page { total, limit, subjects } = page;
     info.state.subjects = subjects;

@@ -2,6 +2,7 @@
 
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::feed::gap;
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
 use serde::{Deserialize, Serialize};
@@ -52,7 +53,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         ));
     }
     // A restore that the other site has missed may have brought back what that site has removed, at any sequence.
-    if own.is_restored_since(theirs) && origin.messages < origin.last_seq {
+    if own.is_restored_since(theirs) && origin.messages < gap::used(Some(theirs), origin.last_seq) {
         return Ok((Rejoin::Rebuild, 0));
     }
     let common_seq = verdict.resume_after(local.last_seq);

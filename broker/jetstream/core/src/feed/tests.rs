@@ -15,6 +15,7 @@ use crate::meta::recovery::REVISION_GAP;
 use crate::stream::{PublishReply, Reply};
 use crate::testing::Bench;
 
+mod gaps;
 mod leases;
 mod promotion;
 

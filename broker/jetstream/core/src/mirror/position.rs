@@ -2,12 +2,12 @@
 //! (broker/design/mirrors.md).
 //!
 //! The origin then gives the sequences that it lacks to new messages. A source that has copied the old ones goes back to the
-//! fork. A mirror cannot go back, and stops. To the reader's log, each history is another incarnation of the origin, which
-//! shares the messages up to the fork.
+//! fork. A mirror cannot go back, and stops unless the origin has skipped those sequences. To the reader's log, each history is
+//! another incarnation of the origin, which shares the messages up to the fork.
 
 use levee_protocol::api::ApiError;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Lineage, Promotion};
+use levee_protocol::feed::{Lineage, Promotion, gap};
 use levee_protocol::history::{History, Position, Verdict};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::Timestamp;
@@ -125,7 +125,8 @@ impl OriginLineage {
             && self.history_of(&has).is_some_and(|history| has_lost(&history, mirror.last_time(), lineage));
         let shared = self.valid_seq(&has).min(has.seq.saturating_sub(u64::from(is_replaced)));
         let is_placed = has.ancestry != Ancestry::Unknown || has_last;
-        if !is_placed || shared == has.seq || has.seq < start_seq {
+        let skipped = gap::skipped(lineage, self.last_seq, (shared, has.seq));
+        if !is_placed || shared + skipped == has.seq || has.seq < start_seq {
             return Ok(());
         }
         Err(mirror_is_ahead("was restored, recovered or promoted", shared, has.seq))

@@ -1,6 +1,7 @@
 //! The fetch state of an origin's reader: the next request, the retry backoff and the status.
 
 use levee_protocol::api::{ApiError, StreamSource};
+use levee_protocol::feed::gap;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -125,9 +126,10 @@ impl Puller {
         } else if answer.through >= answer.last_seq {
             self.lag = 0;
         } else {
-            // Between two counts, each new sequence is a message, unless a filter may exclude it.
+            // Between two counts, each new sequence is a message, unless a filter may exclude it or a promotion has skipped it.
             let stored =
                 if self.filters.is_empty() { answer.last_seq.saturating_sub(self.origin_seq) } else { 0 };
+            let stored = if stored < gap::WIDTH_MIN { stored } else { 0 };
             let left = self.lag.saturating_add(stored).saturating_sub(answer.seqs.len() as u64);
             self.lag = left.clamp(1, answer.last_seq - answer.through);
         }

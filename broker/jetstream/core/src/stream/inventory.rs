@@ -18,8 +18,16 @@ impl StreamMachine {
         let last_seq = self.messages.last;
         if ends.is_empty() {
             let before = self.messages.first.saturating_sub(1).min(last_seq);
-            let width = (last_seq - before).div_ceil(RANGES_MAX as u64);
-            ends.extend((1..=RANGES_MAX as u64).map(|index| last_seq.min(before + index * width)));
+            let width = (last_seq - before - self.wide_gap_seqs()).div_ceil(RANGES_MAX as u64);
+            let beyond_gaps = |seq| {
+                self.wide_gaps().fold(
+                    seq,
+                    |seq: u64, (first, last)| if seq + 1 >= first { seq + last - first + 1 } else { seq },
+                )
+            };
+            ends.extend(
+                (1..=RANGES_MAX as u64).map(|index| last_seq.min(beyond_gaps(before + index * width))),
+            );
             ends.dedup();
         }
         Inventory {

@@ -270,6 +270,7 @@ impl StreamMachine {
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
             StreamCommand::Site { command, .. } => self.apply_site(log_index, command, view),
+            StreamCommand::RequestGap { .. } => Ok(self.request_gap()),
             StreamCommand::RenewLease { registration, .. } => Ok(self.add_standby(&registration.standby)),
             StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }

@@ -70,7 +70,8 @@ impl StreamMachine {
             num_deleted: if messages.count == 0 {
                 0
             } else {
-                messages.last + 1 - messages.first - messages.count
+                // Some clients have only 32 bits for it.
+                messages.last + 1 - messages.first - messages.count - self.wide_gap_seqs()
             },
             consumer_count: self.consumers.count_listed() as u64,
             ..StreamState::default()

@@ -77,6 +77,7 @@ impl StreamMachine {
             | StreamCommand::DeleteConsumer { .. }
             | StreamCommand::Progress(_)
             | StreamCommand::Return { .. }
+            | StreamCommand::RequestGap { .. }
             | StreamCommand::RenewLease { .. }
             | StreamCommand::PauseConsumer { .. }
             | StreamCommand::ResetConsumer { .. }
@@ -381,7 +382,7 @@ mod tests {
         bench.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(1 << 40) });
         bench.checkpoint();
         let state = bench.machine.state();
-        assert_eq!((state.first_seq, state.num_deleted), (Seq(1 << 50), (1 << 60) - (1 << 50)));
+        assert_eq!((state.first_seq, state.last_seq, state.num_deleted), (Seq(1 << 50), Seq(1 << 60), 0));
         assert!(rows(&bench) < 4, "{} rows", rows(&bench));
         assert_eq!(bench.loaded().all_rows(), bench.machine.all_rows());
     }

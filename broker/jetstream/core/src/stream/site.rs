@@ -23,6 +23,7 @@
 //! | `cut` | the removals that a standby defers until it has the messages that caused them |
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
+//! | `gap` | the sequences that a promotion skips |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `terms` | which leader assigned which sequences |
 //! | `leases` | when an origin stored the messages since its last contact with a standby |
@@ -40,6 +41,7 @@ mod consumers;
 mod cut;
 mod erasures;
 mod follow;
+mod gap;
 mod invariants;
 pub(crate) mod journal;
 mod late;
@@ -113,6 +115,8 @@ struct SiteState {
     /// The Raft term of the last of them, if this group began it.
     raft_term: Option<u64>,
     leases: Vec<Lease>,
+    /// Of a frozen stream: its promotion is to leave a gap.
+    wants_gap: bool,
 }
 
 impl Site {
@@ -177,7 +181,7 @@ impl StreamMachine {
         self.recorded_lineage().map_or(1, Lineage::promoted_epoch)
     }
 
-    /// Whether a promotion has lost the message that was stored at `stored_at`, and another one has its sequence now. Reads a
+    /// Whether a promotion has lost the message that was stored at `stored_at`, and has skipped or reused its sequence. Reads a
     /// message only if that is possible. A time before the stream's creation is from a client that makes up its ack subjects.
     #[must_use]
     pub fn has_replaced(&self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
@@ -185,7 +189,8 @@ impl StreamMachine {
         let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0;
         stored_at.0 >= self.born()
             && self.recorded_lineage().is_some_and(|lineage| lineage.promotions.iter().any(may_have_lost))
-            && matches!(view.record(seq), Ok(Some(record)) if record.timestamp != stored_at)
+            && (self.has_skipped(seq)
+                || matches!(view.record(seq), Ok(Some(record)) if record.timestamp != stored_at))
     }
 
     /// The recorded lineage, which a stream has only if it took part in a failover or followed an origin.

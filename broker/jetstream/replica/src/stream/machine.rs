@@ -247,6 +247,7 @@ const fn is_routine(command: &StreamCommand) -> bool {
         | StreamCommand::Progress(_)
         | StreamCommand::Return { .. }
         | StreamCommand::Tick { .. }
+        | StreamCommand::RequestGap { .. }
         | StreamCommand::RenewLease { .. } => true,
         StreamCommand::Configure { .. }
         | StreamCommand::Purge { .. }

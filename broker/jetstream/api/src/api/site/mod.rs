@@ -4,6 +4,7 @@ mod accounts;
 mod check;
 mod clients;
 pub(super) mod declarations;
+mod gap;
 mod info_query;
 mod inventory;
 mod leases;

@@ -10,7 +10,7 @@ use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, partitions, replication};
+use crate::api::site::{assignment, body, change_role, gap, partitions, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: PromoteRequest = body(cx)?;
@@ -31,6 +31,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         Role::Origin | Role::Mirror => {}
         Role::Fenced => {
+            gap::prepare(cx, name).await?;
             cx.jetstream
                 .local_api
                 .request::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
@@ -69,6 +70,7 @@ async fn promote_standby(
         copier::copy_now(&cx.jetstream.resources, cx.account, &request.from, cx.request.stream).await?;
     }
     let (config, leaves_zero_loss_mode) = taking_over(&current.config, origin, request);
+    gap::prepare(cx, cx.request.stream).await?;
     change_role(cx, current, config, RoleChange::InPlace { keeps_seed: false }).await?;
     Ok(leaves_zero_loss_mode)
 }

@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::info_query::InfoQuery;
 use crate::api::site::rejoin::WitnessRequest;
-use crate::api::site::{body, inventory, require_link};
+use crate::api::site::{body, gap, inventory, require_link};
 use crate::api::spanning;
 
 pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
@@ -56,6 +56,10 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
 
 pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
+    if gap::is_requested(cx)? {
+        gap::record(cx, &led.replica).await?;
+        return respond(cx, &led, &InfoRequest::default());
+    }
     if led.replica.assignment().shares_role() {
         return Err(ApiError::replication_refused(
             "all partitions of a stream have the same role; promote the stream",

@@ -121,6 +121,7 @@ impl StreamMachine {
             inherited: _,
             raft_term: _,
             leases: _,
+            wants_gap: _,
             late: _,
         } = state;
         Carried { window, producers, sources, last_msg_id }

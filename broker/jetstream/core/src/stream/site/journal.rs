@@ -172,6 +172,7 @@ impl StreamMachine {
             | StreamCommand::Publish(_)
             | StreamCommand::Restore(_)
             | StreamCommand::Return { .. }
+            | StreamCommand::RequestGap { .. }
             | StreamCommand::RenewLease { .. } => {}
         }
     }

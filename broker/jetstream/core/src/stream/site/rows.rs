@@ -57,6 +57,9 @@ struct SiteRow {
     terms: Terms,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     standby_leases: Vec<Lease>,
+    // Feature level 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    wants_gap: bool,
 }
 
 impl Site {
@@ -112,6 +115,7 @@ impl Site {
             terms: state.terms,
             raft_term: state.raft_term,
             standby_leases: state.leases,
+            wants_gap: state.wants_gap,
             ..of_role
         };
         let json = || serde_json::to_vec(&row).expect("the state is plain JSON");
@@ -134,6 +138,7 @@ impl Site {
             terms: row.terms,
             raft_term: row.raft_term,
             leases: row.standby_leases,
+            wants_gap: row.wants_gap,
         };
         self.role = match row.fenced_by {
             Some(fence) => RoleState::Fenced(fence),

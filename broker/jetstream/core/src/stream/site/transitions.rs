@@ -108,6 +108,7 @@ impl StreamMachine {
         // A later epoch means that the other site has taken over, and may have acknowledged writes.
         let own = self.lineage().epoch();
         let succession = if epoch > own { Succession::Lossy } else { Succession::Lossless };
+        self.decide_gap(succession == Succession::Lossy);
         self.append_epoch(epoch.max(own).saturating_add(1), self.messages.last, succession);
         self.site.edit().unfenced = Some(RemoteStream { site, stream });
         self.reconfigure(log_index, view)
@@ -198,6 +199,10 @@ impl StreamMachine {
         }
         let start = self.log_start();
         self.messages.log_start.truncate_below(start.0);
+        // Zero-loss mode is no exception, because consumers get a message before the standby has it.
+        let is_drained = self.site.standby().is_some_and(|own| own.drained_seq == Some(self.messages.last));
+        let has_origin = standby.standby_of() != Some(IMPORT_SITE) && self.followed_lineage().is_some();
+        self.decide_gap(has_origin && !is_drained);
         if let Some(lineage) = self.followed_lineage() {
             let site = standby.standby_of().filter(|site| *site != IMPORT_SITE);
             let origin = site.zip(standby.mirror.as_ref());
@@ -281,6 +286,7 @@ impl StreamMachine {
             return;
         }
         self.settle_transactions();
+        self.leave_gap(outcome);
         let readers = self.consumers.iter().filter(|(_, ledger)| delivers_to_reader(ledger.config()));
         let names: Vec<ConsumerName> = readers.map(|(name, _)| name.clone()).collect();
         for name in names {

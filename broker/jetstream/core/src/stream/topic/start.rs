@@ -89,7 +89,7 @@ impl StreamMachine {
                     && config.max_msgs_per_subject <= 0
                     && !(config.is_compacted() || config.allow_rollup_hdrs || config.allow_msg_ttl)
             });
-        Seq(if follows_first { self.messages.first } else { self.messages.log_start.exact }.max(1))
+        Seq(if follows_first { self.first_with_gaps() } else { self.messages.log_start.exact }.max(1))
     }
 
     /// At a retention limit, [`log_start`](Self::log_start) moves with every message. A reader that was given it would be out

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use levee_meta::remote_request::request_at;
 use levee_meta::resources::copier;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, PromoteRequest, Promoted, Replication, Role};
@@ -16,7 +16,7 @@ use super::{Whole, change_roles, index, state, surplus};
 use crate::api::backup::check_none_restoring;
 use crate::api::context::Context;
 use crate::api::site::promote::{never_reached, not_drained, other_origin, taking_over};
-use crate::api::site::replication;
+use crate::api::site::{gap, replication};
 
 /// A partition without a leader, or a site that has just died, must not hold up the promotion.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,6 +91,9 @@ async fn promote(
         copier::copy_now(&cx.jetstream.resources, cx.account, &request.from, &whole.config.name).await?;
     }
     let count = config.partition_count();
+    let requests: Vec<_> =
+        partitions.iter().map(|one| gap::prepare(cx, &one.assignment.config.name)).collect();
+    try_join_all(requests).await?;
     change_roles(cx, config, whole.steps(partitions.iter().map(|one| one.step(count)))).await?;
     tracing::info!(
         "stream '{}' took over from site {} with {count} partitions",
