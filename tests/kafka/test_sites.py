@@ -95,6 +95,30 @@ def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_site
     until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
 
 
+def test_groups_fetches_and_backups_cross_the_gap_of_a_promotion(two_sites, backup):
+    east, west = two_sites
+    active, standby = Kafka([east]), Kafka([west])
+    active.create("orders", 2)
+    sent = active.produce("orders", pairs(10))
+    first = active.consume("billing", "orders", 4)
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west, east.names())
+    east.kill()
+
+    site(west, "promote", *FROM_EAST, "--leave-gap")
+
+    assert rows(standby.read("orders")) == rows(sent)
+    backup(west, "create")
+    new = standby.produce("orders", pairs(10, 100))
+    assert {one.partition() for one in new if one.offset() > 1 << 32} == {0, 1}
+    assert rows(standby.read("orders", offset=50)) == rows(new)
+    until(lambda: west.samples("levee_kafka_group_lag", group="billing") == [16])
+    assert rows(first + standby.consume("billing", "orders", 16)) == rows(sent + new)
+    backup(west, "create")
+    backup(west, "restore", "--stream", "orders", "--overwrite")
+    assert rows(standby.read("orders")) == rows(sent + new)
+
+
 @pytest.mark.slow
 def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, backup):
     east, west = two_sites

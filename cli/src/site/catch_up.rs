@@ -6,6 +6,7 @@ use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
 use levee_failover::copies::has_reached;
 use levee_protocol::api::site::{OriginLoss, Replication, Role};
+use levee_protocol::feed::gap;
 use tokio::time::Instant;
 
 use crate::site::api::{Api, Snapshot};
@@ -27,13 +28,14 @@ pub(super) async fn wait_for_all(
     let origin_of = |row: &Row| {
         origins.streams.get(&row.stream).filter(|_| !matches!(row.result, Outcome::Failed | Outcome::Skipped))
     };
-    let total = rows.iter().filter_map(origin_of).fold(0, |sum, origin| origin.last_seq.saturating_add(sum));
+    let used = |copy: &Replication| gap::used(copy.lineage.as_ref(), copy.last_seq);
+    let total = rows.iter().filter_map(origin_of).fold(0, |sum, origin| used(origin).saturating_add(sum));
     let progress = options.progress("Catching up", "messages", total);
     let wait = async |row: Row| {
         let Some(origin) = origin_of(&row) else { return row };
         let mut counted = 0;
         let reached = poll(api, &row.stream, |state| {
-            let seq = state.last_seq.clamp(counted, origin.last_seq);
+            let seq = used(state).clamp(counted, used(origin));
             progress.advance(seq - counted);
             counted = seq;
             has_reached(state, origin)

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, staged_name};
 use levee_protocol::api::site::{IMPORT_SITE, Replication, Role};
+use levee_protocol::feed::gap;
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::StreamName;
 use levee_protocol::subject::Trie;
@@ -514,7 +515,12 @@ impl Planner<'_> {
             let head = &saved.cut.head;
             let added = saved.messages.checked_sub(head.messages).filter(|_| saved.backups.is_base);
             let sequences = saved.last_seq.saturating_sub(head.last_seq);
-            if let Some(lacking @ 1..) = added.map(|added| sequences.saturating_sub(added)) {
+            if added.is_some() && sequences >= gap::WIDTH_MIN {
+                note(format!(
+                    "it was promoted after backup {}, and lacks any later messages that were removed before the next",
+                    saved.backups.id
+                ));
+            } else if let Some(lacking @ 1..) = added.map(|added| sequences.saturating_sub(added)) {
                 note(format!(
                     "no backup has {lacking} of the {sequences} messages that follow backup {}, because they were removed \
                      before the next; some may be from after that time",

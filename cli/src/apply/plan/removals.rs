@@ -5,6 +5,7 @@ use levee_client::{Client, Error};
 use levee_protocol::api::{
     MessageSelector, RetentionPolicy, StreamConfig, StreamInfo, StreamInfoRequest, call,
 };
+use levee_protocol::feed::gap;
 use levee_protocol::time::Nanos;
 
 use crate::table::count;
@@ -104,6 +105,10 @@ async fn older_than(client: &Client, found: &StreamInfo, max_age: Nanos) -> Resu
     let kept = if state.last_ts > cutoff { client.find(oldest_kept).await? } else { None };
     let Some(kept) = kept.map(|message| message.seq.0) else { return Ok(precision(state.messages)) };
     let sequences = kept.saturating_sub(state.first_seq.0);
+    if sequences >= gap::WIDTH_MIN {
+        // Nothing lists the sequences that a promotion has skipped.
+        return Ok(Removed::UpTo(state.messages));
+    }
     if state.num_deleted > DELETED_MAX {
         return Ok(Removed::About(share(state.messages, sequences, state.messages + state.num_deleted)));
     }

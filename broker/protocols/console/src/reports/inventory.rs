@@ -12,6 +12,7 @@ use levee_gateway::Problem;
 use levee_monitor::Monitor;
 use levee_monitor::http::{MonitoringSource as _, ReplicaFacts, StreamDetail};
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamConfig, StreamSourceInfo, StreamState};
+use levee_protocol::feed::gap;
 use levee_protocol::ids::AccountName;
 use levee_reports::jsz;
 use levee_reports::problemz::{self, Affected, inferred, kinds};
@@ -268,7 +269,7 @@ impl Stream {
         };
         if now - at < RATE_SPAN.start {
             (self.rate, self.sample) = (before.rate, before.sample);
-        } else if now - at < RATE_SPAN.end {
+        } else if now - at < RATE_SPAN.end && last_seq.saturating_sub(seq) < gap::WIDTH_MIN {
             self.rate = Some(last_seq.saturating_sub(seq) as f64 / (now - at).as_secs_f64());
         }
     }

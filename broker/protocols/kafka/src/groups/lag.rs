@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use levee_kafka_groups::{CommittedOffset, GroupSummary, MemberSummary, Topics as _, group_subject};
 use levee_kafka_wire::report::{Group, GroupDetail, GroupPosition, Member};
+use levee_protocol::feed::{Lineage, gap};
 use levee_protocol::ids::AccountName;
 use levee_runtime::metric_scope::{Family, MetricScope};
 
@@ -88,21 +89,24 @@ pub(super) fn export(account: &AccountName, groups: &[Group]) -> Vec<Arc<MetricS
 
 /// How far a group has come in a partition.
 #[derive(Clone, Copy)]
-struct Progress {
+struct Progress<'a> {
     committed: Option<i64>,
     /// The partition's start and end offsets, if it has responded.
     log: Option<(i64, i64)>,
+    lineage: Option<&'a Lineage>,
 }
 
-impl Progress {
+impl Progress<'_> {
     fn lag(self) -> Option<u64> {
         let (start, end) = self.log?;
-        Some((end - self.committed.unwrap_or(start).clamp(start.min(end), end)).cast_unsigned())
+        let next = self.committed.unwrap_or(start).clamp(start.min(end), end);
+        let (next, end) = (next.cast_unsigned(), end.cast_unsigned());
+        Some(end - next - self.lineage.map_or(0, |lineage| gap::skipped(lineage, end, (next, end))))
     }
 }
 
 /// All partitions of the topics that the group subscribes to or has committed in.
-fn by_partition<'a>(group: &'a GroupSummary, catalog: &Catalog) -> Vec<(&'a str, i32, Progress)> {
+fn by_partition<'a>(group: &'a GroupSummary, catalog: &'a Catalog) -> Vec<(&'a str, i32, Progress<'a>)> {
     let mut commits = BTreeMap::<&str, BTreeMap<i32, i64>>::new();
     for CommittedOffset { topic, topic_id, partition, offset: committed, read_in, .. } in &group.offsets {
         if catalog.get(topic).is_some_and(|known| known.id == *topic_id) {
@@ -119,7 +123,12 @@ fn by_partition<'a>(group: &'a GroupSummary, catalog: &Catalog) -> Vec<(&'a str,
         for partition in 0..catalog.get(topic).map_or(0, |known| known.partitions) {
             let log =
                 catalog.position(topic, partition).map(|log| (offset(log.start), offset(log.last.next())));
-            all.push((topic, partition, Progress { committed: commits.get(&partition).copied(), log }));
+            let lineage = catalog.log(topic, partition).map(|log| log.lineage);
+            all.push((
+                topic,
+                partition,
+                Progress { committed: commits.get(&partition).copied(), log, lineage },
+            ));
         }
     }
     all

@@ -84,7 +84,9 @@ impl Cursor {
 
     /// Whether it has read all that there is, and has no mere gap to report.
     pub(super) fn may_wait(&self) -> bool {
-        self.is_at_end() && (self.records.is_some() || self.next == self.from)
+        // An older client passes only so many offsets with each fetch, and would spin through the gap of a promotion.
+        let is_wide = i32::try_from(self.next.0.saturating_sub(self.from.0)).is_err();
+        self.is_at_end() && (self.records.is_some() || self.next == self.from || is_wide)
     }
 
     fn is_at_end(&self) -> bool {
