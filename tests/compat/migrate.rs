@@ -26,7 +26,22 @@ const BACKLOG: u64 = 1500;
 async fn create(client: &Client, config: Value) -> Result<()> {
     let endpoint = format!("STREAM.CREATE.{}", config["name"].as_str().context("a name")?);
     wait_until(&endpoint, PATIENCE, async || api_ok(client, &endpoint, &config).await.map(Some)).await?;
+    if let Some(filter) = config["subjects"][0].as_str().filter(|_| config["num_replicas"] == 3) {
+        wait_for_route(client, &filter.replace('>', "probe")).await?;
+    }
     Ok(())
+}
+
+/// In a cluster of nats-server, the response to a create takes the system account's route, and can overtake the new leader's
+/// subscriptions. Until those arrive, a publish or a pull has no responders. Both streams and consumers refuse this probe.
+async fn wait_for_route(client: &Client, subject: &str) -> Result<()> {
+    wait_until(&format!("{subject} has a responder"), PATIENCE, async || {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Expected-Stream", "another");
+        client.request_with_headers(subject.to_owned(), headers, "{".into()).await?;
+        Ok(Some(()))
+    })
+    .await
 }
 
 async fn create_consumer(client: &Client, stream: &str, name: &str, mut config: Value) -> Result<()> {
@@ -34,7 +49,8 @@ async fn create_consumer(client: &Client, stream: &str, name: &str, mut config: 
     config["ack_policy"] = "explicit".into();
     config["ack_wait"] = 900_000_000_000_u64.into();
     let request = json!({"stream_name": stream, "config": config});
-    api_ok(client, &format!("CONSUMER.CREATE.{stream}.{name}"), &request).await.map(drop)
+    api_ok(client, &format!("CONSUMER.CREATE.{stream}.{name}"), &request).await?;
+    wait_for_route(client, &format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}")).await
 }
 
 /// Publishes with a message id and more headers, and returns the PubAck.
@@ -65,7 +81,9 @@ async fn take(client: &Client, stream: &str, consumer: &str, ack: bool) -> Resul
         .publish_with_reply(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"), inbox, "1".into())
         .await?;
     let message = tokio::time::timeout(PATIENCE, messages.next()).await?.context("a message")?;
-    let reply = message.reply.with_context(|| format!("{stream} {consumer}: {:?}", message.description))?;
+    let reply = message
+        .reply
+        .with_context(|| format!("{stream} {consumer}: {:?} {:?}", message.status, message.description))?;
     let seq = reply.rsplit('.').nth(3).context("a sequence")?.parse()?;
     if ack {
         client.request(reply, "+ACK".into()).await?;
