@@ -46,8 +46,11 @@ pub(super) async fn before_gets(led: &LeaderHandle) {
 ///
 /// The get must not skip the message before that: a renewal may be in flight, and the next leader's clock may be behind.
 pub(super) async fn commit_expiry(replica: &Replica, now: Timestamp) -> bool {
-    if replica.ticked() < now {
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.commit(&StreamCommand::Tick { now })).await;
+    if replica.ticked() < now
+        && let Ok(Err(error)) =
+            tokio::time::timeout(CATCH_UP_TIMEOUT, replica.commit(&StreamCommand::Tick { now })).await
+    {
+        drop(replica.failed("removing expired messages for a get", &error));
     }
     replica.ticked() >= now
 }
