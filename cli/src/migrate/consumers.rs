@@ -18,7 +18,7 @@ const NOT_REPORTED: &str = "the source does not report which messages are acknow
 #[derive(Default)]
 pub(super) struct Consumers {
     pub(super) documents: BTreeMap<String, ArchivedConsumer>,
-    /// A warning for each one that repeats finished messages.
+    /// A warning for each one that repeats finished messages, or may skip pending ones.
     pub(super) repeats: Vec<String>,
 }
 
@@ -49,7 +49,7 @@ impl Consumers {
         }
         // A snapshot also has the attempts and the delays, but those are not worth reading a whole stream.
         let is_open = |consumer: &&ConsumerInfo| consumer.num_ack_pending > 0 || consumer.num_redelivered > 0;
-        let needs_snapshot = inferred.iter().any(|resumption| resumption.repeats > 0)
+        let needs_snapshot = inferred.iter().any(|resumption| resumption.repeats > 0 || resumption.may_skip)
             || (snapshot::has_consumers_first(source) && listed.iter().any(is_open));
         let (mut exact, mut reason) = (snapshot::States::new(), NOT_REPORTED.to_owned());
         if needs_snapshot {
@@ -65,16 +65,16 @@ impl Consumers {
             let exact = exact
                 .remove(&consumer.name)
                 .filter(|state| state.delivered.consumer_seq > 0 || state.chosen.is_some());
-            let Resumption { mut state, repeats } =
-                exact.map_or(inferred, |state| Resumption { state, repeats: 0 });
+            let resumption = exact.map_or(inferred, Resumption::exact);
+            consumers
+                .repeats
+                .extend(warning(stream, consumer, &resumption).map(|text| format!("{text} ({reason})")));
+            let mut state = resumption.state;
             if state.chosen.is_none() {
                 state.chosen =
                     Locator::new(source, stream, consumer).chosen(state.delivered.stream_seq).await?;
             }
             consumers.add(consumer, state);
-            if repeats > 0 {
-                consumers.repeats.push(format!("{} ({reason})", warning(stream, consumer, repeats)));
-            }
         }
         Ok(consumers)
     }
@@ -94,7 +94,7 @@ pub(super) fn is_copied(consumer: &ConsumerInfo) -> bool {
     consumer.config.as_ref().is_some_and(|config| config.is_durable() && !config.sourcing)
 }
 
-/// For the plan: a warning for each consumer that would repeat finished messages after a cut-over now.
+/// For the plan: a warning for each consumer that would not resume exactly after a cut-over now.
 pub(super) async fn forecast(
     source: &Side,
     stream: &StreamInfo,
@@ -105,10 +105,9 @@ pub(super) async fn forecast(
         return Ok(warnings);
     }
     for consumer in listed.iter().filter(|consumer| is_copied(consumer)) {
-        let Resumption { repeats, .. } = Locator::new(source, stream, consumer).resumption().await?;
-        if repeats > 0 {
-            let (warning, pending) =
-                (warning(stream, consumer, repeats), HumanCount(consumer.num_ack_pending));
+        let resumption = Locator::new(source, stream, consumer).resumption().await?;
+        if let Some(warning) = warning(stream, consumer, &resumption) {
+            let pending = HumanCount(consumer.num_ack_pending);
             warnings.push(format!(
                 "{warning}, unless it finishes its pending ones before the cut-over ({pending} now)"
             ));
@@ -117,11 +116,18 @@ pub(super) async fn forecast(
     Ok(warnings)
 }
 
-fn warning(stream: &StreamInfo, consumer: &ConsumerInfo, repeats: u64) -> String {
-    format!(
-        "{}: consumer {} resumes at its ack floor and repeats up to {} acknowledged messages",
-        stream.config.name,
-        consumer.name,
-        HumanCount(repeats)
-    )
+fn warning(stream: &StreamInfo, consumer: &ConsumerInfo, resumption: &Resumption) -> Option<String> {
+    let mut risks = Vec::new();
+    if resumption.repeats > 0 {
+        let repeats = HumanCount(resumption.repeats);
+        risks.push(format!("resumes at its ack floor and repeats up to {repeats} acknowledged messages"));
+    }
+    if resumption.may_skip {
+        let (first, last) = (resumption.state.ack_floor.stream_seq.0 + 1, consumer.delivered.stream_seq.0);
+        risks.push(format!(
+            "skips any pending message from {first} to {last} that only an earlier filter matched"
+        ));
+    }
+    (!risks.is_empty())
+        .then(|| format!("{}: consumer {} {}", stream.config.name, consumer.name, risks.join(", and ")))
 }

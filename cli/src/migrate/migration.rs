@@ -323,10 +323,10 @@ impl<'a, S: Source> Migration<'a, S> {
         self.shown_repeats = repeats;
         let remedy = "let these consumers finish their pending messages on the source";
         if self.options.cutover {
-            ensure!(ask("Cut over, and repeat these messages?").await?, "no stream was cut over: {remedy}");
+            ensure!(ask("Cut over anyway?").await?, "no stream was cut over: {remedy}");
         } else {
             wanted.cutover.set(false);
-            eprintln!("Still following; {remedy}, or type `cutover` again to accept the repeats.");
+            eprintln!("Still following; {remedy}, or type `cutover` again to accept this.");
         }
         Ok(false)
     }

@@ -2,6 +2,9 @@
 //!
 //! The info has the ack floor, the last delivery, and the number of pending messages between them. Unless that identifies them, the
 //! consumer resumes at its ack floor, because a wrong guess would lose a message.
+//!
+//! nats-server redelivers a pending message that a later filter excludes, but a consumer that resumes at its floor skips it. The
+//! info has no earlier filters, so such a change shows only where the numbers do not fit the stored messages.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,26 @@ pub(super) struct Resumption {
     pub(super) state: ConsumerState,
     /// At most so many finished messages are delivered again.
     pub(super) repeats: u64,
+    /// Whether there are signs of a pending message that the current filters exclude.
+    pub(super) may_skip: bool,
+}
+
+impl Resumption {
+    pub(super) fn exact(state: ConsumerState) -> Self {
+        Self { state, repeats: 0, may_skip: false }
+    }
+}
+
+/// The stored messages after a consumer's ack floor, up to its last delivery.
+#[derive(Default)]
+struct Census {
+    /// The first that its filters match.
+    first: Option<u64>,
+    matching: u64,
+    excluded: u64,
+    is_last_excluded: bool,
+    /// False if there was too much to read.
+    is_complete: bool,
 }
 
 /// Examines one consumer of the source.
@@ -60,32 +83,49 @@ impl<'a> Locator<'a> {
     /// The best state for a consumer that is idle.
     pub(super) async fn resumption(&mut self) -> anyhow::Result<Resumption> {
         let (mut state, pending) = (self.rewound().await?, self.consumer.num_ack_pending);
-        // With any other policy, nothing after the floor is acknowledged.
-        if pending == 0 || self.config.ack_policy != AckPolicy::Explicit {
-            return Ok(Resumption { state, repeats: 0 });
+        if pending == 0 {
+            return Ok(Resumption::exact(state));
         }
         let (floor, delivered) = (state.ack_floor, pair(&self.consumer.delivered));
         let deliveries = delivered.consumer_seq.saturating_sub(floor.consumer_seq);
-        if deliveries <= pending {
-            return Ok(Resumption { state, repeats: 0 });
+        // With any other policy, nothing after the floor is acknowledged.
+        let has_acks = deliveries > pending && self.config.ack_policy == AckPolicy::Explicit;
+        if !has_acks && self.filters() == [">"] {
+            return Ok(Resumption::exact(state));
         }
-        let Some((first, count)) = self.count(floor.stream_seq.0, delivered.stream_seq.0).await? else {
-            return Ok(Resumption { state, repeats: deliveries - pending });
-        };
+        let census = self.census(floor.stream_seq.0, delivered.stream_seq.0).await?;
+        let span = delivered.stream_seq.0.saturating_sub(floor.stream_seq.0);
+        let may_skip = census.excluded > 0 && !self.fits_filters(&census, span, deliveries);
+        if !has_acks || !census.is_complete {
+            return Ok(Resumption {
+                state,
+                repeats: if has_acks { deliveries - pending } else { 0 },
+                may_skip,
+            });
+        }
         // The floor ends right before a pending message, unless it is stuck at one that was removed or has used up its attempts.
         // Neither has happened if there is one delivery for each stored message. A redelivery could make up for a message that an
         // earlier filter has skipped.
-        let is_first_pending = count == deliveries
+        let is_first_pending = census.matching == deliveries
             && self.consumer.num_redelivered == 0
             && self.config.max_deliver != 1
             && self.config.deliver_policy != DeliverPolicy::LastPerSubject;
-        if pending == 1 && is_first_pending {
+        if let Some(first) = census.first.filter(|_| pending == 1 && is_first_pending) {
             state.delivered = delivered;
             state.pending =
                 Some([(first, Pending { sequence: floor.consumer_seq + 1, ts: LONG_AGO })].into());
-            return Ok(Resumption { state, repeats: 0 });
+            return Ok(Resumption { state, repeats: 0, may_skip });
         }
-        Ok(Resumption { state, repeats: count.min(deliveries).saturating_sub(pending) })
+        Ok(Resumption { state, repeats: census.matching.min(deliveries).saturating_sub(pending), may_skip })
+    }
+
+    /// Whether the current filters explain each delivery in a span of sequences. A removed message may have had one.
+    fn fits_filters(&self, census: &Census, span: u64, deliveries: u64) -> bool {
+        census.is_complete
+            && !census.is_last_excluded
+            && self.consumer.num_ack_pending <= census.matching
+            && deliveries <= span - census.excluded
+            && (census.matching <= deliveries || self.config.deliver_policy == DeliverPolicy::LastPerSubject)
     }
 
     /// For a consumer that started with the last message of each subject: those of them that follow a sequence. nats-server
@@ -96,8 +136,10 @@ impl<'a> Locator<'a> {
         }
         let resume = self.first_since(self.consumer.created, ">").await? - 1;
         let mut last_by_subject = BTreeMap::new();
-        let note = |message: Record| {
-            last_by_subject.insert(message.subject, message.seq);
+        let note = |message: Record, is_match: bool| {
+            if is_match {
+                last_by_subject.insert(message.subject, message.seq);
+            }
         };
         let is_complete = self.scan(after, resume, note).await?;
         let mut seqs: Vec<Seq> = last_by_subject.into_values().collect();
@@ -138,24 +180,33 @@ impl<'a> Locator<'a> {
         Ok(low)
     }
 
-    /// The first of the consumer's messages in a range, and their number. `None` if there is too much to read.
-    async fn count(&mut self, after: u64, last: u64) -> anyhow::Result<Option<(u64, u64)>> {
+    async fn census(&mut self, after: u64, last: u64) -> anyhow::Result<Census> {
         let stored = &self.stream.state;
         if self.filters() == [">"] && stored.first_seq.0 + stored.messages == stored.last_seq.0 + 1 {
             let first = stored.first_seq.0.max(after + 1);
-            return Ok(Some((first, (last + 1).saturating_sub(first))));
+            let matching = (last + 1).saturating_sub(first);
+            return Ok(Census { first: Some(first), matching, is_complete: true, ..Census::default() });
         }
-        let (mut first, mut count) = (last, 0);
-        let note = |message: Record| (first, count) = (first.min(message.seq.0), count + 1);
-        Ok(self.scan(after, last, note).await?.then_some((first, count)))
+        let mut census = Census::default();
+        let note = |message: Record, is_match: bool| {
+            if is_match {
+                census.first.get_or_insert(message.seq.0);
+                census.matching += 1;
+            } else {
+                census.excluded += 1;
+                census.is_last_excluded = message.seq.0 == last;
+            }
+        };
+        let is_complete = self.scan(after, last, note).await?;
+        Ok(Census { is_complete, ..census })
     }
 
-    /// Visits the consumer's messages in a range, and returns whether it has reached the end.
+    /// Visits the messages in a range, each with whether the filters match it. Returns whether it has reached the end.
     async fn scan(
         &mut self,
         mut after: u64,
         last: u64,
-        mut visit: impl FnMut(Record),
+        mut visit: impl FnMut(Record, bool),
     ) -> anyhow::Result<bool> {
         let filters = self.filters().into_iter().map(Filter::parse).collect::<Result<Filters, _>>()?;
         for _ in 0..SCAN_BATCHES_MAX {
@@ -163,11 +214,10 @@ impl<'a> Locator<'a> {
                 break;
             }
             let batch = self.reader.read_by_gets(after + 1, last).await?;
-            batch
-                .messages
-                .into_iter()
-                .filter(|message| filters.matches(&message.subject))
-                .for_each(&mut visit);
+            for message in batch.messages {
+                let is_match = filters.matches(&message.subject);
+                visit(message, is_match);
+            }
             after = batch.through;
         }
         Ok(after >= last)

@@ -104,7 +104,7 @@ pub(super) trait Transfer {
     /// What the operator should know after the cut-over.
     fn warnings(&self) -> Vec<String>;
 
-    /// After a final turn: a warning for each consumer that repeats finished messages.
+    /// After a final turn: a warning for each consumer that repeats finished messages, or may skip pending ones.
     fn repeats(&self) -> &[String] {
         &[]
     }

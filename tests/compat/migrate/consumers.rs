@@ -1,7 +1,7 @@
 //! Consumers with pending messages, in a cluster that does not report which those are.
 
-use anyhow::{Result, ensure};
-use async_nats::Client;
+use anyhow::{Context as _, Result, ensure};
+use async_nats::{Client, Request};
 use levee_tests::client::api_ok;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
@@ -76,6 +76,37 @@ async fn consumers_get_neither_finished_messages_nor_those_before_their_start() 
     for (stream, name, _, _, expected) in cases {
         assert_eq!(remaining(&target, stream, name).await?, expected, "{name}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_that_was_pending_at_a_filter_change_is_delivered_or_named() -> Result<()> {
+    let Some(pair) = Pair::of("a_job_that_was_pending_at_a_filter_change", 3).await? else { return Ok(()) };
+    let (source, target) = (pair.reference.client(0).await?, pair.subject.client(0).await?);
+    create_filled(&source, "S", "limits").await?;
+    let moved = [("unacked", "-", "S.3"), ("as_many", "-", "S.1"), ("acked", "+-+", "S.3")];
+    for (name, acks, filter) in moved {
+        work(&source, ("S", name), json!({"filter_subject": "S.2"}), acks).await?;
+        create_consumer(&source, "S", name, json!({"filter_subject": filter})).await?;
+    }
+    // Three deliveries for the messages 1 to 3, of which the first is not the pending one.
+    create_consumer(&source, "S", "widened", json!({"filter_subjects": ["S.2", "S.3"]})).await?;
+    let pull = Request::new().inbox(source.new_inbox()).payload("1".into());
+    let job = source.send_request("$JS.API.CONSUMER.MSG.NEXT.S.widened", pull).await?;
+    source.request(job.reply.context("a job")?, "-NAK".into()).await?;
+    for (seq, ack) in [(2, false), (3, true)] {
+        assert_eq!(take(&source, "S", "widened", ack).await?, seq);
+    }
+    create_consumer(&source, "S", "widened", json!({})).await?;
+
+    for flags in [&["--dry-run"][..], &["--cutover", "--yes", "--idle", "500ms"]] {
+        let warnings =
+            migrate(&pair.reference, &pair.subject, flags).await?.succeeded()?["warnings"].to_string();
+        for (name, ..) in moved {
+            assert!(warnings.contains(&format!("consumer {name} skips any pending")), "{name}: {warnings}");
+        }
+    }
+    assert!(remaining(&target, "S", "widened").await?.contains(&2));
     Ok(())
 }
 
