@@ -219,7 +219,9 @@ impl Run<'_> {
         let origin = self.origin_of(&letter).await?;
         let origin = origin.as_deref();
         let Redrive { failed_consumer, dry_run, keep, .. } = *self.options;
-        let call = if dry_run { letter.check_call(origin) } else { letter.return_call(origin) };
+        let awaits_worker = failed_consumer && !keep && origin.is_none_or(redrive::may_remove_unfinished);
+        let check = letter.check_call(origin, awaits_worker);
+        let call = if dry_run { check.clone() } else { letter.return_call(origin, awaits_worker) };
         let outcome = match call.filter(|_| failed_consumer) {
             Some(call) => self.return_original(call).await?,
             None => {
@@ -234,8 +236,7 @@ impl Run<'_> {
             return Ok(outcome);
         }
         let stream = &self.stream.config;
-        let is_at_risk = failed_consumer && origin.is_none_or(redrive::may_remove_unfinished);
-        let check = letter.check_call(origin).filter(|_| is_at_risk);
+        let check = check.filter(|_| awaits_worker);
         if dry_run {
             ensure!(!stream.deny_delete, "its stream denies deletes, so a redrive needs --keep");
             self.kept += usize::from(check.is_some());
@@ -290,10 +291,10 @@ impl Run<'_> {
         match self.kept + self.awaited.len() {
             0 => {}
             kept if self.options.dry_run => {
-                println!("{kept} would be deleted only if workers finish them while the command waits.")
+                println!("{kept} would be deleted only once workers have finished them.")
             }
             kept => println!(
-                "{kept} kept in {}. Delete those once their jobs are done, or another redrive repeats them.",
+                "{kept} kept in {}. Another run deletes those whose consumers have recorded them as finished.",
                 self.options.stream
             ),
         }
@@ -304,8 +305,8 @@ impl Run<'_> {
             return Ok(Outcome::Published);
         }
         let error = match self.client.call(call).await {
-            Ok(Returned { duplicate: false }) => return Ok(Outcome::Published),
-            Ok(Returned { duplicate: true }) => return Ok(Outcome::Duplicate),
+            Ok(Returned { duplicate: false, .. }) => return Ok(Outcome::Published),
+            Ok(Returned { duplicate: true, .. }) => return Ok(Outcome::Duplicate),
             Err(error) => error,
         };
         let is_unknown = error.has_code(code::INVALID_JSON);

@@ -99,7 +99,7 @@ async def test_under_a_limit_only_the_dead_letters_of_finished_jobs_are_deleted(
             await message.ack()
 
     async def one_is_deleted():
-        # A slow worker can miss the wait, and then gets its job again.
+        # A slow worker can miss the wait.
         assert "no worker has finished it yet" in await redrive()
         return (await node.api.jetstream("STREAM.INFO.DEAD"))["state"]["messages"] == 1
 
@@ -109,6 +109,45 @@ async def test_under_a_limit_only_the_dead_letters_of_finished_jobs_are_deleted(
 
     kept = await client.jetstream().get_last_msg("DEAD", "dead")
     assert (kept.headers["Levee-Dead-Subject"], set(worked)) == ("s.1", {"s.0", "s.1"})
+
+
+async def test_a_second_redrive_deletes_kept_letters_and_returns_only_what_has_failed_again(node, nats):
+    client = await nats(node)
+    await failed_orders(node, client, 2, max_age=3600 * 10**9)
+    request = {"stream": "DEAD", "seqs": [1, 2], "to": "failed_consumer"}
+    assert all("kept" in result for result in (await node.api.post("redrive", request))["results"])
+    for job, answer in zip(await fetch(client, "billing", 2), [b"+ACK", b"+TERM"], strict=True):
+        await client.request(job.reply, answer, TIMEOUT)
+    await node.restart()
+    await node.ready()
+
+    async def is_idle():
+        return (await node.api.jetstream("CONSUMER.INFO.S.billing"))["num_ack_pending"] == 0
+
+    await until(is_idle)
+    command = ["redrive", "DEAD", "--failed-consumer"]
+    assert "0 redriven, 2 already redriven" in await node.levee(*command, "--last", "2")
+    assert await pending(node, "billing") == [0]
+    assert "1 would be redriven, 0 already redriven" in await node.levee(*command, "--dry-run")
+
+
+@pytest.mark.parametrize("change", ["reset", "recreate"])
+async def test_a_letter_stays_if_its_consumer_skips_the_job_during_the_redrive(node, nats, change):
+    await failed_orders(node, await nats(node), max_age=3600 * 10**9)
+    redrive = asyncio.create_task(node.levee("redrive", "DEAD", "--failed-consumer"))
+
+    async def is_returned():
+        return await pending(node, "billing") == [1]
+
+    await until(is_returned)
+    if change == "reset":
+        await node.api.jetstream("CONSUMER.RESET.S.billing", {"seq": 2})
+    else:
+        await node.api.jetstream("CONSUMER.DELETE.S.billing")
+        await node.api.create_consumer("S", "billing", deliver_policy="new")
+
+    assert "1 kept" in await redrive
+    assert (await node.api.jetstream("STREAM.INFO.DEAD"))["state"]["messages"] == 1
 
 
 async def test_a_dry_run_predicts_each_return_and_makes_none(node, nats):

@@ -58,8 +58,11 @@ impl Bystanders {
         if names.is_empty() {
             return Ok(());
         }
-        let advice =
-            if letter.return_call(Some(origin)).is_some() { " (--failed-consumer avoids that)" } else { "" };
+        let advice = if letter.return_call(Some(origin), false).is_some() {
+            " (--failed-consumer avoids that)"
+        } else {
+            ""
+        };
         self.warn(format!(
             "These consumers of {stream} also get messages again{advice}: {}",
             names.join(", ")

@@ -4,7 +4,8 @@
 //! dead letter, so a redrive that was interrupted before the deletion may be repeated, by any program.
 //!
 //! A redrive for the failed consumer publishes nothing: that consumer delivers the stored original again. The original
-//! keeps its age, so if its stream has limits, the dead letter is deleted only when the consumer is done with it.
+//! keeps its age, so if its stream has limits, the dead letter is deleted only when the consumer is done with it. The consumer
+//! remembers that, so a later redrive deletes a letter that was kept, and does not repeat its job.
 
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
@@ -110,6 +111,11 @@ pub enum Unfinished {
     /// The consumer still has it.
     #[error("no worker has finished it yet, and its stream's limits can remove the original")]
     Pending,
+    /// The consumer has no receipt for the return.
+    #[error(
+        "its consumer has no record of finishing it: it was reset or created again, or the feature level is below 6"
+    )]
+    Unrecorded,
     /// The [check](DeadLetter::check_call) has failed, as it does once the original is gone.
     #[error("it is not known whether a worker has finished the original: {0}")]
     Unknown(String),
@@ -120,7 +126,9 @@ impl Unfinished {
     #[must_use]
     pub fn after_check(result: Result<Returned, impl std::fmt::Display>) -> Option<Self> {
         match result {
-            Ok(Returned { duplicate }) => duplicate.then_some(Self::Pending),
+            Ok(Returned { finished: true, .. }) => None,
+            Ok(Returned { duplicate: true, .. }) => Some(Self::Pending),
+            Ok(_) => Some(Self::Unrecorded),
             Err(error) => Some(Self::Unknown(error.to_string())),
         }
     }
@@ -169,22 +177,28 @@ impl<'a> DeadLetter<'a> {
 
     /// The request that returns the original to the failed consumer. `None` if publishing is the way to that consumer: in a work
     /// queue, which has removed the original and gives a subject to one consumer, and for triggers and connectors.
+    ///
+    /// A letter that `awaits_worker` may be left from an earlier redrive, so its job is not returned if that has finished it.
     #[doc(hidden)]
     #[must_use]
-    pub fn return_call(&self, origin: Option<&StreamConfig>) -> Option<Call<Returned>> {
-        let (stream, consumer, original) = self.original(origin)?;
+    pub fn return_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
+        let (stream, consumer, original) = self.original(origin, awaits_worker)?;
         Some(call::consumer_return(&stream, consumer.as_str(), original))
     }
 
     /// The request that gets the same response as the [return](Self::return_call), and changes nothing.
     #[doc(hidden)]
     #[must_use]
-    pub fn check_call(&self, origin: Option<&StreamConfig>) -> Option<Call<Returned>> {
-        let (stream, consumer, original) = self.original(origin)?;
+    pub fn check_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
+        let (stream, consumer, original) = self.original(origin, awaits_worker)?;
         Some(call::consumer_return_check(&stream, consumer.as_str(), original))
     }
 
-    fn original(&self, origin: Option<&StreamConfig>) -> Option<(String, ConsumerName, Original)> {
+    fn original(
+        &self,
+        origin: Option<&StreamConfig>,
+        awaits_worker: bool,
+    ) -> Option<(String, ConsumerName, Original)> {
         let (stream, consumer) = (self.origin()?, ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?);
         let stream = match origin {
             Some(origin) if origin.retention == RetentionPolicy::WorkQueue => return None,
@@ -194,7 +208,13 @@ impl<'a> DeadLetter<'a> {
         };
         let only = Seq(self.header.get_str("Levee-Dead-Sequence")?.parse().ok()?);
         let time = Timestamp::parse(self.header.get_str("Levee-Dead-Time")?).ok()?;
-        Some((stream, consumer, Original { only, time }))
+        Some((stream, consumer, Original { only, time, letter_mark: self.mark().filter(|_| awaits_worker) }))
+    }
+
+    /// The id of a letter whose message had been returned ends with `.r` and the mark of that return.
+    fn mark(&self) -> Option<u64> {
+        let (_, last) = self.header.get_str("Nats-Msg-Id")?.strip_prefix("levee.dead.")?.rsplit_once('.')?;
+        last.strip_prefix('r').map_or(Some(0), |mark| mark.parse().ok())
     }
 
     /// The reason to skip this dead letter if its [required consumer](Self::required_consumer) would not get it.

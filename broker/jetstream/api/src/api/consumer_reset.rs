@@ -51,6 +51,11 @@ async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
     let (led, name) = (cx.local_leader()?, cx.consumer()?);
     let record = find_original(cx, original).await?;
     let now = led.replica.now(cx.jetstream.server.clock());
+    let checked =
+        led.replica.read(|machine, _| machine.would_return(&name, &record, original.letter_mark, now));
+    if let Ok(returned @ Returned { finished: true, .. }) = checked {
+        return Ok(cx.request.endpoint.success(&returned));
+    }
     let command = led.replica.read(|machine, _| machine.return_command(&name, &record, now))?;
     let duplicate = match led.replica.commit(&command).await {
         Ok(Reply::Reset { .. }) => false,
@@ -59,7 +64,7 @@ async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
         Ok(_) => return Err(ApiError::not_available()),
         Err(error) => return Err(non_idempotent_failure(&error, "the message may have been returned")),
     };
-    Ok(cx.request.endpoint.success(&Returned { duplicate }))
+    Ok(cx.request.endpoint.success(&Returned { duplicate, finished: false }))
 }
 
 async fn check_return(cx: &Context<'_>, original: Original) -> ApiResult {
@@ -67,8 +72,9 @@ async fn check_return(cx: &Context<'_>, original: Original) -> ApiResult {
     let record = find_original(cx, original).await?;
     // The time is read under the lock, so it is not before that of anything that the consumer has settled.
     let now = || led.replica.now(cx.jetstream.server.clock());
-    let is_settled = led.replica.read(|machine, _| machine.would_return(&name, &record, now()))?;
-    Ok(cx.request.endpoint.success(&Returned { duplicate: !is_settled }))
+    let returned =
+        led.replica.read(|machine, _| machine.would_return(&name, &record, original.letter_mark, now()))?;
+    Ok(cx.request.endpoint.success(&returned))
 }
 
 async fn find_original(cx: &Context<'_>, original: Original) -> Result<Record, ApiError> {

@@ -110,6 +110,8 @@ pub struct AckState {
     pub(crate) returned: BTreeMap<Seq, u64>,
     /// The highest mark so far. A mark is a time in nanoseconds, so that none is used again after a promotion.
     pub(crate) last_return: u64,
+    /// The latest returns with their marks, oldest first, also after they are settled. Only the ledger's list is current.
+    pub(crate) receipts: VecDeque<(Seq, u64)>,
     /// Messages that reached `max_deliver`, with the number of attempts. They stay in the stream, and a late
     /// ack still settles them.
     pub(crate) exhausted: BTreeMap<Seq, u32>,

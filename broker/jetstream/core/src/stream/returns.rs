@@ -1,6 +1,7 @@
 //! Returns a settled message to one consumer, which then delivers it as if for the first time
 //! (broker/design/consumers.md). Feature level 5.
 
+use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{AckPolicy, ApiError};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -12,7 +13,7 @@ use super::StreamMachine;
 use super::outcome::{Event, Outcome, Reply};
 use crate::consumer::Ledger;
 
-/// The most returned messages that one consumer has open. Each is a part of its ledger.
+/// The most returned messages that one consumer has open, and the most receipts. Each is a part of its ledger.
 const RETURNED_MAX: usize = 10_000;
 
 impl StreamMachine {
@@ -39,20 +40,27 @@ impl StreamMachine {
         Ok(StreamCommand::Return { now, name: name.clone(), incarnation: ledger.incarnation(), seq })
     }
 
-    /// Whether a return would reopen the message now, or why it would fail.
+    /// The response that a return would get now. `letter_mark` is that of the request.
     #[doc(hidden)]
     pub fn would_return(
         &self,
         name: &ConsumerName,
         record: &Record,
+        letter_mark: Option<u64>,
         now: Timestamp,
-    ) -> Result<bool, ApiError> {
+    ) -> Result<Returned, ApiError> {
         self.return_command(name, record, now)?;
         // A consumer settles an expired message without delivering it.
         if self.is_expired(record.seq, &record.borrowed(), now) {
             return Err(ApiError::no_message_found());
         }
-        self.needs_return(self.consumer(name).ok_or_else(ApiError::consumer_not_found)?, record.seq)
+        let ledger = self.consumer(name).ok_or_else(ApiError::consumer_not_found)?;
+        let is_settled = self.needs_return(ledger, record.seq)?;
+        // Without a receipt, the consumer may only have been created again or reset behind the message.
+        let has_receipt =
+            |after| ledger.ack_state.receipts.iter().any(|(seq, mark)| *seq == record.seq && *mark > after);
+        let finished = is_settled && letter_mark.is_some_and(has_receipt);
+        Ok(Returned { duplicate: finished || !is_settled, finished })
     }
 
     pub(super) fn apply_return(&mut self, name: &ConsumerName, incarnation: u64, seq: Seq) -> Outcome {
@@ -66,6 +74,12 @@ impl StreamMachine {
         }
         let marks = &mut self.consumers.get_mut(name).expect("it was found above").ack_state;
         marks.reopen(seq, self.clock.0.unsigned_abs().max(marks.last_return.saturating_add(1)));
+        if self.level >= FeatureLevel::V6 {
+            if marks.receipts.len() >= RETURNED_MAX {
+                marks.receipts.pop_front();
+            }
+            marks.receipts.push_back((seq, marks.last_return));
+        }
         let mut outcome = Outcome::reply(Reply::Reset { seq });
         outcome.events.push(Event::ConsumerUpdated { name: name.clone() });
         outcome

@@ -111,15 +111,16 @@ async fn redrive(
         None => None,
     };
     let origin = info.as_ref().map(|info| &info.config);
-    let outcome = match letter.return_call(origin).filter(|_| to == Destination::FailedConsumer) {
-        Some(call) => return_original(client, &call).await?,
-        None => publish(client, &letter, origin, id, &stored.payload).await?,
-    };
+    let awaits_worker = to == Destination::FailedConsumer && origin.is_none_or(may_remove_unfinished);
+    let outcome =
+        match letter.return_call(origin, awaits_worker).filter(|_| to == Destination::FailedConsumer) {
+            Some(call) => return_original(client, &call).await?,
+            None => publish(client, &letter, origin, id, &stored.payload).await?,
+        };
     if !matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
         return Ok((outcome, None));
     }
-    let is_at_risk = to == Destination::FailedConsumer && origin.is_none_or(may_remove_unfinished);
-    let check = letter.check_call(origin).filter(|_| is_at_risk);
+    let check = letter.check_call(origin, true).filter(|_| awaits_worker);
     if check.is_none() {
         delete(client, stream, seq).await?;
     }

@@ -8,6 +8,7 @@
 //!           | began                                       since version 3
 //!           | inherited incarnation | through             since version 5; in version 6 after a count of 0 or 1
 //!           | last return | (seq | mark)*                 since version 6
+//!           | (seq | mark)*                               since version 7: the receipts
 //!
 //! exhausted := seq | attempts                           before version 4
 //!            | attempts | run*                          since version 4
@@ -17,7 +18,7 @@
 //! The version byte is persisted: a new layout gets a new number, and old ones stay readable. A consumer
 //! without exhausted messages is written as version 3, or as version 2 if it was never reset, so that `began`
 //! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5, and only one
-//! that had a message returned, at feature level 5, as version 6.
+//! that had a message returned, at feature level 5, as version 6, or at level 6 as version 7.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -34,6 +35,8 @@ use crate::consumer::settle::{
     AckState, DeadLetterReason, InheritedIds, InitialSelection, Position, Run, Unacked,
 };
 
+/// The version with receipts.
+const VERSION_RECEIPTS: u8 = 7;
 /// The version with returned messages.
 const VERSION_RETURNED: u8 = 6;
 /// The version with inherited dead-letter ids.
@@ -52,6 +55,7 @@ const RUN_MAX: u64 = 4096;
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     let marks = &ledger.ack_state;
     let version = match (marks.exhausted.is_empty(), ledger.began == ledger.created) {
+        _ if !marks.receipts.is_empty() => VERSION_RECEIPTS,
         _ if marks.last_return > 0 => VERSION_RETURNED,
         _ if marks.inherited_ids.is_some() => VERSION_PROMOTED,
         (false, _) => VERSION,
@@ -114,6 +118,13 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
             encode_varint(*mark, &mut out);
         }
     }
+    if version >= VERSION_RECEIPTS {
+        encode_varint(marks.receipts.len() as u64, &mut out);
+        for (seq, mark) in &marks.receipts {
+            encode_varint(seq.0, &mut out);
+            encode_varint(*mark, &mut out);
+        }
+    }
     out
 }
 
@@ -121,7 +132,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     let mut reader = Reader(ByteReader::new(bytes));
     let version = reader.byte()?;
     match version {
-        VERSION_PLAIN..=VERSION_RETURNED => {}
+        VERSION_PLAIN..=VERSION_RECEIPTS => {}
         version => {
             return Err(Undecodable(format!(
                 "consumer has unknown version {version}; it may come from a newer release"
@@ -177,6 +188,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
         marks.last_return = reader.number()?;
         for _ in 0..reader.number()? {
             marks.returned.insert(Seq(reader.number()?), reader.number()?);
+        }
+    }
+    if version >= VERSION_RECEIPTS {
+        for _ in 0..reader.number()? {
+            marks.receipts.push_back((Seq(reader.number()?), reader.number()?));
         }
     }
     if !reader.0.is_empty() {
