@@ -43,9 +43,9 @@ def worker(stream, action="", **more):
     }
 
 
-def warnings(node):
+def warnings(node, kind="option_dropped"):
     with http(node.monitoring, "/problemz") as response:
-        return [one["cause"] for one in json.load(response)["problems"] if one["kind"] == "option_dropped"]
+        return [one["cause"] for one in json.load(response)["problems"] if one["kind"] == kind]
 
 
 def test_the_manual_has_the_table_of_options(node, name):

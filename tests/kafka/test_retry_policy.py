@@ -9,7 +9,7 @@ from support.brokers import Brokers, until
 from support.harness import TIMEOUT
 from support.kafka_nodes import Node
 from support.sites import site
-from test_options import FROM_EAST, keys, options, own, worker
+from test_options import FROM_EAST, keys, options, own, warnings, worker
 
 USERS = """no_auth_user: admin, authorization { users [
   { user: admin, password: pw }
@@ -22,7 +22,7 @@ def defaults(**named):
     return {f"levee.consumer.{name}": value for name, value in named.items()}
 
 
-def fail(node, stream, times):
+def fail(node, stream, times, answer=b"-NAK"):
     """Publishes a job, and naks that many deliveries of it."""
     node.publish(f"{stream}.job")
 
@@ -30,7 +30,7 @@ def fail(node, stream, times):
         pulls = await client.jetstream().pull_subscribe_bind("C", stream)
         for _ in range(times):
             (job,) = await pulls.fetch(1, TIMEOUT)
-            await client.request(job.reply, b"-NAK", TIMEOUT)
+            await client.request(job.reply, answer, TIMEOUT)
 
     node.with_nats(work)
 
@@ -87,6 +87,22 @@ def test_a_new_default_ends_a_job_that_waits_at_an_idle_consumer(node, name):
 
     until(lambda: node.count(f"dead{name}") == 1)
     assert "Levee-Dead-Deliveries: 3" in node.message(f"dead{name}", 1)[1]
+
+
+def test_a_dead_letter_outlasts_the_default_that_named_its_subject(servers):
+    (node,) = servers.start()
+    node.create("S", retention="workqueue", metadata=defaults(dead_letter="MISSING.c"))
+    node.api(**worker("S"))
+    fail(node, "S", 1, b"+TERM")
+
+    node.levee("option", "unset", "S", "consumer.dead_letter")
+    node.restart()
+    until(lambda: warnings(node, "dead_letters_waiting"))
+    node.api(**worker("S"))
+
+    node.create("DEAD")
+    node.levee("option", "set", "S", "consumer.dead_letter=DEAD.c")
+    until(lambda: (node.count("S"), node.count("DEAD")) == (0, 1))
 
 
 def test_the_list_has_the_source_of_each_value(servers):

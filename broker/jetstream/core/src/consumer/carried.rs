@@ -98,11 +98,9 @@ impl Identity {
                 marks.last_return = marks.last_return.max(mark);
             }
         }
-        let has_subject = stream
-            .in_effect(&ledger.config)
-            .extensions()
-            .is_ok_and(|extensions| extensions.dead_letter.is_some());
-        for (seq, (cause, detail)) in self.dead.into_iter().filter(|_| has_subject) {
+        let keeps_dead = level >= FeatureLevel::V6
+            || ledger.config.extensions().is_ok_and(|extensions| extensions.dead_letter.is_some());
+        for (seq, (cause, detail)) in self.dead.into_iter().filter(|_| keeps_dead) {
             // A cause of a later release is no reason to deliver the message again.
             let cause = DeathCause::from_number(cause).unwrap_or(DeathCause::Terminated);
             marks.mark_dead(&DeadMessage {

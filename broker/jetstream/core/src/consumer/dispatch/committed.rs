@@ -168,7 +168,6 @@ impl Dispatch {
         now: Timestamp,
     ) -> Result<Vec<DeadLetter>, ReadFailed> {
         let mut letters = Vec::new();
-        let Some(subject) = self.extensions.dead_letter.clone() else { return Ok(letters) };
         if ledger.incarnation != self.incarnation || self.dead_letters.next().is_none_or(|at| at > now) {
             return Ok(letters);
         }
@@ -176,6 +175,11 @@ impl Dispatch {
             let (Some(death), Some(Unacked { attempt, .. })) =
                 (ledger.ack_state.dead.get(&seq), self.ack_state.unacked.get(&seq))
             else {
+                continue;
+            };
+            let Some(subject) = &self.extensions.dead_letter else {
+                // It waits for a subject, and is reported like a letter whose stream is gone.
+                self.dead_letters.failed(seq, now);
                 continue;
             };
             // A removed message is settled when the stream reports the removal.
@@ -189,7 +193,7 @@ impl Dispatch {
                 Ok(None) => self.dead_letters.stored(seq),
                 Ok(Some(record)) => {
                     let origin = (self.stream_name.as_str(), ledger);
-                    letters.push(dead_letter::compose(origin, &subject, record, (death, *attempt)));
+                    letters.push(dead_letter::compose(origin, subject, record, (death, *attempt)));
                 }
             }
         }

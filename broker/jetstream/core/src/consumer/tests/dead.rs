@@ -231,6 +231,22 @@ fn removing_the_subject_ends_uncommitted_dead_messages_without_a_dead_letter() {
     assert_eq!((marks.num_dead(), marks.num_unacked()), (0, 0));
 }
 
+#[test]
+fn from_level_6_on_uncommitted_dead_messages_wait_for_another_subject() {
+    let mut world = two_given_up();
+    world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::V6 });
+    world.run();
+
+    take_subject_away(&mut world);
+    world.commit();
+    world.moment();
+    assert_eq!(world.letters(), []);
+
+    world.request(config(), ConsumerCreateAction::Update);
+    world.now = world.now.plus(WAIT);
+    assert_eq!(world.letters().len(), 2);
+}
+
 /// Two dead messages whose dead letters are in flight when the dead-letter subject is removed.
 fn two_under_way() -> World {
     let mut world = two_given_up();
