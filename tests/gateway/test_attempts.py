@@ -5,6 +5,7 @@ import base64
 import collections
 import json
 
+import pytest
 from aiohttp import web
 from support.harness import event, until
 
@@ -142,3 +143,37 @@ async def test_a_spent_event_goes_to_the_dead_letter_sink_first_once_that_takes_
 
     await consumer_has(node, lambda info, _: info["ack_floor"]["stream_seq"] == 1)
     assert [delivery.path for delivery in sink.received] == ["/", "/dead", "/dead"]
+
+
+@pytest.mark.parametrize("change", ["step-down", pytest.param("restart", marks=pytest.mark.slow)])
+async def test_a_planned_leader_change_costs_waiting_events_no_attempt(start, sink, change):
+    node = await start(1) if change == "restart" else (await start(3))[0]
+    may_respond = asyncio.Event()
+
+    async def respond(delivery):
+        if delivery.id == "0":
+            await may_respond.wait()
+            return 204
+        return 500
+
+    sink.respond = respond
+    await node.create("/v1/buses/orders")
+    delivery = {"retry": 1, "backoffDelay": "10ms"}
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 1, "delivery": delivery})
+    await node.send([event(n) for n in range(3)])
+    await sink.wait(1)
+    await consumer_has(node, lambda info, _: info["num_ack_pending"] == 3)
+
+    if change == "restart":
+        node.process.terminate()
+        await asyncio.to_thread(node.process.wait)
+        node.start()
+        await node.ready()
+    else:
+        await (await node.nats()).request("$JS.API.STREAM.LEADER.STEPDOWN.BUS_orders", b"", 30)
+        await sink.wait(2)
+    may_respond.set()
+
+    await consumer_has(node, lambda info, _: info["num_ack_pending"] == 0)
+    assert sorted(one.id for one in sink.received if one.id != "0") == ["1", "1", "2", "2"]
+    await consumer_has(node, lambda info, _: "gateway.untried" not in info["config"].get("metadata", {}))

@@ -1,7 +1,8 @@
 //! A dispatcher's count of attempts, and how many it may have in progress.
 //!
 //! A consumer counts deliveries, and not each is an attempt: an event may go back untried, or wait in a dispatcher that stops.
-//! So the delivery count is only where a new dispatcher starts from. It may be too high, and never by itself makes a dead letter.
+//! So the delivery count is only where a new dispatcher starts from, less what is recorded as [untried](super::untried). After a
+//! crash it may be too high, so it never by itself makes a dead letter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use super::Route;
 use super::deliver::{Failure, Verdict};
 use super::journal::Journal;
 use super::status::Progress;
+use super::untried::Untried;
 use crate::gateway::Gateway;
 
 /// More than a trigger holds. Only the counts of events that were deleted from the stream accumulate.
@@ -39,6 +41,8 @@ pub(super) struct Attempts {
 #[derive(Default)]
 struct Count {
     made: u64,
+    /// The consumer's count when the event last went back, or was about to.
+    deliveries: u64,
     /// Absent if another dispatcher made the last attempt.
     failure: Option<Arc<Failure>>,
 }
@@ -83,15 +87,33 @@ impl Attempts {
     }
 
     /// The number of the next attempt on an event that the consumer has delivered, and how the last one failed.
-    pub(super) fn next(&mut self, seq: u64, deliveries: u64) -> (u64, Option<Arc<Failure>>) {
+    pub(super) fn next(
+        &mut self,
+        seq: u64,
+        deliveries: u64,
+        untried: impl FnOnce() -> u64,
+    ) -> (u64, Option<Arc<Failure>>) {
         if deliveries <= 1 {
             // The consumer may have been reset.
             self.counts.remove(&seq);
             self.journal.set_mark(seq, None);
             return (1, None);
         }
-        let count = self.counts.entry(seq).or_insert(Count { made: deliveries - 1, failure: None });
+        let count = self.counts.entry(seq).or_insert_with(|| Count {
+            made: (deliveries - 1).saturating_sub(untried()),
+            ..Count::default()
+        });
         (count.made + 1, count.failure.clone())
+    }
+
+    /// Notes that an event goes back to the consumer after so many deliveries.
+    pub(super) fn note_return(&mut self, seq: u64, deliveries: u64) {
+        self.counts.entry(seq).or_default().deliveries = deliveries;
+    }
+
+    pub(super) fn untried(&self) -> Untried {
+        let counts = self.counts.iter().filter(|(_, count)| count.deliveries > count.made);
+        counts.map(|(seq, count)| (*seq, count.deliveries - count.made)).collect()
     }
 
     pub(super) fn settle(&mut self, seq: u64, verdict: &Verdict) {
@@ -99,7 +121,8 @@ impl Attempts {
             Verdict::Done => drop(self.counts.remove(&seq)),
             Verdict::Failed(_, failure) => {
                 let count = self.counts.entry(seq).or_default();
-                *count = Count { made: count.made + 1, failure: Some(Arc::clone(failure)) };
+                count.made += 1;
+                count.failure = Some(Arc::clone(failure));
             }
             Verdict::Retry(_) | Verdict::Postponed(_) | Verdict::Paused => {
                 self.counts.entry(seq).or_default();

@@ -32,6 +32,7 @@ use super::author::Mandate;
 use super::deliver::{Delivery, Verdict};
 use super::pulls::{self, Pulls};
 use super::status::Progress;
+use super::untried::{self, Untried};
 use super::{REDRIVEN_TO, Route, consumer, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
@@ -130,16 +131,28 @@ impl Dispatcher {
     /// Finishes the running attempts, and returns the other events, so that the next dispatcher repeats none and waits for none.
     async fn drain(&mut self) {
         let mut progress_due = progress_interval();
+        let (mut recorded, mut recording) = (Untried::new(), FuturesUnordered::new());
         loop {
             self.receive_arrived().await;
-            // The open pull would bring them back, which costs each a retry.
-            if !self.pulls.is_open() {
+            for delivery in &self.waiting {
+                if let Some(reply) = self.held.get(&delivery.seq) {
+                    self.attempts.note_return(delivery.seq, deliveries_of(reply));
+                }
+            }
+            let current = self.attempts.untried();
+            if recording.is_empty() && current.iter().any(|(seq, count)| recorded.get(seq) != Some(count)) {
+                recording.push(untried::record(Arc::clone(&self.route), current.clone()).boxed());
+                recorded = current;
+            }
+            // The open pull would bring them back.
+            let may_return = !self.pulls.is_open() && recording.is_empty();
+            if may_return {
                 self.pulls.pause(Duration::ZERO);
                 self.return_waiting(Duration::ZERO);
             }
             self.pulls.release();
             drop(self.client.flush());
-            if self.in_flight.is_empty() && !self.pulls.is_open() {
+            if self.in_flight.is_empty() && may_return {
                 return;
             }
             // Cancel safe: all only wait.
@@ -147,6 +160,7 @@ impl Dispatcher {
                 () = self.client.arrival() => {}
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
                 _ = progress_due.tick() => self.report_progress(),
+                Some(outcome) = recording.next() => outcome.unwrap_or_else(|problem| self.report(&problem)),
                 () = self.pulls.lost(), if self.pulls.is_open() => {}
             }
         }
@@ -259,7 +273,8 @@ impl Dispatcher {
         };
         let is_wanted = is_match != Ok(false);
         if is_wanted {
-            let (attempt, last_failure) = self.attempts.next(seq, deliveries);
+            let untried = || untried::of_event(&self.gateway, route, seq).unwrap_or(0);
+            let (attempt, last_failure) = self.attempts.next(seq, deliveries, untried);
             self.waiting.push_back(Delivery {
                 seq,
                 attempt,
@@ -310,6 +325,9 @@ impl Dispatcher {
     fn settle(&mut self, seq: u64, verdict: Verdict) {
         self.attempts.settle(seq, &verdict);
         let Some(reply) = self.held.remove(&seq) else { return };
+        if !matches!(verdict, Verdict::Done) {
+            self.attempts.note_return(seq, deliveries_of(&reply));
+        }
         match verdict {
             Verdict::Done => {
                 self.progress.advance();
@@ -362,6 +380,10 @@ impl Dispatcher {
                 (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
                 return Ok(());
+            }
+            if info.config.as_ref().is_some_and(|config| !untried::recorded(config).is_empty()) {
+                // Its events are done. If this fails, the next check removes them.
+                drop(untried::record(Arc::clone(&route), Untried::new()).await);
             }
             if let Some((from, found)) = scanned.take() {
                 if from == next && found.seq > next && may_skip {
@@ -428,6 +450,10 @@ fn progress_interval() -> tokio::time::Interval {
 /// The first sequence that the consumer has not delivered.
 fn next_seq(info: &ConsumerInfo) -> u64 {
     info.delivered.stream_seq.0 + 1
+}
+
+fn deliveries_of(reply: &[u8]) -> u64 {
+    AckReply::parse(reply).map_or(0, |ack| ack.attempt)
 }
 
 /// A lost ack causes a redelivery.

@@ -65,7 +65,8 @@ struct Document {
 impl Journal {
     /// Continues from what the last dispatcher wrote.
     pub(super) fn load(&self, info: &ConsumerInfo) -> Result<(), serde_json::Error> {
-        let Some(text) = info.config.as_ref().and_then(|config| config.metadata.get(&key(config))) else {
+        let Some(text) = info.config.as_ref().and_then(|config| config.metadata.get(&key(config, KEY)))
+        else {
             return Ok(());
         };
         let document: Document = serde_json::from_str(text)?;
@@ -134,7 +135,9 @@ impl Journal {
         loop {
             let Ok(count) = changes.wait_for(|count| *count > done).await.map(|count| *count) else { return };
             let route = Arc::clone(&routes.borrow());
-            let outcome = write(&route, self.document(gateway.sessions.now())).await;
+            let document = self.document(gateway.sessions.now());
+            let text = (document != Document::default()).then(|| json!(document).to_string());
+            let outcome = write(&route, KEY, |_, _| text).await;
             self.written.send_replace(count);
             if !outcome.as_ref().is_err_and(|problem| problem.is(StatusCode::SERVICE_UNAVAILABLE)) {
                 done = count;
@@ -161,16 +164,22 @@ impl Journal {
 }
 
 /// The dispatchers of a partitioned stream each write to their own part of the consumer.
-fn key(config: &ConsumerConfig) -> String {
-    if config.span().is_some() { format!("{PART_PREFIX}{KEY}") } else { KEY.to_owned() }
+pub(super) fn key(config: &ConsumerConfig, name: &str) -> String {
+    if config.span().is_some() { format!("{PART_PREFIX}{name}") } else { name.to_owned() }
 }
 
-async fn write(route: &Route, document: Document) -> Result<(), Problem> {
+/// Sets or removes a key of the consumer's metadata. `value` gets the current configuration and ack floor.
+pub(super) async fn write(
+    route: &Route,
+    name: &str,
+    value: impl FnOnce(&ConsumerConfig, u64) -> Option<String>,
+) -> Result<(), Problem> {
     let (client, stream) = (route.settings.access.own_client(&route.account), route.stream());
-    let mut config = consumer::config_of(consumer::info(&client, stream, &route.consumer).await?)?;
-    let key = key(&config);
-    if document != Document::default() {
-        config.metadata.insert(key, json!(document).to_string());
+    let info = consumer::info(&client, stream, &route.consumer).await?;
+    let (floor, mut config) = (info.ack_floor.stream_seq.0, consumer::config_of(info)?);
+    let key = key(&config, name);
+    if let Some(text) = value(&config, floor) {
+        config.metadata.insert(key, text);
     } else if config.metadata.remove(&key).is_none() {
         return Ok(());
     }

@@ -13,7 +13,7 @@
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
 //! | [`derivation`] | the ids of the events that an attempt publishes |
-//! | [`attempts`], [`journal`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
+//! | [`attempts`], [`journal`], [`untried`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
 //! | [`status`] | what `GET` shows |
 //! | [`problems`] | what the server's list of problems shows |
@@ -32,6 +32,7 @@ mod pulls;
 mod scanner;
 mod selection;
 pub(crate) mod status;
+mod untried;
 pub(crate) mod webhook;
 
 use std::collections::{BTreeSet, HashMap};
