@@ -168,7 +168,7 @@ function RedriveDialog({ stream, letters }: { stream: string; letters: Message[]
     const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
     const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
     const kept = results.filter(({ kept }) => kept !== undefined).length;
-    const advice = ` Kept here: ${kept}. Delete those once their jobs are done, or another redrive repeats them.`;
+    const advice = ` Kept here: ${kept}. Another redrive deletes those that are recorded as finished.`;
     const done = `Redrove ${plural(moved, "dead letter")}.${kept > 0 ? advice : ""}`;
     if (!left) return done;
     refresh();
