@@ -107,6 +107,19 @@ def test_a_nats_publisher_follows_there_and_back_and_meets_no_fence(two_sites, s
     assert (is_writable(east), is_writable(west)) == (True, False)
 
 
+def test_zero_loss_mode_turns_around_although_the_application_declares_it_again(two_sites):
+    east, west = two_sites
+    config = {"name": "paid", "metadata": {"levee.sync_site": "west"}}
+    assert "error" not in operate(east, "STREAM.CREATE.paid", **config)
+    site(west, "protect", *FROM_EAST)
+
+    for node, flags, standby in ((west, FROM_EAST, "east"), (east, FROM_WEST, "west")):
+        site(node, "switchover", *flags, MOVE)
+
+        for endpoint in ("STREAM.CREATE.paid", "STREAM.UPDATE.paid"):
+            assert operate(node, endpoint, **config)["config"]["metadata"]["levee.sync_site"] == standby
+
+
 def test_kafka_clients_return_to_their_bootstrap_servers(two_sites):
     east, west = two_sites
     site(west, *ONLY_EAST)
