@@ -30,10 +30,11 @@ impl Dispatch {
             return;
         }
         let stored = HeaderBlock(header).get_str("Nats-Last-Stream").and_then(|text| text.parse().ok());
-        // The client can be ahead of this leader, if the previous leader's deliveries were not committed.
+        // The client can be ahead after a reset or a leader change. The rest is delivered again, because the ledger
+        // applies later deliveries first, and a work queue would then keep the skipped messages forever.
         let last = self.last_known();
         if let Some(seq) = stored.map(Seq).filter(|seq| *seq <= last) {
-            self.settle_through(seq, now);
+            self.settle_through(seq.min(self.ack_state.delivered.stream), now);
         }
     }
 

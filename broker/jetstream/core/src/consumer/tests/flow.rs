@@ -129,7 +129,7 @@ fn nothing_is_redelivered_before_a_reset() {
 }
 
 #[test]
-fn a_reply_settles_the_previous_leaders_deliveries() {
+fn a_reply_that_is_ahead_settles_only_what_this_leader_has_delivered() {
     let mut world = work_queue();
     world.run();
     world.lead();
@@ -143,6 +143,6 @@ fn a_reply_settles_the_previous_leaders_deliveries() {
     world.answer(REPLY, 6);
     world.commit();
 
-    assert_eq!(world.numbers()[2..], [4, 6, 0, 0, 0]);
-    assert_eq!(world.machine.state().messages, 0);
+    assert_eq!(world.numbers(), [6, 6, 4, 4, 2, 0, 0]);
+    assert_eq!(world.machine.state().messages, 2);
 }
