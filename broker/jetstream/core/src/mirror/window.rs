@@ -12,6 +12,8 @@ const BYTES_MIN: u64 = 2 << 10;
 const BYTES_MAX: u64 = 16 << 20;
 /// Limits the growth in one round, because a shaper lets a short burst pass at full speed.
 const GROWTH_MAX: u64 = 8;
+/// The same for the first window. Of readers that start together, the earliest ones measure an empty link.
+const FIRST_GROWTH_MAX: u64 = 2;
 /// Added in each round, so that the shares of a link's readers become equal.
 const STEP_BYTES: u64 = 512;
 
@@ -46,7 +48,8 @@ impl Window {
 
     pub(crate) fn adjust(&mut self, round: Round) {
         let [horizon, elapsed] = [round.horizon(), round.elapsed].map(|span| span.0.max(1).unsigned_abs());
-        let fits = (round.bytes.saturating_mul(horizon) / elapsed).min(round.bytes * GROWTH_MAX);
+        let growth = if self.0 == BYTES_MIN { FIRST_GROWTH_MAX } else { GROWTH_MAX };
+        let fits = (round.bytes.saturating_mul(horizon) / elapsed).min(round.bytes * growth);
         // An origin that has little to send says nothing about the link.
         let bytes = if round.busy > round.horizon() {
             fits.min(self.0) + STEP_BYTES
