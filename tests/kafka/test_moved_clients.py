@@ -107,6 +107,22 @@ def test_a_nats_publisher_follows_there_and_back_and_meets_no_fence(two_sites, s
     assert (is_writable(east), is_writable(west)) == (True, False)
 
 
+def test_only_nats_js_is_also_turned_away_with_an_authorization_error(two_sites):
+    _, west = two_sites
+    site(west, *ONLY_EAST)
+
+    def errors(lang):
+        with socket.create_connection(("127.0.0.1", west.port), TIMEOUT) as connection:
+            connection.sendall(f"CONNECT {json.dumps({'lang': lang})}\r\n".encode())
+            return [
+                line.strip().partition(":")[0] for line in connection.makefile() if line.startswith("-ERR")
+            ]
+
+    until(lambda: login(west) == moved_to("east"))
+    assert errors("java") == [moved_to("east")]
+    assert errors("nats.js") == [moved_to("east"), "-ERR 'Authorization Violation"]
+
+
 def test_zero_loss_mode_turns_around_although_the_application_declares_it_again(two_sites):
     east, west = two_sites
     config = {"name": "paid", "metadata": {"levee.sync_site": "west"}}

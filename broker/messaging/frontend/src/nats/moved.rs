@@ -98,6 +98,18 @@ impl Sessions {
     }
 }
 
+/// What makes the library with this `lang` try its next address, if it comes before the first PONG.
+pub(super) fn refusal_errors(refusal: &str, lang: &str) -> Vec<u8> {
+    let mut errors = Vec::new();
+    encode::err(&mut errors, refusal);
+    // Only an authorization error ends an attempt of nats.js before its timeout of 20 s. Two in a row would end the client,
+    // which the first error prevents. Other libraries count them all.
+    if matches!(lang, "nats.js" | "nats.ws" | "nats.deno") {
+        encode::err(&mut errors, &format!("Authorization Violation: {refusal}"));
+    }
+    errors
+}
+
 async fn respond(sessions: Arc<Sessions>, Json(call): Json<ClientsCall>) -> Json<Census> {
     let (ClientsCall { site, account, home }, router) = (call, sessions.router());
     if let Some(home) = home {

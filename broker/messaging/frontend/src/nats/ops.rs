@@ -18,9 +18,8 @@ use levee_router::{ClientInfo, InboundItem, MessageRef, Subscription};
 use levee_runtime::clock;
 
 use crate::admission::{self, Admission};
-use crate::nats::authenticate;
 use crate::nats::message_trace::Trace;
-use crate::nats::{Ending, READ_MAX, READ_MIN, Session};
+use crate::nats::{Ending, READ_MAX, READ_MIN, Session, authenticate, moved};
 
 impl Session {
     /// Executes any op but a publish of an authenticated client. CONNECT is returned, to be handled between
@@ -344,9 +343,7 @@ impl Session {
         self.join_account(identity);
         self.set_permissions(permissions);
         if let Some(refusal) = self.sessions.site_refusal(&self.handle) {
-            // Before the first PONG, an error that is not about credentials makes a library try its next address.
-            let mut last_words = Vec::new();
-            encode::err(&mut last_words, &refusal);
+            let last_words = moved::refusal_errors(&refusal, &self.options.lang);
             self.handle.outbound.end(CloseReason::Kicked, &last_words);
             return Err(Ending::silently(CloseReason::Kicked));
         }
