@@ -36,7 +36,7 @@ class Copy:
 
 
 def sequences(state):
-    """Those of a stream's messages. Nothing lists the gap of a promotion, so with one, its bounds and removals."""
+    """The live sequences, or only the bounds and the removals if a promotion has left a gap."""
     span, deleted = range(max(state["first_seq"], 1), state["last_seq"] + 1), state.get("deleted", [])
     if len(span) > state["messages"] + len(deleted):
         return [span, deleted]
