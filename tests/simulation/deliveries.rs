@@ -572,6 +572,10 @@ impl IncarnationRecord {
             for seq in (run.first.0..=run.last.0).map(Seq) {
                 let is_so = match run.how {
                     Settlement::Acked => said.acked.contains(&seq),
+                    // A reply that is ahead of the deliveries settles only those.
+                    Settlement::AckedAll if policy == AckPolicy::FlowControl => {
+                        said.acked.last() >= Some(&seq)
+                    }
                     Settlement::AckedAll => said.acked.contains(&seq) || said.terminated.contains(&seq),
                     Settlement::Terminated if log.dead.contains(&seq) => {
                         let key = (row.name.to_string(), row.incarnation, seq.0);
