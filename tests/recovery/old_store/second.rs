@@ -15,7 +15,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, upgrade};
 use serde_json::{Value, json};
 
-use super::{accounts_with_operator, extract, replay, store_format};
+use super::{accounts_with_operator, connect, extract, replay, store_format};
 
 const ARCHIVE: &[u8] = include_bytes!("second.tar.gz");
 const ANSWERS: &str = include_str!("second.json");
@@ -115,7 +115,20 @@ impl OldStore {
         self.send_events().await?;
         self.resume_sessions().await?;
         promote(&self.sites.west).await?;
-        self.replay("promoted").await
+        let mut steps = self.answers["promoted"].as_array().context("no steps")?.clone();
+        if upgrade::status(&self.operator_url()).await?["level"] == LATEST_LEVEL {
+            // The bucket continues after a gap, which the recorded release did not leave.
+            let mut bank = connect(&self.sites.west.cluster, "bank").await?;
+            let info = bank.request("$JS.API.STREAM.INFO.KV_rates", "", "").await?;
+            let info: Value = serde_json::from_str(&info.payload)?;
+            let end = info["state"]["last_seq"].as_u64().filter(|end| *end > 1 << 32).context("no gap")?;
+            for ack in steps.iter_mut().map(|step| &mut step["answer"]["body"]) {
+                if ack["stream"] == "KV_rates" && ack["seq"] != 0 {
+                    ack["seq"] = json!(end + 1);
+                }
+            }
+        }
+        replay(&self.sites.west.cluster, &steps).await
     }
 
     /// The bus enforces its type, the hook checks its secret, and the trigger continues from its position.
