@@ -1,7 +1,9 @@
 import io.nats.client.Connection;
+import io.nats.client.ConsumeOptions;
 import io.nats.client.ConsumerContext;
 import io.nats.client.Message;
 import io.nats.client.Nats;
+import io.nats.client.Options;
 import io.nats.client.api.ConsumerConfiguration;
 import io.nats.client.api.StreamConfiguration;
 import java.nio.charset.StandardCharsets;
@@ -14,13 +16,17 @@ public final class Invoicing {
     int replicas = Integer.parseInt(System.getenv().getOrDefault("SHOP_REPLICAS", "3"));
     String servers = System.getenv().getOrDefault("NATS_URL", "nats://127.0.0.1:4222");
     // On a busy machine, the first TLS handshake of a JVM can take longer than the timeout of 2 s.
-    Connection nc = Nats.connectReconnectOnConnect(servers);
+    Connection nc = Nats.connectReconnectOnConnect(Options.builder().server(servers).maxReconnects(-1).build());
     try {
       nc.jetStreamManagement()
           .addStream(StreamConfiguration.builder().name("ORDERS").subjects("orders.>").replicas(replicas).build());
       ConsumerContext invoicing = nc.getStreamContext("ORDERS")
           .createOrUpdateConsumer(ConsumerConfiguration.builder().durable("invoicing").build());
-      invoicing.consume(Invoicing::invoice);
+      ConsumeOptions.Builder pulls = ConsumeOptions.builder();
+      if (System.getenv("SHOP_SHORT_WAITS") != null) {
+        pulls.expiresIn(2000); // The library notices a lost pull only by its missing heartbeats.
+      }
+      invoicing.consume(pulls.build(), Invoicing::invoice);
       Thread.currentThread().join();
     } finally {
       nc.close();

@@ -4,7 +4,9 @@ import { env } from "node:process";
 import { AckPolicy, jetstream, jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
 
-const nc = await connect({ servers: (env.NATS_URL ?? "nats://127.0.0.1:4222").split(",") });
+const servers = (env.NATS_URL ?? "nats://127.0.0.1:4222").split(",");
+// Without waitOnFirstConnect, the library forgets an address that refuses it at the start.
+const nc = await connect({ servers, maxReconnectAttempts: -1, waitOnFirstConnect: true });
 const manager = await jetstreamManager(nc);
 const replicas = Number(env.SHOP_REPLICAS ?? 3);
 await manager.streams.add({ name: "ORDERS", subjects: ["orders.>"], num_replicas: replicas });

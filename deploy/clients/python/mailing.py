@@ -8,7 +8,8 @@ import nats
 
 
 async def main() -> None:
-    nc = await nats.connect(os.environ.get("NATS_URL", "nats://127.0.0.1:4222").split(","))
+    servers = os.environ.get("NATS_URL", "nats://127.0.0.1:4222").split(",")
+    nc = await nats.connect(servers, max_reconnect_attempts=-1)
     js = nc.jetstream()
     replicas = int(os.environ.get("SHOP_REPLICAS", "3"))
     await js.add_stream(name="ORDERS", subjects=["orders.>"], num_replicas=replicas)

@@ -16,6 +16,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 def connect(name: str) -> Client:
     host, port = os.environ.get("MQTT_ADDRESS", "127.0.0.1:1883").rsplit(":", 1)
     client = Client(CallbackAPIVersion.VERSION2, client_id=name, clean_session=False)
+    if "SHOP_SHORT_WAITS" in os.environ:
+        client.reconnect_delay_set(max_delay=2)
     client.connect(host, int(port))
     return client
 

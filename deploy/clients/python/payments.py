@@ -9,11 +9,13 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-BROKERS = os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")
+CONNECTION = {"bootstrap.servers": os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")}
+if "SHOP_SHORT_WAITS" in os.environ:
+    CONNECTION["reconnect.backoff.max.ms"] = "1000"
 
 
 def declare_topic() -> None:
-    admin = AdminClient({"bootstrap.servers": BROKERS})
+    admin = AdminClient({**CONNECTION})
     replicas = int(os.environ.get("SHOP_REPLICAS", "3"))
     topic = NewTopic("payments", num_partitions=2, replication_factor=replicas)
     try:
@@ -31,7 +33,7 @@ def till() -> None:
 
     declare_topic()
     # Without idempotence, the library's own retries can store a record twice.
-    producer = Producer({"bootstrap.servers": BROKERS, "enable.idempotence": True})
+    producer = Producer({**CONNECTION, "enable.idempotence": True})
     for number in itertools.count(int(time.time() * 1000)):
         producer.produce("payments", key=f"payment-{number}", value="9.90", on_delivery=report)
         producer.flush()
@@ -40,7 +42,7 @@ def till() -> None:
 
 def ledger() -> None:
     declare_topic()
-    consumer = Consumer({"bootstrap.servers": BROKERS, "group.id": "ledger", "auto.offset.reset": "earliest"})
+    consumer = Consumer({**CONNECTION, "group.id": "ledger", "auto.offset.reset": "earliest"})
     consumer.subscribe(["payments"])
     try:
         while True:
