@@ -12,15 +12,21 @@ from typing import Any
 # The harness belongs to the tests, which are not an installed package.
 TESTS = Path(__file__).resolve().parents[1] / "tests"
 sys.path += [str(TESTS), str(TESTS / "clients")]
-cluster, procedures, runs = (
-    importlib.import_module(f"shop.{name}") for name in ("cluster", "procedures", "run")
+cluster, failovers, procedures, runs = (
+    importlib.import_module(f"shop.{name}") for name in ("cluster", "failovers", "procedures", "run")
 )
 
 SIDES = {"levee": cluster.LEVEE, "nats-server": cluster.NATS_SERVER}
 PROCEDURES = {
     procedure.__name__: procedure
-    for procedure in [*procedures.PLANNED, *procedures.OUTAGES, procedures.single_replica_restart]
+    for procedure in [
+        *procedures.PLANNED,
+        *procedures.OUTAGES,
+        procedures.single_replica_restart,
+        *failovers.ALL,
+    ]
 }
+LEVEE_ONLY = [procedures.upgrade, *failovers.ALL]
 
 
 async def measure(name: str, side: str, directory: Path) -> Any:
@@ -28,8 +34,12 @@ async def measure(name: str, side: str, directory: Path) -> Any:
     directory.mkdir(parents=True)
     binary = runs.latest_release() if name == "upgrade" else SIDES[side]
     replicas = 1 if name == "single_replica_restart" else 3
-    async with runs.running_shop(directory, binary, replicas, levee_settings="") as run:
-        return await run.through(PROCEDURES[name])
+    procedure = PROCEDURES[name]
+    two_sites = procedure in failovers.ALL
+    async with runs.running_shop(directory, binary, replicas, levee_settings="", two_sites=two_sites) as run:
+        if procedure in failovers.FOLLOWS:
+            await run.through(failovers.FOLLOWS[procedure])
+        return await run.through(procedure)
 
 
 def cell(outcome: Any) -> str:
@@ -51,6 +61,13 @@ def print_tables(reports: dict[tuple[str, str], Any]) -> None:
     row(*["---"] * (3 + len(parts)))
     for (name, side), report in reports.items():
         row(name, side, f"{report.outage:.1f}", *(cell(report.outcomes.get(part)) for part in parts))
+    resumed = {name: report.after_command for (name, _), report in reports.items() if report.after_command}
+    if resumed:
+        print("\nThe seconds from the start of the command until it returned, and until each part resumed.\n")
+        row("procedure", "command", *parts)
+        row(*["---"] * (2 + len(parts)))
+        for name, seconds in resumed.items():
+            row(name, *(f"{seconds[column]:.1f}" for column in ["command", *parts]))
     print()
     row("procedure", "`levee status`")
     row("---", "---")
@@ -67,7 +84,7 @@ async def main() -> int:
     options = parser.parse_args()
 
     rows = [(name, side) for name in options.only for side in options.sides]
-    rows = [row for row in rows if row != ("upgrade", "nats-server")]
+    rows = [(name, side) for name, side in rows if side == "levee" or PROCEDURES[name] not in LEVEE_ONLY]
     reports = {}
     with tempfile.TemporaryDirectory(dir=".") as scratch:
         root = Path(options.keep or scratch).resolve()

@@ -30,13 +30,23 @@ def test_a_reader_is_held_to_its_source(items, traits, planned, expected):
     assert violations(part, judge(part, SOURCE, start=0, due=3, end=6), planned) == expected
 
 
+def test_a_lost_site_excuses_only_what_it_had_not_replicated():
+    source = Part("source", [], lines=SOURCE.lines, unreplicated=range(1, 3))
+    part = Part("reader", [], ordered=True, lines=[Line(item, 5) for item in "abba"])
+
+    outcome = judge(part, source, start=0, due=4, end=6)
+
+    assert (outcome.lost, outcome.redone) == (["c"], ["b"])
+    assert violations(part, outcome, planned=False) == {"missed": ["d"], "repeated": ["a"]}
+
+
 def test_a_lock_must_keep_its_holder_and_be_renewed():
     part = Part("lock", [], locked=True, lines=[Line("1", 1, instance=0), Line("2", 2, instance=1)])
 
     outcome = judge(part, None, start=0, due=3, end=6)
 
     assert violations(part, outcome, planned=True) == {"handovers": 1, "stalled": True}
-    assert outcome.pause == 4
+    assert (outcome.pause, outcome.resumed) == (4, 6)
 
 
 def test_an_item_that_others_overtake_shows_as_a_delay():

@@ -16,6 +16,7 @@ import aiohttp
 import nats
 from deployment import SITES, Deployment, other
 from support.harness import LEVEE, Node, free_port
+from support.sites import Relay
 
 LOOPBACK = "127.0.0.1"
 REQUEST_TIMEOUT = 10
@@ -33,27 +34,11 @@ async def processes(directory):
             await sites.close()
 
 
-class Relay(asyncio.DatagramProtocol):
-    """Carries the link, which only west dials."""
-
-    def __init__(self):
-        self.east, self.west, self.is_up = (LOOPBACK, free_port()), None, True
-
-    def connection_made(self, transport):
-        self.transport = transport
-
-    def datagram_received(self, data, sender):
-        if sender != self.east:
-            self.west = sender
-        if self.is_up:
-            self.transport.sendto(data, self.west if sender == self.east else self.east)
-
-
 class Processes(Deployment):
     now, sleep = staticmethod(time.time), staticmethod(asyncio.sleep)
 
     def __init__(self, directory, http):
-        self.directory, self.relay, self.clients = directory, Relay(), {}
+        self.directory, self.relay, self.clients = directory, Relay(free_port()), {}
         self.nodes = {site: Node(directory, site, http) for site in SITES}
 
     async def start(self):

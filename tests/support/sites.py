@@ -1,9 +1,26 @@
 """Two linked sites of real servers."""
 
+import asyncio
 import json
 import subprocess
 
 from support.harness import LEVEE, TIMEOUT, free_port
+
+
+class Relay(asyncio.DatagramProtocol):
+    """Carries the link from one server of west, which dials, to one of east."""
+
+    def __init__(self, east_port):
+        self.east, self.west, self.is_up = ("127.0.0.1", east_port), None, True
+
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def datagram_received(self, data, sender):
+        if sender != self.east:
+            self.west = sender
+        if self.is_up:
+            self.transport.sendto(data, self.west if sender == self.east else self.east)
 
 
 def links(directory, sites):

@@ -28,12 +28,30 @@ async def execute(*command, check=True):
     return (output or errors).decode()
 
 
+async def forward_mqtt(reader, writer, servers):
+    """An MQTT client takes one address, so this connects it to the first server that accepts."""
+
+    async def copy(source, sink):
+        with contextlib.suppress(OSError), contextlib.closing(sink):
+            while data := await source.read(65536):
+                sink.write(data)
+                await sink.drain()
+
+    with contextlib.closing(writer):
+        for server in servers:
+            with contextlib.suppress(OSError):
+                from_server, to_server = await asyncio.open_connection("127.0.0.1", server.mqtt)
+                await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
+                return
+
+
 class Server(Node):
-    def __init__(self, directory, name, http, binary):
+    def __init__(self, directory, name, http, binary, site):
         super().__init__(directory, name, http)
         self.binary, self.kafka, self.mqtt = binary, free_port(), free_port()
+        self.link = free_port()
         self.nats_url = f"tls://127.0.0.1:{self.port}"
-        self.certificate = directory / f"certs/main/{name}.pem"
+        self.certificate = directory / f"certs/{site}/{name}.pem"
 
     def start(self):
         with self.log.open("a") as log:
@@ -56,25 +74,29 @@ class Server(Node):
 
 
 class Cluster:
-    """Three members, and a spare server that can join them."""
+    """The members, and a spare server that can join them."""
 
-    def __init__(self, directory, http, binary, levee_settings):
+    def __init__(self, directory, http, binary, levee_settings, site="main", size=3):
         self.directory, self.is_levee = directory, binary != NATS_SERVER
-        self.servers = [Server(directory, f"n{number}", http, binary) for number in (1, 2, 3, 4)]
+        self.site, self.levee_settings = site, levee_settings
+        self.servers = [Server(directory, f"{site}{n + 1}", http, binary, site) for n in range(size + 1)]
         *self.members, self.spare = self.servers
         self.ca, self.trust_store = directory / "certs/ca.pem", directory / "certs/ca.p12"
         self.mqtt, self.balancer, self.tls = free_port(), None, None
         self.clients, self.connecting = {}, asyncio.Lock()
         for server in self.servers:
-            self.configure(server, levee_settings)
+            self.configure(server)
 
-    def configure(self, server, levee_settings):
+    def configure(self, server, links=None):
         files = f"cert_file: '{server.certificate}', key_file: '{server.certificate.with_suffix('.key')}'"
         routes = json.dumps([f"nats://127.0.0.1:{member.route}" for member in self.members])
+        peer_tls = f"tls {{ {files}, ca_file: '{self.ca}' }}"
+        cluster = f"name: {self.site}, listen: '127.0.0.1:{server.route}', routes: {routes}, {peer_tls}"
         levee = f"""levee {{
-              kafka {{ listen: '127.0.0.1:{server.kafka}' }}
+              kafka {{ listen: '127.0.0.1:{server.kafka}', cluster_id: shop }}
               event_gateway {{ listen: '127.0.0.1:{server.gateway}', allow_sinks: ['127.0.0.1'] }}
-              {levee_settings}
+              {f"links {{ {links}, {peer_tls} }}" if links else ""}
+              {self.levee_settings}
             }}"""
         server.config.write_text(f"""
             server_name: {server.name}, listen: '127.0.0.1:{server.port}', http: '127.0.0.1:{server.monitoring}'
@@ -84,24 +106,30 @@ class Cluster:
               OPS {{ users [{{ user: ops, password: pw }}] }}
             }}
             system_account: OPS, no_auth_user: app
-            jetstream {{ store_dir: '{server.store}' }}
-            cluster {{
-              name: shop, listen: '127.0.0.1:{server.route}', routes: {routes}
-              tls {{ {files}, ca_file: '{self.ca}' }}
-            }}
+            jetstream {{ store_dir: '{server.store}'{f", domain: {self.site}" if links else ""} }}
+            {f"cluster {{ {cluster} }}" if len(self.members) > 1 else ""}
             mqtt {{ listen: '127.0.0.1:{server.mqtt}' }}
             lame_duck_duration: '30s', lame_duck_grace_period: '5s'
             {levee if self.is_levee else ""}
         """)
 
     async def start(self):
-        await self.certs(*(f"--server={server.name}=127.0.0.1,localhost" for server in self.servers))
-        store = ["-keystore", self.trust_store, "-storepass", "public"]
-        await execute("keytool", "-importcert", "-noprompt", "-file", self.ca, *store)
-        self.tls = ssl.create_default_context(cafile=self.ca)
-        self.balancer = await asyncio.start_server(self.balance, "127.0.0.1", self.mqtt)
+        await self.certify()
+        self.balancer = await asyncio.start_server(
+            lambda *client: forward_mqtt(*client, self.members), "127.0.0.1", self.mqtt
+        )
         await self.start_servers(*self.members)
-        await self.api("STREAM.CREATE.READY", {"name": "READY", "num_replicas": 3})
+        await self.await_placement()
+
+    async def certify(self):
+        await self.certs(*(f"--server={server.name}=127.0.0.1,localhost" for server in self.servers))
+        if not self.trust_store.exists():
+            store = ["-keystore", self.trust_store, "-storepass", "public"]
+            await execute("keytool", "-importcert", "-noprompt", "-file", self.ca, *store)
+        self.tls = ssl.create_default_context(cafile=self.ca)
+
+    async def await_placement(self):
+        await self.api("STREAM.CREATE.READY", {"name": "READY", "num_replicas": len(self.members)})
 
     async def start_servers(self, *servers):
         for server in servers:
@@ -137,28 +165,22 @@ class Cluster:
             settings["GATEWAY_URL"] = self.members[0].url
         return settings
 
-    async def balance(self, reader, writer):
-        """An MQTT client takes one address, so this connects it to the first member that accepts."""
-
-        async def copy(source, sink):
-            with contextlib.suppress(OSError), contextlib.closing(sink):
-                while data := await source.read(65536):
-                    sink.write(data)
-                    await sink.drain()
-
-        with contextlib.closing(writer):
-            for server in self.members:
-                with contextlib.suppress(OSError):
-                    from_server, to_server = await asyncio.open_connection("127.0.0.1", server.mqtt)
-                    await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
-                    return
-
     async def certs(self, *arguments):
-        await execute(LEVEE, "certs", "--dir", self.ca.parent, *arguments)
+        await execute(LEVEE, "certs", "--dir", self.ca.parent, "--site", self.site, *arguments)
 
-    async def levee(self, *arguments, check=True):
-        access = ["--no-context", "-s", self.urls(), "--tlsca", self.ca, "--user=ops", "--password=pw"]
+    async def levee(self, *arguments, check=True, user="ops"):
+        access = ["--no-context", "-s", self.urls(), "--tlsca", self.ca, f"--user={user}", "--password=pw"]
         return await execute(LEVEE, *arguments, *access, check=check)
+
+    async def status(self):
+        """What `levee status` says, in a few words and in full."""
+        output = await self.levee("status", "--json", check=False)
+        try:
+            status = json.loads(output)
+        except json.JSONDecodeError:
+            return "no response", output
+        kinds = sorted({problem["kind"] for problem in status["problem_details"]})
+        return ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds]), output
 
     async def client(self, user):
         """The harness's own connection, which does not wait before it tries another member."""

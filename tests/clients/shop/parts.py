@@ -39,10 +39,14 @@ class Part:
     ordered: bool = False
     # Only one instance may work at a time.
     locked: bool = False
+    # Even a switchover takes it back to its last commit.
+    rewinds: bool = False
     # The durable consumer of ORDERS that gets its acks.
     consumer: str | None = None
     instances: int = 1
     lines: list = field(default_factory=list)
+    # The indexes of the lines whose items only a lost site may have stored.
+    unreplicated: range = range(0)
     processes: list = field(default_factory=list)
 
     def has_ended(self):
@@ -73,7 +77,14 @@ def parts():
         go("display", source="catalog", ordered=True),
         go("scheduler", locked=True, instances=2),
         Part("till", python("payments.py", "till"), "KAFKA_BROKERS"),
-        Part("ledger", python("payments.py", "ledger"), "KAFKA_BROKERS", source="till", instances=2),
+        Part(
+            "ledger",
+            python("payments.py", "ledger"),
+            "KAFKA_BROKERS",
+            source="till",
+            instances=2,
+            rewinds=True,
+        ),
         Part("scanner", python("parcels.py", "scanner"), "MQTT_ADDRESS"),
         Part("dock", python("parcels.py", "dock"), "MQTT_ADDRESS", source="scanner", first=None),
         Part("webhook", python("webhook.py"), "GATEWAY_URL", "checkout", consumer="trigger:shop:webhook"),

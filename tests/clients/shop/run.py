@@ -1,8 +1,7 @@
-"""One shop on one cluster, and the report of each procedure that it goes through."""
+"""One shop on one cluster or two sites, and the report of each procedure that it goes through."""
 
 import asyncio
 import contextlib
-import json
 import os
 import time
 from collections import Counter
@@ -13,9 +12,11 @@ import aiohttp
 from support.harness import LEVEE, STEADY, TIMEOUT
 
 from shop.cluster import Cluster
+from shop.failovers import SWITCHOVERS
 from shop.judge import judge, longest_gap, violations
 from shop.parts import Shop
 from shop.procedures import MAINTENANCE, PLANNED
+from shop.sites import Sites
 
 WRONG_LAST_SEQUENCE = 10071
 
@@ -33,6 +34,8 @@ class Report:
     outage: float
     # Each change in what `levee status` said, with the seconds since the start.
     statuses: list
+    # In a failover, the seconds from the start of its command until that returned, and until each part resumed.
+    after_command: dict
 
     def __str__(self):
         lines = [f"ORDERS: pause {self.outage:.1f} s"]
@@ -40,15 +43,19 @@ class Report:
             lines.append(
                 f"{name}: pause {outcome.pause:.1f} s, delay {outcome.delay:.1f} s{outcome.counts()}"
             )
+        if self.after_command:
+            times = ", ".join(f"{name} {seconds:.1f} s" for name, seconds in self.after_command.items())
+            lines.append(f"from the start of the command: {times}")
         lines += [f"violations of {name}: {found}" for name, found in self.violations.items()]
         return "\n".join([*lines, *(f"status at {at:.0f} s: {said}" for at, said in self.statuses)])
 
 
 @contextlib.asynccontextmanager
-async def running_shop(directory, binary=LEVEE, replicas=3, levee_settings=STEADY):
+async def running_shop(directory, binary=LEVEE, replicas=3, levee_settings=STEADY, two_sites=False):
     """The directory gets the logs of the servers and the parts, and each part's items with their times."""
     async with aiohttp.ClientSession() as http:
-        cluster = Cluster(directory, http, binary, levee_settings)
+        setup = directory, http, binary, levee_settings
+        cluster = Sites(*setup, size=replicas) if two_sites else Cluster(*setup)
         shop = Shop(directory, {**cluster.settings(), "SHOP_REPLICAS": str(replicas)})
         try:
             await cluster.start()
@@ -75,22 +82,25 @@ class Run:
             observers.create_task(self.probe_stream(answers, over))
             if self.cluster.is_levee:
                 observers.create_task(self.watch_status(statuses, over))
-            await procedure(self)
+            command = await procedure(self)
             outcomes, unacknowledged = await self.settle()
             end = time.monotonic()
             over.set()
-        found = {
-            name: violations(part, outcomes[name], procedure in PLANNED) for name, part in self.parts.items()
-        }
+        found = {}
+        for name, part in self.parts.items():
+            planned = procedure in PLANNED or (procedure in SWITCHOVERS and not part.rewinds)
+            found[name] = violations(part, outcomes[name], planned)
         for name in unacknowledged:
             found[name]["unacknowledged"] = True
         # In an upgrade, the servers that stop are those of 0.5.0, which loses pulls and deliveries.
         if procedure in MAINTENANCE:
             for (name, kind), count in (await self.timeouts() - timeouts).items():
                 found[name][kind] = count
-        outage = longest_gap(answers, self.start, end)
+        outage, _ = longest_gap(answers, self.start, end)
+        ends = {name: outcome.resumed for name, outcome in outcomes.items()}
         self.start = end
-        return Report(outcomes, {name: found[name] for name in found if found[name]}, outage, statuses)
+        found = {name: found[name] for name in found if found[name]}
+        return Report(outcomes, found, outage, statuses, command.seconds_until(ends) if command else {})
 
     async def settle(self):
         """Waits until each part has finished all that is due now, and something newer, or for long enough.
@@ -98,11 +108,12 @@ class Run:
         It also waits for the acks, because a lost one repeats its order only after `ack_wait`. It returns the
         outcomes, and the parts whose acks are still missing.
         """
-        due, orders = time.monotonic(), len(self.parts["checkout"].lines)
+        due = time.monotonic()
+        last = (await self.cluster.api("STREAM.INFO.ORDERS"))["state"]["last_seq"]
         unacknowledged = [name for name, part in self.parts.items() if part.consumer]
         while True:
             await asyncio.sleep(1)
-            unacknowledged = [name for name in unacknowledged if await self.ack_floor(name) < orders]
+            unacknowledged = [name for name in unacknowledged if await self.ack_floor(name) < last]
             now = time.monotonic()
             outcomes = {
                 name: judge(part, self.parts.get(part.source), self.start, due, now)
@@ -138,13 +149,7 @@ class Run:
 
     async def watch_status(self, statuses, over):
         while not over.is_set():
-            output = await self.cluster.levee("status", "--json", check=False)
-            try:
-                status = json.loads(output)
-                kinds = sorted({problem["kind"] for problem in status["problem_details"]})
-                said = ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds])
-            except json.JSONDecodeError:
-                said = output.partition("\n")[0]
+            said, output = await self.cluster.status()
             if not statuses or statuses[-1][1] != said:
                 statuses.append((time.monotonic() - self.start, said))
                 with (self.cluster.directory / "status.log").open("a") as log:

@@ -1,0 +1,87 @@
+"""The procedures of deploy/docs/sites.md. Each returns the command that has moved the clients."""
+
+import asyncio
+import signal
+import time
+from dataclasses import dataclass
+
+from support.harness import until
+
+from shop.procedures import OUTAGE_SECONDS
+
+
+@dataclass
+class Command:
+    start: float
+    end: float
+
+    def seconds_until(self, times):
+        return {name: at - self.start for name, at in {"command": self.end, **times}.items()}
+
+
+async def take_over(sites, site, verb):
+    start, sites.active = time.monotonic(), site
+    await sites.command(site, verb, "--all", "--move-clients", "--yes")
+    return Command(start, time.monotonic())
+
+
+async def switchover(run):
+    await run.cluster.await_standbys()
+    return await take_over(run.cluster, run.cluster.west, "switchover")
+
+
+async def switch_back(run):
+    await run.cluster.await_standbys()
+    return await take_over(run.cluster, run.cluster.east, "switchover")
+
+
+async def lost_site(run):
+    """The link fails first, so every reader has seen items that west never gets."""
+    sites = run.cluster
+    await sites.await_standbys()
+    replicated = {name: len(part.lines) for name, part in run.parts.items()}
+    await sites.await_replication()
+    sites.set_link(is_up=False)
+    orders = run.parts["checkout"].lines
+    # The order that is in flight may still have reached west.
+    first_diverged = len(orders) + 1
+    # After the first wait each writer has stored something new, and after the second its readers have that.
+    await run.settle()
+    await run.settle()
+    await asyncio.gather(*(server.stop(signal.SIGKILL) for server in sites.east.members))
+    await asyncio.sleep(OUTAGE_SECONDS)
+    sites.diverged = [line.item for line in orders[first_diverged:]]
+    for name, part in run.parts.items():
+        # East may also have stored the item that is still in flight.
+        part.unreplicated = range(replicated[name], len(part.lines) + 1)
+    return await take_over(sites, sites.west, "promote")
+
+
+async def fail_back(run):
+    sites = run.cluster
+    sites.set_link(is_up=True)
+    await sites.east.start_servers(*sites.east.members)
+    await sites.await_link()
+    await sites.command(sites.east, "rejoin", "--all", "--yes")
+    await recover_orders(run)
+    return await switch_back(run)
+
+
+async def recover_orders(run):
+    diverged = run.cluster.diverged
+    assert diverged
+    start = time.monotonic()
+    await run.cluster.command(run.cluster.west, "republish", "--stream", "ORDERS", "--yes")
+
+    def has_finished_them(part):
+        return {line.item for line in part.lines if line.time > start}.issuperset(diverged)
+
+    await until(
+        lambda: all(has_finished_them(part) for part in run.parts.values() if part.source == "checkout")
+    )
+
+
+# Two sites can go through these in this order.
+ALL = [switchover, switch_back, lost_site, fail_back]
+SWITCHOVERS = [switchover, switch_back, fail_back]
+FOLLOWS = {switch_back: switchover, fail_back: lost_site}
