@@ -131,6 +131,22 @@ async def test_a_second_redrive_deletes_kept_letters_and_returns_only_what_has_f
     assert "1 would be redriven, 0 already redriven" in await node.levee(*command, "--dry-run")
 
 
+@pytest.mark.parametrize("answer", [b"-NAK", b"+TERM"])
+async def test_a_job_that_fails_again_without_a_new_letter_is_not_finished(node, nats, answer):
+    client = await nats(node)
+    await failed_orders(node, client, 2, max_age=3600 * 10**9)
+    command = ["redrive", "DEAD", "--failed-consumer"]
+    await node.levee(*command, "--keep")
+
+    # The application starts, and declares its consumer without the option.
+    await node.api.create_consumer("S", "billing", max_deliver=1)
+    for one in (answer, b"+ACK"):
+        (job,) = await fetch(client, "billing")
+        await client.request(job.reply, one, TIMEOUT)
+
+    assert "1 -> s.0\n1 would be redriven, 1 already redriven" in await node.levee(*command, "--dry-run")
+
+
 @pytest.mark.parametrize("change", ["reset", "recreate"])
 async def test_a_letter_stays_if_its_consumer_skips_the_job_during_the_redrive(node, nats, change):
     await failed_orders(node, await nats(node), max_age=3600 * 10**9)

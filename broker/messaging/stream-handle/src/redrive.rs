@@ -112,9 +112,7 @@ pub enum Unfinished {
     #[error("no worker has finished it yet, and its stream's limits can remove the original")]
     Pending,
     /// The consumer has no receipt for the return.
-    #[error(
-        "its consumer has no record of finishing it: it was reset or created again, or the feature level is below 6"
-    )]
+    #[error("it has failed again without a new dead letter, or its consumer was reset or created again")]
     Unrecorded,
     /// The [check](DeadLetter::check_call) has failed, as it does once the original is gone.
     #[error("it is not known whether a worker has finished the original: {0}")]

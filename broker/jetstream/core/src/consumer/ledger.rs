@@ -142,6 +142,9 @@ impl Ledger {
             if run.how != Settlement::Exhausted {
                 self.ack_state.settled_at = Some(now);
             }
+            if matches!(run.how, Settlement::Terminated | Settlement::Exhausted) {
+                self.ack_state.void_receipts(run.first, run.last);
+            }
             match run.how {
                 Settlement::AckedAll => {
                     let sent = self.ack_state.delivered.stream;

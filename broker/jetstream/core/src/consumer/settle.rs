@@ -240,6 +240,17 @@ impl AckState {
         self.floor.stream = self.floor.stream.min(seq.previous());
     }
 
+    /// Removes the receipts of returned messages that end with neither an ack nor a new dead letter, so that their letters stay.
+    pub(crate) fn void_receipts(&mut self, first: Seq, last: Seq) {
+        for (seq, mark) in self.returned.range(first..).take_while(|(seq, _)| **seq <= last) {
+            if !self.dead.contains_key(seq)
+                && let Ok(index) = self.receipts.binary_search_by_key(mark, |receipt| receipt.1)
+            {
+                self.receipts.remove(index);
+            }
+        }
+    }
+
     /// Marks a message as dead: it is not redelivered, and is settled when its dead letter is stored. Returns
     /// whether it was unacked.
     pub(crate) fn mark_dead(&mut self, message: &DeadMessage) -> bool {
