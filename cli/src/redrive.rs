@@ -294,7 +294,7 @@ impl Run<'_> {
                 println!("{kept} would be deleted only once workers have finished them.")
             }
             kept => println!(
-                "{kept} kept in {}. Another run deletes those whose consumers have recorded them as finished.",
+                "{kept} kept in {}. Another run deletes those of finished jobs, or repeats them below feature level 6.",
                 self.options.stream
             ),
         }

@@ -53,7 +53,7 @@ async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
     let now = led.replica.now(cx.jetstream.server.clock());
     let checked =
         led.replica.read(|machine, _| machine.would_return(&name, &record, original.letter_mark, now));
-    if let Ok(returned @ Returned { finished: true, .. }) = checked {
+    if let Ok(returned @ Returned { duplicate: true, finished: true }) = checked {
         return Ok(cx.request.endpoint.success(&returned));
     }
     let command = led.replica.read(|machine, _| machine.return_command(&name, &record, now))?;

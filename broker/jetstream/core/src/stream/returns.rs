@@ -56,6 +56,10 @@ impl StreamMachine {
         }
         let ledger = self.consumer(name).ok_or_else(ApiError::consumer_not_found)?;
         let is_settled = self.needs_return(ledger, record.seq)?;
+        if self.level < FeatureLevel::V6 {
+            // There are no receipts. If no job counted as finished, every redrive would keep its letters and repeat all of them.
+            return Ok(Returned { duplicate: !is_settled, finished: is_settled });
+        }
         // Without a receipt, the consumer may only have been created again or reset behind the message.
         let has_receipt =
             |after| ledger.ack_state.receipts.iter().any(|(seq, mark)| *seq == record.seq && *mark > after);
