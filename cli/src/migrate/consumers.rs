@@ -125,7 +125,7 @@ fn warning(stream: &StreamInfo, consumer: &ConsumerInfo, resumption: &Resumption
     if resumption.may_skip {
         let (first, last) = (resumption.state.ack_floor.stream_seq.0 + 1, consumer.delivered.stream_seq.0);
         risks.push(format!(
-            "skips any pending message from {first} to {last} that only an earlier filter matched"
+            "skips any pending message from {first} to {last} that only an earlier filter matched, if its filter was ever changed"
         ));
     }
     (!risks.is_empty())
