@@ -133,3 +133,28 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
     assert_eq!(values(&west, "S").await?, ["newer", "expecting", "batch"]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_is_kept_if_another_has_its_id_or_it_no_longer_fits() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let east = sites.east.client().await?;
+    let fields = json!({ "duplicate_window": 3_600_000_000_000_u64, "max_msg_size": 256 });
+    Stream::origin(&east, "S", fields).await?;
+    let (id, large) = ([("Nats-Msg-Id", "order")], "x".repeat(200));
+    let west = diverge(&mut sites, async {
+        put(&east, "S.a", "created", &id).await?;
+        put(&east, "S.a", &large, &[]).await?;
+        put(&east, "S.a", "small", &[]).await
+    })
+    .await?;
+    put(&west, "S.a", "paid", &id).await?;
+
+    for (flags, reason) in [("--yes", "another subject or payload"), ("--yes --force", "duplicate window")] {
+        let printed = site(&sites.west, &format!("republish --from east --all {flags}")).await?.failure()?;
+        assert!(printed.contains(reason) && printed.contains("max_msg_size"), "{printed}");
+    }
+
+    assert_eq!(values(&west, "S").await?, ["paid", "small"]);
+    assert_eq!(values(&sites.east.client().await?, "S_DIVERGED_1").await?, ["created", large.as_str()]);
+    Ok(())
+}

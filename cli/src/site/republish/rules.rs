@@ -7,6 +7,7 @@ use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_protocol::{subject, topic};
+use sha2::{Digest as _, Sha256};
 
 const ID: &str = "Nats-Msg-Id";
 const EXPECTED_OF_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence";
@@ -45,6 +46,16 @@ pub(super) fn id(stream: &str, message: &Record) -> Vec<u8> {
         || format!("levee.diverged.{stream}.{}.{}", message.seq.0, message.timestamp.0).into_bytes(),
         <[u8]>::to_vec,
     )
+}
+
+/// What a message shares with its retries. An id alone may be used again after the duplicate window.
+pub(super) fn digest(id: &[u8], message: &Record) -> [u8; 32] {
+    let mut hash = Sha256::new();
+    for part in [id, &message.subject[..], &message.payload[..]] {
+        hash.update(part.len().to_le_bytes());
+        hash.update(part);
+    }
+    hash.finalize().into()
 }
 
 /// Why a message is never published.

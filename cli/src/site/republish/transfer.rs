@@ -28,6 +28,8 @@ pub(super) struct Transfer<'a> {
     publisher: Publisher,
     /// The ids of the diverged messages, each with whether the stream has it.
     ids: HashMap<Vec<u8>, bool>,
+    /// The same for their [digests](rules::digest).
+    digests: HashMap<[u8; 32], bool>,
     published: u64,
     present: u64,
     kept: u64,
@@ -57,6 +59,7 @@ impl<'a> Transfer<'a> {
             plan,
             publisher,
             ids: HashMap::new(),
+            digests: HashMap::new(),
             published: 0,
             present: 0,
             kept: 0,
@@ -91,7 +94,11 @@ impl<'a> Transfer<'a> {
         for source in &self.plan.sources {
             let mut pages = Pages::new(source.side, &source.info);
             while let Some(page) = pages.read().await? {
-                self.ids.extend(page.iter().map(|message| (rules::id(source.former, message), false)));
+                for message in &page {
+                    let id = rules::id(source.former, message);
+                    self.digests.insert(rules::digest(&id, message), false);
+                    self.ids.insert(id, false);
+                }
             }
         }
         let target = self.here.api.call(call::stream_info(&self.plan.target.config.name)).await?;
@@ -108,13 +115,20 @@ impl<'a> Transfer<'a> {
             let mut pages = Pages::new(self.side, part);
             while let Some(page) = pages.read().await? {
                 for message in &page {
-                    self.ids.entry(rules::id(&part.config.name, message)).and_modify(|has| *has = true);
+                    self.note_stored(&rules::id(&part.config.name, message), message);
                 }
                 progress.advance(page.len() as u64);
             }
         }
         progress.finish();
         Ok(())
+    }
+
+    fn note_stored(&mut self, id: &[u8], message: &Record) {
+        if let Some(has_id) = self.ids.get_mut(id) {
+            *has_id = true;
+            self.digests.entry(rules::digest(id, message)).and_modify(|has| *has = true);
+        }
     }
 
     /// Handles the messages of a diverged stream, and deletes it if none stays.
@@ -148,7 +162,7 @@ impl<'a> Transfer<'a> {
 
     async fn handle(&mut self, source: &Diverged<'_>, message: &Record) -> Result<()> {
         let (name, seq, id) = (&source.info.config.name, message.seq.0, rules::id(source.former, message));
-        let fate = if self.ids.get(&id) == Some(&true) {
+        let fate = if self.digests.get(&rules::digest(&id, message)) == Some(&true) {
             Fate::Present
         } else {
             self.publish(source, message, &id).await?
@@ -164,7 +178,7 @@ impl<'a> Transfer<'a> {
                 return Ok(());
             }
         }
-        self.ids.insert(id, true);
+        self.note_stored(&id, message);
         if !self.command.options.dry_run {
             let request = MessageDeleteRequest { seq, no_erase: true };
             if let Err(error) = source.site.api.call(call::message_delete(name, &request)).await {
@@ -182,7 +196,11 @@ impl<'a> Transfer<'a> {
             return Ok(Fate::Kept(reason));
         }
         let (mut stream, mut last_of_key) = (config.name.as_str(), None);
+        let is_id_taken = self.ids.get(id) == Some(&true);
         if !self.command.force {
+            if is_id_taken {
+                return Ok(Fate::InDoubt("the stream has its id with another subject or payload"));
+            }
             if let Some(reason) = rules::doubt(config, message, fork, self.plan.target.ts) {
                 return Ok(Fate::InDoubt(reason));
             }
@@ -204,12 +222,18 @@ impl<'a> Transfer<'a> {
         let header = rules::header(message, id, stream, last_of_key);
         match self.publisher.publish(&message.subject, header, message.payload.clone()).await {
             Ok(None) => Ok(Fate::Published),
+            Ok(Some(_)) if is_id_taken => {
+                Ok(Fate::Kept("another message has its id until the duplicate window ends"))
+            }
             Ok(Some(_)) => Ok(Fate::Present),
             Err(error) => match api_error::of(&error).map(|error| error.err_code) {
                 Some(code::WRONG_LAST_SEQUENCE | code::WRONG_LAST_SEQUENCE_CONSTANT) => {
                     Ok(Fate::InDoubt(NEWER_VALUE))
                 }
                 Some(code::STREAM_NOT_MATCH) => Ok(Fate::Kept(OTHER_PARTITION)),
+                Some(code::MESSAGE_EXCEEDS_MAXIMUM) => {
+                    Ok(Fate::Kept("with the added headers, it exceeds the stream's max_msg_size"))
+                }
                 _ => Err(error),
             },
         }
