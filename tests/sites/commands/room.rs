@@ -19,6 +19,8 @@ async fn a_stream_that_nearly_fills_its_quota_rejoins() -> Result<()> {
     results(&sites.west, "protect --from east --all").await?;
     sites.west.kill()?;
     origin.fill("a", 1..=2).await?;
+    // West sends this one again, amid those that east copies itself.
+    api_ok(&origin.client, "STREAM.MSG.DELETE.S", &json!({ "seq": 25, "no_erase": true })).await?;
     sites.east.kill()?;
     sites.west.restart().await?;
     results(&sites.west, "promote --from east --all --yes").await?;

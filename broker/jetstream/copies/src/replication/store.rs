@@ -50,8 +50,8 @@ impl Overdraft {
 enum Room<'a> {
     /// The limits of the account and the server.
     Limited(Option<&'a Overdraft>),
-    /// The seed, which gives up the same messages before the next block.
-    FromSeed,
+    /// The seed, which gives up the same messages before the next block. Only those that the origin has sent need more.
+    FromSeed { sent_bytes: usize },
 }
 
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
@@ -99,12 +99,25 @@ pub(super) async fn store(
             part.answer.through <= update.answer.through,
             "a seed supplies nothing beyond the origin's update"
         );
-        let is_moved = trim(host, api, replica, &part.answer).await && messages.is_none();
-        let room = if is_moved { Room::FromSeed } else { Room::Limited(None) };
+        let sent_bytes = messages.as_ref().map_or(0, |sent| bytes_in_part(&update, sent, &part));
+        let room = if trim(host, api, replica, &part.answer).await {
+            Room::FromSeed { sent_bytes }
+        } else {
+            Room::Limited(None)
+        };
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
         store_messages(host, replica, &part, messages.as_ref(), room).await?;
     }
     Ok(())
+}
+
+/// The size of the messages in `sent`, the block of `update`, that belong to a part of it.
+fn bytes_in_part(update: &Update, sent: &Block, part: &Update) -> usize {
+    (0..sent.count())
+        .zip(update.answer.seqs.iter().copied())
+        .filter(|(_, seq)| (part.answer.from..=part.answer.through).contains(seq))
+        .map(|(position, _)| sent.record(position).framed_bytes())
+        .sum()
 }
 
 async fn store_messages(
@@ -119,8 +132,12 @@ async fn store_messages(
         let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
         let Some(block) = next else { return Ok(()) };
         // A block without messages may complete a cut whose removals free a full standby.
-        let is_charged = messages.is_some() && !matches!(room, Room::FromSeed);
-        let cost = if is_charged { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
+        let bytes = match room {
+            Room::Limited(_) => messages.map_or(0, |_| block.as_bytes().len()),
+            Room::FromSeed { sent_bytes } => sent_bytes,
+        };
+        let is_charged = bytes > 0;
+        let cost = if is_charged { Cost::Bytes(bytes) } else { Cost::Free };
         let mut admitted = Writer::Replay.admit(host, replica, cost);
         if let Room::Limited(Some(overdraft)) = room
             && is_charged
