@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use indicatif::HumanBytes;
-use levee_failover::copies::{is_other_stream, is_same_stream, is_standby_of};
+use levee_failover::copies::{is_other_stream, is_standby_of};
 use levee_protocol::api::site::{OriginLoss, Replication};
-use levee_protocol::api::{ApiError, call, code};
+use levee_protocol::api::{ApiError, Endpoint, call, code};
 
 use crate::site::Options;
-use crate::site::api::Snapshot;
+use crate::site::api::{Snapshot, is_refusal};
 use crate::site::report::{Outcome, Report, Row};
 use crate::{api_error, table};
 
@@ -60,11 +60,6 @@ impl Prune {
 
     async fn plan(&self, here: &Snapshot, there: &Snapshot) -> Vec<Row> {
         let (from, is_all) = (there.name(), self.options.selects_all());
-        // A site that has lost its disks looks as if it had deleted its streams.
-        let has_its_disks = here
-            .streams
-            .values()
-            .any(|own| origin_of(own, there).is_some_and(|other| is_same_stream(own, other)));
         let orphans = here.streams.values().filter(|stream| loss(stream, there).is_some());
         let mut rows = Vec::new();
         for name in self.options.selected().among(orphans, &[&**here]) {
@@ -73,8 +68,12 @@ impl Prune {
                 rows.push(Row::not_applicable(name, reason, &self.options));
                 continue;
             };
-            let state = match here.api.call(call::stream_info(name)).await {
-                Ok(info) => info.state,
+            let found =
+                futures::future::try_join(here.api.call(call::stream_info(name)), is_on_record(here, name));
+            // A standby that has never reached its origin is unknown there, and has nothing to lose.
+            let has_followed = here.streams.get(name).is_some_and(|stream| stream.lineage.is_some());
+            let (state, is_in_doubt) = match found.await {
+                Ok((info, is_recorded)) => (info.state, has_followed && !is_recorded),
                 Err(error) => {
                     rows.push(Row::failed(name, &error));
                     continue;
@@ -86,8 +85,8 @@ impl Prune {
                 |doubt| Row::new(name, Outcome::Skipped, format!("{detail}, {doubt}; --stream deletes it"));
             rows.push(match loss {
                 OriginLoss::Recreated if is_all => skipped("or was restored"),
-                OriginLoss::Deleted if is_all && !has_its_disks => {
-                    skipped("like all others, so that site may have lost its disks")
+                OriginLoss::Deleted if is_all && is_in_doubt => {
+                    skipped("which has no record of that and may have lost its disks")
                 }
                 OriginLoss::Deleted | OriginLoss::Recreated => {
                     Row::new(name, Outcome::Planned, detail.as_str())
@@ -95,6 +94,17 @@ impl Prune {
             });
         }
         rows
+    }
+}
+
+/// Whether the other site remembers deleting a standby's origin. Lost disks would otherwise look like deleted streams.
+async fn is_on_record(here: &Snapshot, standby: &str) -> Result<bool> {
+    let request = call::untyped(Endpoint::SiteInfo.target(&[standby]), br#"{"deletion":true}"#.to_vec());
+    match here.api.call(request).await {
+        Ok(response) => Ok(response["is_deleted"].as_bool() == Some(true)),
+        // An earlier release does not know the request.
+        Err(error) if is_refusal(&error) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

@@ -78,8 +78,10 @@ async fn only_standbys_whose_deletion_the_other_site_confirms_are_pruned() -> Re
     std::fs::remove_dir_all(sites.east.cluster.node(0).store())?;
     sites.east.restart().await?;
     sites.wait_for_link().await?;
+    create(&sites.east.client().await?, "NEW", 1).await?;
+    results(&sites.west, "protect --from east --stream NEW").await?;
     let report = site(&sites.west, "prune --from east --all --yes --json").await?.json()?;
     assert_row(&report, "LIVE", "skipped", "may have lost its disks");
-    assert_eq!(api_ok(&west, "STREAM.NAMES", &Value::Null).await?["streams"], json!(["LIVE", "OWN"]));
+    assert_eq!(api_ok(&west, "STREAM.NAMES", &Value::Null).await?["streams"], json!(["LIVE", "NEW", "OWN"]));
     Ok(())
 }

@@ -63,6 +63,19 @@ pub(super) async fn request(
     Ok(Some(reports))
 }
 
+/// Whether a site remembers a stream of this name and identity that it no longer has. One that has lost its disks does not.
+pub async fn has_deleted(
+    server: &Server,
+    at: (&str, &AccountName),
+    name: &str,
+    identity: &str,
+) -> Result<bool, ApiError> {
+    let reports = request(server, at, Request::from([(name.to_owned(), false)])).await?.unwrap_or_default();
+    Ok(reports.get(name).is_some_and(|report| {
+        !report.exists && report.holding.former.as_ref().is_some_and(|former| former.identity == identity)
+    }))
+}
+
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
 pub async fn respond(replicator: &Replicator, account: &AccountName, request: &[u8]) -> Vec<u8> {
     serde_json::to_vec(&reports(replicator, account, request).await).expect("a response is plain JSON")

@@ -12,6 +12,7 @@ use crate::api::site::rejoin::WitnessRequest;
 pub(super) enum InfoQuery {
     Inventory { ends: Vec<u64>, after_seq: u64 },
     Terms,
+    Deletion,
     Witnesses(WitnessRequest),
     Lease(LeaseRequest),
     Replication(InfoRequest),
@@ -24,6 +25,8 @@ impl RequestBody for InfoQuery {
             Ok(Self::Inventory { ends: inventory.unwrap_or_default(), after_seq })
         } else if document["terms"].as_bool() == Some(true) {
             Ok(Self::Terms)
+        } else if document["deletion"].as_bool() == Some(true) {
+            Ok(Self::Deletion)
         } else if document["witnesses_around"].is_u64() {
             serde_json::from_value(document).map(Self::Witnesses)
         } else if document["lease_of"].is_object() {

@@ -1,11 +1,28 @@
-//! The condition of a `STREAM.DELETE` that `levee site prune` sends.
+//! What `levee site prune` has the origin's site confirm.
 
+use levee_copies::replication::{describe, names};
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{ApiError, code};
+use levee_replica::stream::LeaderHandle;
+use serde_json::json;
 
-use crate::api::context::Context;
+use crate::api::context::{ApiResult, Context};
 use crate::api::site::rejoin::origin;
 use crate::api::site::{assignment, replication};
+
+/// Responds whether the site that a standby follows has a record of deleting its origin.
+pub(super) async fn confirm_deletion(cx: &Context<'_>, led: &LeaderHandle) -> ApiResult {
+    let config = assignment(cx)?.config;
+    let lineage = describe(&cx.jetstream.server, led, &InfoRequest::default()).lineage;
+    let is_deleted = match (config.standby_of(), &config.mirror, &lineage) {
+        (Some(site), Some(source), Some(lineage)) => {
+            names::has_deleted(&cx.jetstream.server, (site, cx.account), &source.name, &lineage.identity)
+                .await?
+        }
+        _ => false,
+    };
+    Ok(cx.request.endpoint.success(&json!({ "is_deleted": is_deleted })))
+}
 
 /// Fails unless the stream is a standby, and `site` confirms now that its origin is gone.
 pub(in crate::api) async fn require_orphan(cx: &Context<'_>, site: &str) -> Result<(), ApiError> {

@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::info_query::InfoQuery;
 use crate::api::site::rejoin::WitnessRequest;
-use crate::api::site::{body, gap, inventory, require_link};
+use crate::api::site::{body, gap, inventory, orphans, require_link};
 use crate::api::spanning;
 
 pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
@@ -28,6 +28,7 @@ pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
             let report = led.replica.read(|machine, _| machine.term_report(raft_term));
             Ok(cx.request.endpoint.success(&report))
         }
+        InfoQuery::Deletion => Box::pin(orphans::confirm_deletion(cx, &led)).await,
         InfoQuery::Witnesses(WitnessRequest { witnesses_around }) => {
             let witnesses =
                 led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
