@@ -196,6 +196,7 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     fields.run(&sites.west.cluster, "site rejoin", &from_east).await?;
     fields.run(&sites.west.cluster, "site prune", "--from east --stream S --dry-run").await?;
     fields.run(&sites.east.cluster, "site republish", "--from west --all --dry-run").await?;
+    fields.run(&sites.east.cluster, "site clients", &format!("{from_west} --to east")).await?;
     fields.check("sites")
 }
 
