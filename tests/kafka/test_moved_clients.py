@@ -229,6 +229,30 @@ def test_an_interrupted_switchover_is_canceled_or_run_again(two_sites):
     assert "west admits the clients" in site(west, "switchover", *FROM_EAST, MOVE)
 
 
+def test_a_repeated_failover_admits_the_clients_although_no_stream_is_left_to_promote(two_sites):
+    _, west = two_sites
+    site(west, "switchover", *FROM_EAST)
+
+    for command in ("promote", "switchover"):
+        site(west, *ONLY_EAST)
+        site(west, command, *FROM_EAST)
+        assert login(west) == "PONG", command
+
+
+def test_a_stream_that_fails_keeps_no_client_out_when_a_promotion_is_run_again(two_sites):
+    east, west = two_sites
+    east.create("audit")
+    site(west, "protect", *FROM_EAST)
+    west.create("overlapping", subjects=["audit.>"])
+    east.kill()
+    operate(west, "LEVEE.SITE.PROMOTE.$CLIENTS", clients="moving", to="west", **{"from": "east"})
+    operate(west, "LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
+
+    site(west, "promote", *FROM_EAST, MOVE, expect=1)
+
+    assert login(west) == "PONG"
+
+
 def test_the_plan_names_what_stays_and_the_status_counts_who_stays(two_sites):
     east, west = two_sites
     east.create("audit")

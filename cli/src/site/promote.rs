@@ -91,6 +91,9 @@ impl Promote {
                 && !plan.report.has(Outcome::Failed)
                 && plan.here.streams.values().any(|stream| stream.role == Role::Origin)
         });
+        // A stream that an interrupted run has promoted counts like one of this run, even if others fail.
+        let promoted_earlier = accounts_where(&plans, |plan| plan.report.has(Outcome::Unchanged));
+        arrived.extend(promoted_earlier.iter().copied().filter(|account| clients.is_under_way(account)));
         let (site, text) = (sites[0].name(), describe(&plans, from) + &clients.describe());
         let (mut standbys, mut count) = (Vec::new(), 0);
         for plan in plans {
@@ -105,9 +108,11 @@ impl Promote {
                 !report.streams.is_empty() || !clients.is_empty(),
                 "site {site} has no standbys of {from} in {scope}"
             );
-            if !report.has(Outcome::Failed) {
-                clients.without_streams(&mut report, options).await?;
+            if report.has(Outcome::Failed) {
+                clients.limit_to(&arrived);
             }
+            clients.without_streams(&mut report, options).await?;
+            self.readmit(&sites, &(&arrived & &concerned), &mut report).await;
             return report.finish(options);
         }
 
@@ -143,11 +148,7 @@ impl Promote {
         }
         let has_arrived = |here: &Snapshot| arrived.contains(here.account());
         let moved = if options.dry_run { Ok(()) } else { clients.end(has_arrived, &mut report).await };
-        if !self.move_clients {
-            let changed =
-                sites.iter().filter(|here| has_arrived(here) && by_account.contains_key(here.account()));
-            moves::readmit(changed.collect(), &mut report, options).await;
-        }
+        self.readmit(&sites, &(&arrived & &concerned), &mut report).await;
         report.notes.extend(futures::future::join_all(set_aside).await);
         for (account, streams) in by_account {
             report.note(account, torn_transactions(&streams, from));
@@ -161,6 +162,14 @@ impl Promote {
         // The report is printed even if the clients could not be moved.
         let reported = report.finish(options);
         moved.and(reported)
+    }
+
+    /// Without `--move-clients`: ends this site's refusal of the accounts that it has taken over.
+    async fn readmit(&self, sites: &[Snapshot], accounts: &BTreeSet<&str>, report: &mut Report) {
+        if !self.move_clients {
+            let taken_over = sites.iter().filter(|here| accounts.contains(here.account()));
+            moves::readmit(taken_over.collect(), report, &self.options).await;
+        }
     }
 
     /// Whether the operator wants the streams back that were deleted at the origin. Without a terminal, they stay standbys.

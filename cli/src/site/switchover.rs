@@ -58,6 +58,9 @@ impl Switchover {
             );
             if !report.has(Outcome::Failed) {
                 clients.without_streams(&mut report, options).await?;
+                if !self.move_clients {
+                    moves::readmit(arriving, &mut report, options).await;
+                }
             }
             return report.finish(options);
         }
@@ -88,10 +91,18 @@ impl Switchover {
             return self.refuse(&plans, report, checked);
         }
         report.append(checked);
-        let unfinished = if self.move_clients { format!("{}. ", moves::UNFINISHED) } else { String::new() };
+        let remedy = if self.move_clients {
+            format!(
+                "{}\n{}. After canceling, run: levee site clients --from {site} --to {from}",
+                if_fenced(site, from),
+                moves::UNFINISHED
+            )
+        } else {
+            if_fenced(site, from)
+        };
         let moved = tokio::select! {
             moved = phases::run(&plans, &clients, &mut report, options) => moved,
-            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {unfinished}{}", if_fenced(site, from)),
+            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {remedy}"),
         };
         report.note_divergence(from);
         if report.has(Outcome::Done) {

@@ -40,6 +40,21 @@ impl<'a> Moves<'a> {
         });
     }
 
+    /// Drops the other accounts, whose clients then stay as they are.
+    pub(in crate::site) fn limit_to(&mut self, accounts: &BTreeSet<&str>) {
+        self.accounts.retain(|(here, _)| accounts.contains(here.account()));
+    }
+
+    /// Whether an interrupted command has begun to bring the account's clients to this site.
+    pub(in crate::site) fn is_under_way(&self, account: &str) -> bool {
+        self.accounts.iter().any(|(here, home)| {
+            here.account() == account
+                && home
+                    .as_ref()
+                    .is_some_and(|home| home.state == HomeState::Moving && home.site == here.name())
+        })
+    }
+
     pub(in crate::site) fn is_empty(&self) -> bool {
         self.accounts.is_empty()
     }
