@@ -12,7 +12,7 @@ from support import sites
 from support.brokers import until
 from support.harness import TIMEOUT
 from support.kafka_clients import Kafka, take, values
-from support.kafka_nodes import Node
+from support.kafka_nodes import Node, http
 from support.mqtt_clients import CONNACK, DISCONNECT, PUBACK, V3, V5, Raw, connect
 from support.sites import site
 
@@ -251,6 +251,18 @@ def test_a_stream_that_fails_keeps_no_client_out_when_a_promotion_is_run_again(t
     site(west, "promote", *FROM_EAST, MOVE, expect=1)
 
     assert login(west) == "PONG"
+
+
+def test_an_http_reader_finds_the_last_message_before_a_gap(two_sites):
+    east, west = two_sites
+    for _ in range(2):
+        east.publish("orders.new")
+    until(lambda: west.count("orders") == 2)
+
+    site(west, "promote", *FROM_EAST, MOVE)
+
+    with http(west.gateway, "/v1/streams/orders/messages?from=last") as response:
+        assert len(json.load(response)["messages"]) == 1
 
 
 def test_the_plan_names_what_stays_and_the_status_counts_who_stays(two_sites):

@@ -10,7 +10,7 @@ use levee_events::Event;
 use levee_events::codec::{stored, structured};
 use levee_events::resource::Start;
 use levee_jetstream::JetStream;
-use levee_protocol::feed::Lineage;
+use levee_protocol::feed::{Lineage, gap};
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;
@@ -152,7 +152,7 @@ impl Source {
             .await?;
         Ok(match start {
             Start::New => page.last_seq + 1,
-            Start::Last => page.last_seq.max(page.first_seq).max(1),
+            Start::Last => last_assigned(&page).max(page.first_seq).max(1),
             Start::All | Start::Time(_) => page.from,
             Start::Sequence(seq) => seq,
         })
@@ -193,6 +193,14 @@ impl Source {
         let is_served = self.jetstream.server.accounts().may_have_streams(&self.account);
         is_served && self.jetstream.nodes.meta().read(|meta| meta.stream(&self.account, &name).is_some())
     }
+}
+
+/// The stream's last sequence, or the one before the gaps in which it ends.
+fn last_assigned(page: &Page) -> u64 {
+    let Some(lineage) = &page.lineage else { return page.last_seq };
+    let forks = lineage.promotions.iter().rev();
+    forks
+        .fold(page.last_seq, |last, fork| if gap::end(lineage, fork) == last { fork.after_seq } else { last })
 }
 
 fn no_leader() -> Problem {
