@@ -265,6 +265,20 @@ def test_an_http_reader_finds_the_last_message_before_a_gap(two_sites):
         assert len(json.load(response)["messages"]) == 1
 
 
+def test_a_file_with_a_persist_mode_applies_in_the_new_site(two_sites, tmp_path):
+    east, west = two_sites
+    file = tmp_path / "streams.yaml"
+    file.write_text("streams: {clicks: {persist_mode: async}}")
+    east.levee("apply", "-f", file)
+    site(west, "protect", *FROM_EAST)
+    site(west, "switchover", *FROM_EAST, MOVE)
+    file.write_text("streams: {clicks: {persist_mode: async, max_msgs: 5}}")
+
+    assert "keeps its storage and persist_mode" in west.levee("apply", "-f", file)
+
+    assert west.info("clicks")["config"]["max_msgs"] == 5
+
+
 def test_the_plan_names_what_stays_and_the_status_counts_who_stays(two_sites):
     east, west = two_sites
     east.create("audit")
