@@ -39,8 +39,9 @@ class Part:
     ordered: bool = False
     # Only one instance may work at a time.
     locked: bool = False
-    # Even a switchover takes it back to its last commit.
-    rewinds: bool = False
+    # Even in a switchover, a Kafka group returns to its last commit. And after a failed reconnect, paho-mqtt
+    # publishes a message again whose PUBCOMP it has missed.
+    repeats_when_moved: bool = False
     # The durable consumer of ORDERS that gets its acks.
     consumer: str | None = None
     instances: int = 1
@@ -83,10 +84,17 @@ def parts():
             "KAFKA_BROKERS",
             source="till",
             instances=2,
-            rewinds=True,
+            repeats_when_moved=True,
         ),
         Part("scanner", python("parcels.py", "scanner"), "MQTT_ADDRESS"),
-        Part("dock", python("parcels.py", "dock"), "MQTT_ADDRESS", source="scanner", first=None),
+        Part(
+            "dock",
+            python("parcels.py", "dock"),
+            "MQTT_ADDRESS",
+            source="scanner",
+            first=None,
+            repeats_when_moved=True,
+        ),
         Part("webhook", python("webhook.py"), "GATEWAY_URL", "checkout", consumer="trigger:shop:webhook"),
     ]
 

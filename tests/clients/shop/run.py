@@ -88,7 +88,7 @@ class Run:
             over.set()
         found = {}
         for name, part in self.parts.items():
-            planned = procedure in PLANNED or (procedure in SWITCHOVERS and not part.rewinds)
+            planned = procedure in PLANNED or (procedure in SWITCHOVERS and not part.repeats_when_moved)
             found[name] = violations(part, outcomes[name], planned)
         for name in unacknowledged:
             found[name]["unacknowledged"] = True
