@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use indicatif::HumanBytes;
 use levee_failover::copies::{is_other_stream, is_standby_of};
 use levee_protocol::api::site::{OriginLoss, Replication};
-use levee_protocol::api::{ApiError, Endpoint, call, code};
+use levee_protocol::api::{ApiError, call, code};
 
 use crate::site::Options;
 use crate::site::api::{Snapshot, is_refusal};
@@ -99,9 +99,8 @@ impl Prune {
 
 /// Whether the other site remembers deleting a standby's origin. Lost disks would otherwise look like deleted streams.
 async fn is_on_record(here: &Snapshot, standby: &str) -> Result<bool> {
-    let request = call::untyped(Endpoint::SiteInfo.target(&[standby]), br#"{"deletion":true}"#.to_vec());
-    match here.api.call(request).await {
-        Ok(response) => Ok(response["is_deleted"].as_bool() == Some(true)),
+    match here.api.call(call::site_deletion(standby)).await {
+        Ok(deletion) => Ok(deletion.is_deleted),
         // An earlier release does not know the request.
         Err(error) if is_refusal(&error) => Ok(false),
         Err(error) => Err(error),

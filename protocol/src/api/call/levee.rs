@@ -8,7 +8,9 @@ use crate::api::scrub::{ScrubRequest, ScrubStatus};
 use crate::api::site::clients::{CLIENTS, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::outlook::Outlook;
-use crate::api::site::protection::{LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage};
+use crate::api::site::protection::{
+    Deletion, DeletionRequest, LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage,
+};
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::{
@@ -197,6 +199,13 @@ pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory>
 #[must_use]
 pub fn site_terms(stream: &str) -> Call<TermReport> {
     typed(Endpoint::SiteInfo, &[stream], json(&TermRequest { terms: true }))
+}
+
+/// Whether a standby's origin was deleted.
+#[doc(hidden)]
+#[must_use]
+pub fn site_deletion(standby: &str) -> Call<Deletion> {
+    typed(Endpoint::SiteInfo, &[standby], json(&DeletionRequest { deletion: true }))
 }
 
 /// Where the account's clients belong, and how many are in this site.

@@ -12,6 +12,21 @@ use crate::topic::PartitionName;
 
 const PATTERNS_MAX: usize = 64;
 
+/// Asks a standby for a [`Deletion`].
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct DeletionRequest {
+    /// Selects this form of `INFO`.
+    pub deletion: bool,
+}
+
+/// What the site that a standby follows remembers of its origin.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Deletion {
+    /// Whether it has a record of deleting that stream. An earlier release omits it.
+    #[serde(default)]
+    pub is_deleted: bool,
+}
+
 /// Patterns for the names of streams that need no standby. `*` stands for any text.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Exclusions(pub Vec<String>);

@@ -2,9 +2,9 @@
 
 use levee_copies::replication::{describe, names};
 use levee_protocol::api::site::InfoRequest;
+use levee_protocol::api::site::protection::Deletion;
 use levee_protocol::api::{ApiError, code};
 use levee_replica::stream::LeaderHandle;
-use serde_json::json;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::rejoin::origin;
@@ -21,7 +21,7 @@ pub(super) async fn confirm_deletion(cx: &Context<'_>, led: &LeaderHandle) -> Ap
         }
         _ => false,
     };
-    Ok(cx.request.endpoint.success(&json!({ "is_deleted": is_deleted })))
+    Ok(cx.request.endpoint.success(&Deletion { is_deleted }))
 }
 
 /// Fails unless the stream is a standby, and `site` confirms now that its origin is gone.
