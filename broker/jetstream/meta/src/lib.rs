@@ -8,6 +8,8 @@ pub mod advisory;
 pub mod bootstrap;
 pub mod checkpoint;
 pub mod directory;
+#[doc(hidden)]
+pub mod distances;
 pub mod identity;
 pub mod json_size;
 pub mod leader_wait;

@@ -17,6 +17,7 @@ use levee_storage::Storage;
 use levee_tier::Tier;
 
 use crate::directory::Directory;
+use crate::distances::Distances;
 use crate::nodes::Nodes;
 use crate::permits::Permits;
 
@@ -39,6 +40,7 @@ pub struct Server {
     stream_limits: ArcSwap<(ServerLimits, BatchLimits)>,
     strictness: ArcSwap<Strictness>,
     permits: Permits,
+    distances: Distances,
 }
 
 impl Server {
@@ -67,6 +69,7 @@ impl Server {
             accounts: ArcSwap::from_pointee(accounts),
             limits,
             permits: Permits::default(),
+            distances: Distances::default(),
         })
     }
 
@@ -185,6 +188,12 @@ impl Server {
     /// The limits on concurrent work.
     pub fn permits(&self) -> &Permits {
         &self.permits
+    }
+
+    /// The round trips to the origins of mirrors and sources.
+    #[doc(hidden)]
+    pub fn distances(&self) -> &Distances {
+        &self.distances
     }
 
     /// Replaces the accounts, and returns the former ones.

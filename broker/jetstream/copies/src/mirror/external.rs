@@ -14,6 +14,7 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use levee_broker_core::mirror::server::check_floor;
 use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, terms, witness};
+use levee_meta::distances::Distance;
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::site::terms::{TermReport, Terms};
@@ -84,6 +85,7 @@ struct Consumer {
     is_ephemeral: bool,
     api: OriginApi,
     probe: Arc<Probe>,
+    distance: Arc<Distance>,
     inbox: LocalClient,
     /// `None` after a delivery was lost.
     attachment: Option<Attachment>,
@@ -99,6 +101,7 @@ impl Consumer {
         request: &FetchRequest,
         attachment: &mut Attachment,
     ) -> Option<FetchAnswer> {
+        attachment.set_distance(self.distance.get());
         let Self { name, api, probe, inbox, .. } = self;
         let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
         let mut round_trip = std::pin::pin!(probe.round_trip());
@@ -173,6 +176,8 @@ impl External {
         state: &mut State,
     ) -> Result<FetchAnswer, Error> {
         let mut api = self.api(server.router())?;
+        // Taken before the former consumer is dropped, whose messages may still fill the link.
+        let distance = server.distances().to(&self.account, self.api_prefix());
         if let Some(former) = state.consumer.take().filter(|former| former.is_ephemeral) {
             api.abandon(&former.name);
         }
@@ -193,8 +198,10 @@ impl External {
         }
         let probe = self.probe(server, &mut api, &config)?;
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
+        let asked_at = clock::ticks();
         let Response { info, identity: current } =
             self.ask(&mut api, (&config, &presented), reader, page).await?;
+        distance.on_round_trip(clock::since(asked_at));
         if self.rewind(&mut api, &info, reader, state).await {
             return Ok(unreachable());
         }
@@ -250,7 +257,7 @@ impl External {
             None => (first, None),
         };
         state.consumer =
-            Some(Consumer { name: info.name, is_ephemeral, api, probe, inbox, attachment, first });
+            Some(Consumer { name: info.name, is_ephemeral, api, probe, distance, inbox, attachment, first });
         Ok(answer)
     }
 

@@ -128,7 +128,7 @@ impl RemoteOrigin {
             site: self.site.clone(),
             channel,
             reader: FeedReader::default(),
-            window: FeedWindow::new(server.clock().now()),
+            window: FeedWindow::new(server.links().distance(&self.site), server.clock().now()),
             clock: server.clock().clone(),
             updates: VecDeque::new(),
             failure: None,

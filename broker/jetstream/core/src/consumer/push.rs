@@ -7,7 +7,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 use crate::consumer::notice::Notice;
 use crate::consumer::settle::Position;
-use crate::mirror::pushed::{NEW_LEADER_HEADER, STORE_TIME_HEADER, delivers_to_reader};
+use crate::mirror::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, STORE_TIME_HEADER, delivers_to_reader};
 use crate::mirror::window::{Round, Window};
 
 /// A client's flow control window starts at a sixteenth of its maximum and doubles with every reply.
@@ -179,15 +179,12 @@ impl ReaderPath {
     }
 
     fn on_reply(&mut self, asked: &FlowRequest, header: &[u8], now: Timestamp) {
-        let store_time = HeaderBlock(header).get_str(STORE_TIME_HEADER).and_then(|text| text.parse().ok());
+        let [store_time, distance] = [STORE_TIME_HEADER, DISTANCE_HEADER].map(|name| {
+            Nanos(HeaderBlock(header).get_str(name).and_then(|text| text.parse().ok()).unwrap_or(0))
+        });
         let busy = now.since(asked.at).max(Nanos::ZERO);
         let elapsed = now.since(self.round_began.replace(now).unwrap_or(asked.at));
-        self.window.adjust(Round {
-            bytes: asked.covers,
-            elapsed,
-            busy,
-            store_time: Nanos(store_time.unwrap_or(0)),
-        });
+        self.window.adjust(Round { bytes: asked.covers, elapsed, busy, store_time, distance });
         self.round_trip = Some(busy);
     }
 }
@@ -382,6 +379,7 @@ mod tests {
         assert!(eighth(3000, b"") <= 5);
         assert!(eighth(50, b"") > 16_000);
         assert!(eighth(6000, b"NATS/1.0\r\nLevee-Store-Time: 3000000000\r\n\r\n") > 16_000);
+        assert!(eighth(3000, b"NATS/1.0\r\nLevee-Distance: 3000000000\r\n\r\n") > 16_000);
         assert!((1..=5).contains(&eighth(60_000, b"")));
     }
 

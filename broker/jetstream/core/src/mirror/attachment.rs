@@ -14,8 +14,9 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::position::stored_of_delivered;
-use super::pushed::{NEW_LEADER_HEADER, STORE_TIME_HEADER};
+use super::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, STORE_TIME_HEADER};
 use super::server::{BYTES_MAX, MESSAGES_MAX};
+use super::window::DISTANCE_MIN;
 
 /// How long deliveries from before the reset may still arrive.
 const STRAY_DELIVERY_WINDOW: Nanos = Nanos::from_secs(1);
@@ -45,6 +46,7 @@ pub struct Attachment {
     /// When the reader took the messages that it is storing.
     taken_at: Option<Timestamp>,
     store_time: Nanos,
+    distance: Nanos,
 }
 
 /// A message received from the consumer.
@@ -109,6 +111,7 @@ impl Attachment {
             next: origin.from,
             taken_at: None,
             store_time: Nanos::ZERO,
+            distance: Nanos::ZERO,
             origin,
         }
     }
@@ -126,6 +129,12 @@ impl Attachment {
         if let Some(taken_at) = self.taken_at.take() {
             self.store_time = now.since(taken_at);
         }
+    }
+
+    /// Sets the round trip of the idle link, which the flow control replies report.
+    #[doc(hidden)]
+    pub fn set_distance(&mut self, distance: Nanos) {
+        self.distance = distance;
     }
 
     /// Whether heartbeats have timed out: the consumer is deleted or delivers elsewhere, or they wait in a link's queue.
@@ -209,6 +218,9 @@ impl Attachment {
         header.push_number("Nats-Last-Stream", asked.stream_seq.0);
         if self.store_time >= STORE_TIME_MIN {
             header.push_number(STORE_TIME_HEADER, self.store_time.0.unsigned_abs());
+        }
+        if self.distance > DISTANCE_MIN {
+            header.push_number(DISTANCE_HEADER, self.distance.0.unsigned_abs());
         }
         Some(FlowReply { to: asked.to, header: header.finish() })
     }

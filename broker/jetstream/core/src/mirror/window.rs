@@ -7,6 +7,10 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 /// Twice the round trip over a geostationary satellite, and well within a client's usual timeout of 5 s.
 const HORIZON: Nanos = Nanos::from_millis(1500);
+/// A longer distance lengthens the horizon.
+pub(super) const DISTANCE_MIN: Nanos = Nanos(HORIZON.0 / 2);
+/// Limits the queue of a reader whose measurement is wrong.
+const DISTANCE_MAX: Nanos = Nanos::from_secs(4);
 /// Also the first window. Twenty of them cross 256 kbit/s within the horizon.
 const BYTES_MIN: u64 = 2 << 10;
 const BYTES_MAX: u64 = 16 << 20;
@@ -30,12 +34,15 @@ pub(crate) struct Round {
     pub(crate) busy: Nanos,
     /// How long the reader takes to store a block.
     pub(crate) store_time: Nanos,
+    /// The round trip of the idle link; zero if it is unknown.
+    pub(crate) distance: Nanos,
 }
 
 impl Round {
     /// A message waits for the block before it and for its own. A smaller window would not shorten that.
     fn horizon(&self) -> Nanos {
-        Nanos(HORIZON.0.saturating_add(self.store_time.0.max(0).saturating_mul(2)))
+        let travel = 2 * self.distance.0.clamp(DISTANCE_MIN.0, DISTANCE_MAX.0);
+        Nanos(travel.saturating_add(self.store_time.0.max(0).saturating_mul(2)))
     }
 }
 
@@ -70,10 +77,11 @@ pub struct FeedWindow {
 }
 
 impl FeedWindow {
-    /// For a feed that is being opened.
+    /// For a feed that is being opened. `distance` is the round trip of the idle link.
     #[must_use]
-    pub fn new(now: Timestamp) -> Self {
-        Self { window: Window::FIRST, round: Round::default(), consumed_bytes: 0, taken_at: now }
+    pub fn new(distance: Nanos, now: Timestamp) -> Self {
+        let round = Round { distance, ..Round::default() };
+        Self { window: Window::FIRST, round, consumed_bytes: 0, taken_at: now }
     }
 
     /// The credit to grant.
@@ -97,7 +105,8 @@ impl FeedWindow {
         self.round.busy.0 += if was_behind { elapsed } else { 0 };
         (self.consumed_bytes, self.taken_at) = (consumed_bytes, now);
         if self.round.bytes >= self.window.bytes() || self.round.elapsed > self.round.horizon() {
-            self.window.adjust(std::mem::take(&mut self.round));
+            self.window.adjust(self.round);
+            self.round = Round { distance: self.round.distance, ..Round::default() };
         }
     }
 }
@@ -138,11 +147,23 @@ mod tests {
     }
 
     #[test]
+    fn a_long_round_trip_lets_a_window_grow_only_if_it_is_distance() {
+        for (distance_ms, expected) in [(2000, BYTES_MAX), (50, BYTES_MIN)] {
+            let mut feed = FeedWindow::new(Nanos::from_millis(distance_ms), Timestamp::ZERO);
+            for round in 1..=13 {
+                let now = Timestamp::ZERO.plus(Nanos::from_secs(2 * round));
+                feed.on_taken(feed.consumed_bytes + feed.bytes(), true, now);
+            }
+            assert_eq!(feed.bytes(), expected, "at {distance_ms} ms");
+        }
+    }
+
+    #[test]
     fn only_a_slow_link_shrinks_the_window_of_a_feed() {
         let at = |seconds| Timestamp::ZERO.plus(Nanos::from_secs(seconds));
         // A slow link, an idle origin, and a slow disk.
         for (was_behind, ready_at, shrinks) in [(true, 0, true), (false, 0, false), (true, 5, false)] {
-            let mut feed = FeedWindow::new(at(0));
+            let mut feed = FeedWindow::new(Nanos::ZERO, at(0));
             feed.on_taken(10_000, true, at(0));
             let before = feed.bytes();
 

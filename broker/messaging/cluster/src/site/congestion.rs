@@ -28,7 +28,8 @@ const RATE_ROUNDS: usize = 10;
 const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 /// Shorter round trips are dominated by scheduling delays.
 const RTT_FLOOR: Duration = Duration::from_millis(10);
-/// Longer ones come from the queue that other connections keep, and a larger window would add to it.
+/// Longer ones come from the queue that other connections keep, and a larger window would add to it. That does not hold for a
+/// connection that has never seen a shorter one.
 const RTT_CEILING: Duration = Duration::from_millis(750);
 /// A round is congested if it lost more than this share of its bytes, and enough packets to rule out chance.
 const LOSS_TOLERANCE: f64 = 0.04;
@@ -54,6 +55,8 @@ struct PathModel {
     rates: [f64; RATE_ROUNDS],
     min_rtt: Duration,
     min_rtt_at: Instant,
+    /// The shortest round trip since the handshake.
+    distance: Duration,
     drain_rounds_left: u8,
     /// The bound on the window that congestion has set.
     cap: f64,
@@ -101,6 +104,7 @@ impl PathModel {
             rates: [0.0; RATE_ROUNDS],
             min_rtt: Duration::MAX,
             min_rtt_at: now,
+            distance: Duration::MAX,
             drain_rounds_left: 0,
             cap: f64::INFINITY,
             cap_growth: CAP_GROWTH,
@@ -114,6 +118,7 @@ impl PathModel {
         let rtt = now.saturating_duration_since(sent);
         self.round.acked += bytes;
         self.just_acked += bytes;
+        self.distance = self.distance.min(rtt);
         self.round.min_rtt = self.round.min_rtt.min(rtt);
         self.round.is_over |= sent >= self.round.start && now >= self.round.start + RTT_FLOOR;
         if rtt <= self.min_rtt {
@@ -141,7 +146,7 @@ impl PathModel {
         self.rates[0] = self.rates[0].max(rate);
         let gain = if self.drain_rounds_left > 0 { DRAIN_GAIN } else { GAIN };
         let best_rate = self.rates.into_iter().fold(0.0, f64::max);
-        let product = best_rate * rtt.min(RTT_CEILING).as_secs_f64();
+        let product = best_rate * rtt.min(RTT_CEILING.max(self.distance)).as_secs_f64();
         let floor = (best_rate * FLOOR_TIME_MAX.as_secs_f64()).min((FLOOR_PACKETS * self.mtu) as f64);
         self.window = (gain * product).min(self.cap).max(floor) as u64;
     }
@@ -188,7 +193,7 @@ impl Controller for PathModel {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         if is_persistent {
-            *self = Self { mtu: self.mtu, ..Self::new(now, 0) };
+            *self = Self { mtu: self.mtu, distance: self.distance, ..Self::new(now, 0) };
         } else if sent >= self.capped_at {
             self.round.lost += lost_bytes;
             self.round.is_marked |= lost_bytes == 0;
@@ -316,6 +321,17 @@ mod tests {
     #[test]
     fn a_shallow_queue_overflows_by_less_than_the_loss_tolerance() {
         check_settles(&mut Sender::new(), Path { queue_packets: 80, ..WAN }, 1);
+    }
+
+    #[test]
+    fn the_window_grows_on_a_long_path() {
+        let Sender { mut model, now: sent, .. } = Sender::new();
+        let now = sent + Duration::from_secs(2);
+
+        model.acked(now, sent, INITIAL_WINDOW);
+        model.update(now, 0);
+
+        assert_eq!(model.window(), 2 * INITIAL_WINDOW);
     }
 
     #[test]

@@ -56,6 +56,16 @@ impl Links {
         merged
     }
 
+    /// The shortest round trip that this server's connections to a site have seen; zero if it has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn distance(&self, site: &str) -> Nanos {
+        let Some(remote) = self.remotes.read().get(site).cloned() else { return Nanos::ZERO };
+        let connections = remote.connections();
+        let rtt = connections.iter().map(|connection| connection.quic.min_rtt()).min().unwrap_or_default();
+        Nanos(i64::try_from(rtt.as_nanos()).unwrap_or(i64::MAX))
+    }
+
     fn status_of(&self, remote: &Remote) -> LinkStatus {
         let connections = remote.connections();
         let connected = Service::ALL.into_iter().all(|service| {
