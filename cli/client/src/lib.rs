@@ -41,6 +41,10 @@ pub use crate::payload::largest_payload;
 pub use crate::publish::{header_map, pub_ack};
 pub use crate::remedy::with_remedy;
 
+/// The description by which the connectors' bucket is known, whatever its name. It is stored, and must not change.
+#[doc(hidden)]
+pub const CONNECTOR_BUCKET_DESCRIPTION: &str = "Leases and positions of levee connect";
+
 /// A connection, and the prefix of its JetStream API. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Client {

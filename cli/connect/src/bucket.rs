@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 use async_nats::jetstream::{self, kv};
 use bytes::Bytes;
-use levee_client::Client;
+use levee_client::{CONNECTOR_BUCKET_DESCRIPTION, Client};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,7 +19,7 @@ pub(crate) async fn open(client: &Client, settings: &Settings) -> anyhow::Result
     }
     let config = kv::Config {
         bucket: settings.bucket.clone(),
-        description: "Leases and positions of levee connect".to_owned(),
+        description: CONNECTOR_BUCKET_DESCRIPTION.to_owned(),
         history: 1,
         num_replicas: nats::replicas(client, settings.replicas),
         ..kv::Config::default()

@@ -158,3 +158,27 @@ async fn a_message_is_kept_if_another_has_its_id_or_it_no_longer_fits() -> Resul
     assert_eq!(values(&sites.east.client().await?, "S_DIVERGED_1").await?, ["created", large.as_str()]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_positions_of_connectors_are_never_published() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let east = sites.east.client().await?;
+    Stream::origin(&east, "KV_levee-connect", json!({})).await?;
+    Stream::origin(&east, "KV_own", json!({ "description": "Leases and positions of levee connect" }))
+        .await?;
+    put(&east, "KV_levee-connect.a", "5", &[]).await?;
+    put(&east, "KV_own.a", "5", &[]).await?;
+    let west = diverge(&mut sites, async {
+        put(&east, "KV_levee-connect.a", "10", &[]).await?;
+        put(&east, "KV_own.a", "10", &[]).await
+    })
+    .await?;
+
+    let report = failed(&sites.west, "republish --from east --all --yes --force").await?;
+
+    for bucket in ["KV_levee-connect", "KV_own"] {
+        assert_row(&report, bucket, "failed", "positions of connectors");
+        assert_eq!(values(&west, bucket).await?, ["5"]);
+    }
+    Ok(())
+}

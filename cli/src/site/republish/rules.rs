@@ -1,6 +1,7 @@
 //! Which diverged messages can be published again, and with which headers.
 
 use anyhow::{Result, bail};
+use levee_client::CONNECTOR_BUCKET_DESCRIPTION;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
 use levee_protocol::api::{StoredMessage, StreamConfig};
 use levee_protocol::record::Record;
@@ -23,6 +24,8 @@ pub(super) fn check_stream(config: &StreamConfig) -> Result<()> {
     let name = config.name.as_str();
     let reason = if name.starts_with(MQTT_PREFIX) || name == topic::GROUPS_STREAM {
         "it holds the state of MQTT or Kafka clients, which have moved on"
+    } else if name == "KV_levee-connect" || config.description == CONNECTOR_BUCKET_DESCRIPTION {
+        "it holds the positions of connectors, which would skip or repeat records"
     } else if name.starts_with("OBJ_") {
         "it is an object store, so put the objects again"
     } else if config.subjects.is_empty() {
