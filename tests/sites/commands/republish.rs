@@ -102,6 +102,7 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
         let batch = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
         put(&east, "S.a", "batch", &batch).await?;
         put(&east, "S.a", "record", &[("Kafka-Timestamp", "1")]).await?;
+        put(&east, "S.a", "derived", &[("ce-leveehops", "1")]).await?;
         put(&east, "OBJ_O", "chunk", &[]).await
     })
     .await?;
@@ -116,6 +117,7 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
         "expected an earlier",
         "atomic batch",
         "Kafka record",
+        "from a trigger",
         "object store",
     ] {
         assert!(printed.contains(reason), "{reason}: {printed}");
@@ -130,7 +132,7 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
     assert_row(&forced, "KV_B", "done", "1 published");
     assert_row(&forced, "S", "failed", "2 kept");
     assert_eq!(values(&west, "KV_B").await?, ["a2", "a3", "b1"]);
-    assert_eq!(values(&west, "S").await?, ["newer", "expecting", "batch"]);
+    assert_eq!(values(&west, "S").await?, ["newer", "expecting", "batch", "derived"]);
     Ok(())
 }
 

@@ -97,6 +97,8 @@ pub(super) fn doubt(
         Some("its publisher expected an earlier state of the stream")
     } else if has(&["Nats-Stream-Source", "Nats-Sequence", "Levee-Dead-Subject"]) {
         Some("it is a copy or a dead letter, which its original may cause again")
+    } else if has(&["ce-leveehops"]) {
+        Some("it comes from a trigger, which may deliver its cause again")
     } else if has(&["Nats-TTL"])
         || (!config.max_age.is_zero() && now.since(message.timestamp) >= config.max_age)
     {
