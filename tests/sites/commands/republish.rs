@@ -162,6 +162,34 @@ async fn a_message_is_kept_if_another_has_its_id_or_it_no_longer_fits() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_full_stream_gives_up_only_older_messages() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let east = sites.east.client().await?;
+    let fields = json!({ "max_msgs": 3 });
+    let streams =
+        [Stream::origin(&east, "S", fields.clone()).await?, Stream::origin(&east, "T", fields).await?];
+    for stream in &streams {
+        stream.fill("a", 0..3).await?;
+    }
+    let west = diverge(&mut sites, async {
+        for stream in &streams {
+            stream.fill("a", [3]).await?;
+        }
+        anyhow::Ok(())
+    })
+    .await?;
+    Stream::named(&west, "S").fill("a", 4..7).await?;
+    Stream::named(&west, "T").fill("a", 4..6).await?;
+
+    let printed = site(&sites.west, "republish --from east --all --yes").await?.failure()?;
+
+    assert!(printed.contains("would remove newer messages"), "{printed}");
+    assert_eq!(values(&west, "S").await?, ["4", "5", "6"]);
+    assert_eq!(values(&west, "T").await?, ["4", "5", "3"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_positions_of_connectors_are_never_published() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
     let east = sites.east.client().await?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use levee_client::CONNECTOR_BUCKET_DESCRIPTION;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
-use levee_protocol::api::{StoredMessage, StreamConfig};
+use levee_protocol::api::{DiscardPolicy, StoredMessage, StreamConfig, StreamInfo};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -106,6 +106,16 @@ pub(super) fn doubt(
     } else {
         None
     }
+}
+
+/// Whether the limits would make room for the diverged messages by removing newer ones. Those up to `fork` are older, and go first.
+pub(super) fn displaces_newer(target: &StreamInfo, diverged: &StreamInfo, fork: u64) -> bool {
+    let (config, own, added) = (&target.config, &target.state, &diverged.state);
+    let exceeds = |limit: i64, total: u64| limit > 0 && total > limit.unsigned_abs();
+    config.discard == DiscardPolicy::Old
+        && (fork + 1).saturating_sub(own.first_seq.0) < added.messages
+        && (exceeds(config.max_msgs, own.messages + added.messages)
+            || exceeds(config.max_bytes, own.bytes + added.bytes))
 }
 
 /// Whether the message replaces, or builds on, the last one of its subject.

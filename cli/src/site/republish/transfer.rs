@@ -30,6 +30,8 @@ pub(super) struct Transfer<'a> {
     ids: HashMap<Vec<u8>, bool>,
     /// The same for their [digests](rules::digest).
     digests: HashMap<[u8; 32], bool>,
+    /// Whether the current diverged stream [displaces newer messages](rules::displaces_newer).
+    lacks_room: bool,
     published: u64,
     present: u64,
     kept: u64,
@@ -60,6 +62,7 @@ impl<'a> Transfer<'a> {
             publisher,
             ids: HashMap::new(),
             digests: HashMap::new(),
+            lacks_room: false,
             published: 0,
             present: 0,
             kept: 0,
@@ -134,6 +137,12 @@ impl<'a> Transfer<'a> {
     /// Handles the messages of a diverged stream, and deletes it if none stays.
     async fn empty(&mut self, source: &Diverged<'_>, signals: &mut [Signal; 2]) -> Result<()> {
         let (name, options) = (source.info.config.name.as_str(), &self.command.options);
+        let target = self.side.client.find(call::stream_info(source.former)).await?;
+        self.lacks_room = rules::displaces_newer(
+            target.as_ref().unwrap_or(&self.plan.target),
+            &source.info,
+            self.fork(source),
+        );
         let progress = options.progress("Publishing", "messages", source.info.state.messages);
         let mut pages = Pages::new(source.side, &source.info);
         while let Some(page) = pages.read().await? {
@@ -203,6 +212,9 @@ impl<'a> Transfer<'a> {
             }
             if let Some(reason) = rules::doubt(config, message, fork, self.plan.target.ts) {
                 return Ok(Fate::InDoubt(reason));
+            }
+            if self.lacks_room {
+                return Ok(Fate::InDoubt("the stream's limits would remove newer messages for it"));
             }
             if rules::has_key(config, message) {
                 if !self.here.streams.contains_key(source.former) {
