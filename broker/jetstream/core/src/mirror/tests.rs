@@ -375,7 +375,9 @@ fn a_mirror_skips_a_gap_of_any_length() {
 
     assert_eq!(mirror.messages(), origin.messages());
     let state = mirror.bench.machine.state();
-    assert_eq!((state.messages, state.last_seq, state.num_deleted), (2, Seq(last), last - 2));
+    assert_eq!((state.messages, state.last_seq), (2, Seq(last)));
+    assert_eq!(Vec::from_iter(mirror.bench.machine.deleted()), [(Seq(2), Seq(last - 1))]);
+    assert_eq!(state.num_deleted, 0, "a gap as wide as a promotion's does not count");
     assert_eq!(copier.check_gap(&mirror.bench.machine, 1 << 62), None);
     assert!(copier.check_gap(&mirror.bench.machine, 1 << 63).is_some());
 }
