@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::{GroupId, Seq};
 use levee_storage::{Batch, Durability, Options, Storage};
+use tempfile::TempDir;
 
 use crate::files::{kinds_containing, wait_until, with_extension};
 use crate::stream::{GROUP, Stream, id, written};
@@ -69,27 +70,34 @@ fn wait_until_gone(dir: &Path) {
     wait_until("no file has the secret", || (0..2).all(|_| kinds_containing(dir, SECRET).is_empty()));
 }
 
-#[test]
-fn erased_messages_leave_value_segments_table_files_and_recycled_logs() {
+fn fill(other: &mut Stream, batches: usize) {
+    for _ in 0..batches {
+        let mut batch = Batch::new();
+        batch.put_state(GroupId(18), 1, b"filler", &[0; 64 << 10]);
+        other.storage.write(batch, Durability::Ordered).unwrap();
+        other.publish(&["other"], 1);
+    }
+}
+
+/// A stream whose secret is in every kind of file, and another stream. `None` if RocksDB has already overwritten it in the log
+/// file, which depends on when the flushes end.
+fn secrets_in_every_kind_of_file() -> Option<(Stream, Stream, TempDir)> {
     let dir = tempfile::tempdir().unwrap();
     let storage = storage(dir.path());
     let mut stream = Stream::open(&storage);
-    // Puts the secret far into a log file, where the file's next use does not overwrite it at once.
     let mut other = Stream::of_group(&storage, GroupId(17));
-    let mut fill = |batches| {
-        for _ in 0..batches {
-            let mut batch = Batch::new();
-            batch.put_state(GroupId(18), 1, b"filler", &[0; 64 << 10]);
-            storage.write(batch, Durability::Ordered).unwrap();
-            other.publish(&["other"], 1);
-        }
-    };
-    fill(12);
+    // Puts the secret far into a log file, where the file's next use does not overwrite it at once.
+    fill(&mut other, 12);
     publish_secrets(&mut stream);
-    fill(30);
-    wait_until("the memtables are flushed", || {
-        kinds_containing(dir.path(), SECRET) == ["log", "sst", "values"]
-    });
+    fill(&mut other, 30);
+    wait_until("the memtables are flushed", || kinds_containing(dir.path(), SECRET).contains(&"sst".into()));
+    (kinds_containing(dir.path(), SECRET) == ["log", "sst", "values"]).then_some((stream, other, dir))
+}
+
+#[test]
+fn erased_messages_leave_value_segments_table_files_and_recycled_logs() {
+    let (stream, mut other, dir) =
+        (0..20).find_map(|_| secrets_in_every_kind_of_file()).expect("a log file keeps the secret");
 
     erase_secrets(&stream);
     stream.clean();
@@ -98,9 +106,9 @@ fn erased_messages_leave_value_segments_table_files_and_recycled_logs() {
     assert_eq!(stream.messages.purge_wanted(), None);
     check_neighbors(&stream);
     // These writes go to log files that were overwritten.
-    fill(120);
-    drop((stream, other, storage));
-    let storage = self::storage(dir.path());
+    fill(&mut other, 120);
+    drop((stream, other));
+    let storage = storage(dir.path());
     check_neighbors(&Stream::open(&storage));
     assert_eq!(Stream::of_group(&storage, GroupId(17)).log.last().unwrap().index, 12 + 30 + 120 - 1);
 }
