@@ -168,10 +168,17 @@ struct ReaderPath {
     round_began: Option<Timestamp>,
     /// That of the last request.
     round_trip: Option<Nanos>,
+    /// Stands for the distance of a reader that reports none.
+    shortest_round_trip: Nanos,
 }
 
 impl ReaderPath {
-    const UNKNOWN: Self = Self { window: Window::FIRST, round_began: None, round_trip: None };
+    const UNKNOWN: Self = Self {
+        window: Window::FIRST,
+        round_began: None,
+        round_trip: None,
+        shortest_round_trip: Nanos(i64::MAX),
+    };
 
     /// A reply releases half of the flow control window.
     const fn flow_window(&self) -> u64 {
@@ -179,11 +186,13 @@ impl ReaderPath {
     }
 
     fn on_reply(&mut self, asked: &FlowRequest, header: &[u8], now: Timestamp) {
-        let [store_time, distance] = [STORE_TIME_HEADER, DISTANCE_HEADER].map(|name| {
-            Nanos(HeaderBlock(header).get_str(name).and_then(|text| text.parse().ok()).unwrap_or(0))
-        });
+        let [store_time, distance] = [STORE_TIME_HEADER, DISTANCE_HEADER]
+            .map(|name| HeaderBlock(header).get_str(name).and_then(|text| text.parse().ok()).map(Nanos));
         let busy = now.since(asked.at).max(Nanos::ZERO);
         let elapsed = now.since(self.round_began.replace(now).unwrap_or(asked.at));
+        self.shortest_round_trip = self.shortest_round_trip.min(busy);
+        let (store_time, distance) =
+            (store_time.unwrap_or_default(), distance.unwrap_or(self.shortest_round_trip));
         self.window.adjust(Round { bytes: asked.covers, elapsed, busy, store_time, distance });
         self.round_trip = Some(busy);
     }
@@ -376,11 +385,20 @@ mod tests {
         let mut eighth =
             |millis, header: &[u8]| [(); 8].map(|()| round(&mut push, &mut now, millis, header))[7];
 
-        assert!(eighth(3000, b"") <= 5);
+        assert!(eighth(3000, b"NATS/1.0\r\nLevee-Distance: 50000000\r\n\r\n") <= 5);
         assert!(eighth(50, b"") > 16_000);
         assert!(eighth(6000, b"NATS/1.0\r\nLevee-Store-Time: 3000000000\r\n\r\n") > 16_000);
         assert!(eighth(3000, b"NATS/1.0\r\nLevee-Distance: 3000000000\r\n\r\n") > 16_000);
         assert!((1..=5).contains(&eighth(60_000, b"")));
+    }
+
+    #[test]
+    fn the_window_of_a_distant_reader_grows_although_it_reports_no_distance() {
+        let (mut push, mut now) = (to_reader(), NOW);
+
+        let counts = [(); 20].map(|()| round(&mut push, &mut now, 3000, b""));
+
+        assert!(counts[19] > 16_000, "{counts:?}");
     }
 
     #[test]

@@ -16,7 +16,6 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use super::position::stored_of_delivered;
 use super::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, STORE_TIME_HEADER};
 use super::server::{BYTES_MAX, MESSAGES_MAX};
-use super::window::DISTANCE_MIN;
 
 /// How long deliveries from before the reset may still arrive.
 const STRAY_DELIVERY_WINDOW: Nanos = Nanos::from_secs(1);
@@ -219,9 +218,7 @@ impl Attachment {
         if self.store_time >= STORE_TIME_MIN {
             header.push_number(STORE_TIME_HEADER, self.store_time.0.unsigned_abs());
         }
-        if self.distance > DISTANCE_MIN {
-            header.push_number(DISTANCE_HEADER, self.distance.0.unsigned_abs());
-        }
+        header.push_number(DISTANCE_HEADER, self.distance.0.unsigned_abs());
         Some(FlowReply { to: asked.to, header: header.finish() })
     }
 
@@ -388,7 +385,10 @@ mod tests {
         assert_eq!(attached.flow_reply(&of_another), None);
         let answer = attached.flow_reply(&reader(5)).unwrap();
         assert_eq!(answer.to, "fc");
-        assert_eq!(answer.header, b"NATS/1.0\r\nNats-Last-Consumer: 1\r\nNats-Last-Stream: 5\r\n\r\n");
+        assert_eq!(
+            answer.header,
+            b"NATS/1.0\r\nNats-Last-Consumer: 1\r\nNats-Last-Stream: 5\r\nLevee-Distance: 0\r\n\r\n"
+        );
         assert_eq!(attached.flow_reply(&reader(6)), None, "once");
     }
 

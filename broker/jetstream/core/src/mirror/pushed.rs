@@ -12,7 +12,7 @@ pub(crate) const NEW_LEADER_HEADER: &str = "Levee-New-Leader";
 /// In a flow control reply: the nanoseconds that the reader took to store its last block, if that was slow.
 pub(crate) const STORE_TIME_HEADER: &str = "Levee-Store-Time";
 
-/// In a flow control reply: the nanoseconds of a round trip over the idle link, if that is long.
+/// In a flow control reply: the nanoseconds of a round trip over the idle link. nats-server and releases up to 0.5.0 omit it.
 pub(crate) const DISTANCE_HEADER: &str = "Levee-Distance";
 
 /// Whether a consumer delivers to a mirror or source that reads through the client protocol.

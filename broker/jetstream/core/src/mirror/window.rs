@@ -8,7 +8,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 /// Twice the round trip over a geostationary satellite, and well within a client's usual timeout of 5 s.
 const HORIZON: Nanos = Nanos::from_millis(1500);
 /// A longer distance lengthens the horizon.
-pub(super) const DISTANCE_MIN: Nanos = Nanos(HORIZON.0 / 2);
+const DISTANCE_MIN: Nanos = Nanos(HORIZON.0 / 2);
 /// Limits the queue of a reader whose measurement is wrong.
 const DISTANCE_MAX: Nanos = Nanos::from_secs(4);
 /// Also the first window. Twenty of them cross 256 kbit/s within the horizon.
