@@ -18,6 +18,7 @@
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`gateway`] | the event gateway, for the `gateway` binary |
 //! | [`mqtt`] | MQTT, for the `mqtt` binary |
+//! | [`scale`] | large streams, for the `scale` binary |
 //! | [`tiering`] | tiered streams, for the `tiering` binary |
 //! | [`backup`] | backups and restores, for the `backup` binary |
 //! | [`clusters`] | larger clusters, for the `clusters` binary |
@@ -43,6 +44,7 @@ pub mod process;
 pub mod report;
 pub mod results;
 pub mod rows;
+pub mod scale;
 pub mod scrape;
 pub mod servers;
 pub mod setup;

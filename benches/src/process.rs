@@ -44,9 +44,32 @@ pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
 
 /// Bytes a process had written to files, as the kernel counts them for block devices.
 pub fn written_bytes(pid: u32) -> anyhow::Result<u64> {
+    io_counter(pid, "write_bytes")
+}
+
+/// Bytes a process has read from block devices, which leaves out the page cache.
+pub fn read_bytes(pid: u32) -> anyhow::Result<u64> {
+    io_counter(pid, "read_bytes")
+}
+
+fn io_counter(pid: u32, name: &str) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).context("the server process is gone")?;
-    let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    line.and_then(|text| text.trim().parse().ok()).context("/proc/<pid>/io has no write_bytes")
+    let line = io.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    line.and_then(|text| text.trim().parse().ok()).with_context(|| format!("/proc/<pid>/io has no {name}"))
+}
+
+/// Drops the files below a directory from the page cache.
+pub fn evict(dir: &Path) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            evict(&path)?;
+        } else if let Ok(file) = std::fs::File::open(&path) {
+            file.sync_data()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
 
 /// The established IPv4 TCP connections whose local port is selected.

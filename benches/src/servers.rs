@@ -286,6 +286,15 @@ impl Servers {
         self.pids().map(process::written_bytes).sum()
     }
 
+    /// The bytes that all processes read from the disk for some work, which finds none of their files in the page cache.
+    pub fn cold_read_bytes(&self, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<u64> {
+        let read = || self.pids().map(process::read_bytes).sum::<anyhow::Result<u64>>();
+        process::evict(&self.root)?;
+        let before = read()?;
+        work()?;
+        Ok(read()? - before)
+    }
+
     /// Bytes that one process has written to files.
     pub(crate) fn written_bytes_of(&self, node: usize) -> anyhow::Result<u64> {
         process::written_bytes(self.processes[node].id())
