@@ -22,6 +22,8 @@ from xml.etree import ElementTree
 class Results:
     passed: int = 0
     failed: list[str] = field(default_factory=list)
+    # The start of each failure's message, because a CI service may keep only the end of the log.
+    causes: dict[str, str] = field(default_factory=dict)
     # The reason and the remedy for each test.
     skipped: dict[str, tuple[str, str]] = field(default_factory=dict)
     # The seconds of the tests of each suite, added up.
@@ -37,10 +39,11 @@ class Results:
             self.suites[suite.get("name", "")] = sum(float(case.get("time", 0)) for case in suite)
         for case in root.iter("testcase"):
             test = f"{case.get('classname')} {case.get('name')}"
-            if case.find("failure") is not None or case.find("error") is not None:
+            if failures := case.findall("failure") + case.findall("error"):
                 # pytest reports a test again if its teardown fails too.
                 if test not in self.failed:
                     self.failed.append(test)
+                    self.causes[test] = cause_of(failures[0])
             elif (skip := case.find("skipped")) is None:
                 self.passed += 1
             elif os.environ.get("CI") == "true":
@@ -63,6 +66,13 @@ class Results:
                 self.skipped[f"{suite} {name}"] = (reason, remedy)
                 # A program that crashed has printed no count.
                 self.passed = max(self.passed - 1, 0)
+
+
+def cause_of(failure: ElementTree.Element) -> str:
+    """nextest's text continues its message, while pytest's begins with the source of the test."""
+    message, text = failure.get("message", ""), failure.text or ""
+    lines = (text if text.startswith(message) else message).splitlines()
+    return "".join(f"\n      {line[:300]}" for line in lines[:5])
 
 
 def read(path: Path) -> str:
@@ -89,7 +99,7 @@ def main(steps: Path) -> int:
                 if time >= 1:
                     print(f"{time:22.0f} s in the tests of {suite}")
         total.passed += results.passed
-        total.failed += [f"{name}: {test}" for test in results.failed]
+        total.failed += [f"{name}: {test}{results.causes.get(test, '')}" for test in results.failed]
         total.skipped |= results.skipped
 
     by_cause = defaultdict(list)
