@@ -61,6 +61,7 @@ Remedy: find one
 Failed:
   rust: summary::planted_failure
   python: test_planted test_fails
+      assert False
   lint: exit status 1
 
 1 passed, 3 failed, 2 skipped
