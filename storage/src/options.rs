@@ -32,7 +32,7 @@ pub struct Options {
     pub batch_bytes: usize,
     /// The longest write that counts as quick. Only a series of quick writes lets a caller
     /// [write itself](crate::Storage::claim_write). Default 0.5 ms; beyond that, the two wake-ups that it saves hardly
-    /// matter. A disk that is never this quick also gets no second fsync for a write with small blocks of many groups.
+    /// matter.
     pub quick_write: Duration,
     /// A synced write with fewer bytes of blocks commits them in RocksDB, with one fsync instead of two. They move to the
     /// value log later. Default 128 KiB; beyond that, writing them twice costs more than the second fsync.

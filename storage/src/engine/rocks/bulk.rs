@@ -4,30 +4,24 @@
 use std::sync::atomic::Ordering;
 
 use super::{RocksEngine, value_log};
-use crate::engine::keys::{self, Table};
+use crate::engine::keys::Table;
 use crate::engine::{Durability, Operation, ValueDurability, WriteSet};
 use crate::error::Error;
 use crate::options::Payloads;
 use crate::values::ValuePointer;
-use crate::write::space::now;
 
 /// A write with fewer bytes of durable values always stays in RocksDB.
 const BULK_BYTES_MIN: usize = 16 << 10;
 /// What a large synced write adds to the load's score, from which each smaller one takes 1. Above this score the load counts
 /// as pipelined, and its throughput matters more than an fsync. That takes two large writes, because any stall causes one.
 const LARGE_WRITE_SCORE: u32 = 4;
-/// With blocks of this many groups, a write is *crowded*. Inserting, tracking and deleting their rows would then cost more CPU time
-/// than a second fsync.
-const CROWDED_GROUPS_MIN: usize = 24;
 
 impl RocksEngine {
-    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync or the set is crowded.
+    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
     pub(super) fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
         let durable_bytes = bulk_bytes(set, durability);
         let bytes_min = self.next_threshold(durable_bytes, durability);
-        let takes_small = self.inline.is_tracking()
-            && (durable_bytes >= bytes_min
-                || (self.has_quick_disk.load(Ordering::Relaxed) && is_crowded(set)));
+        let takes_small = self.inline.is_tracking() && durable_bytes >= bytes_min;
         let append = |wanted: ValueDurability| {
             let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
             let bulk: Vec<&[u8]> =
@@ -35,7 +29,7 @@ impl RocksEngine {
             let bytes: usize = bulk.iter().map(|value| value.len()).sum();
             match wanted {
                 _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
-                ValueDurability::Durable if bytes < bytes_min && !takes_small => Ok(Vec::new()),
+                ValueDurability::Durable if bytes < bytes_min => Ok(Vec::new()),
                 ValueDurability::Durable => self.values.append(&bulk),
                 ValueDurability::Volatile => self.values.append_volatile(&bulk),
             }
@@ -46,21 +40,6 @@ impl RocksEngine {
             volatile: places(ValueDurability::Volatile)?,
             takes_small,
         })
-    }
-
-    /// Runs a commit, and learns from it whether the disk is quick. The best time counts, because the others include the load.
-    pub(super) fn time_commit(
-        &self,
-        durability: Durability,
-        commit: impl FnOnce() -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let is_timed = durability == Durability::Synced && !self.has_quick_disk.load(Ordering::Relaxed);
-        let started = is_timed.then(now);
-        commit()?;
-        if started.is_some_and(|started| started.elapsed() < self.options.quick_write) {
-            self.has_quick_disk.store(true, Ordering::Relaxed);
-        }
-        Ok(())
     }
 
     /// The threshold for the next write, which has this many bytes of durable values. Needs the pointer lock.
@@ -132,62 +111,36 @@ fn bulk_bytes(set: &WriteSet, durability: Durability) -> usize {
     durable.map(|(_, value)| value.len()).sum()
 }
 
-/// Whether the set has durable blocks of many groups, and enough bytes to pay for their padding. A group counts again after
-/// another's block.
-fn is_crowded(set: &WriteSet) -> bool {
-    let (mut groups, mut bytes, mut last_group) = (0, 0, None);
-    for operation in &set.operations {
-        if let Operation::Put { table: Table::Blocks, key, value, keep: ValueDurability::Durable, .. } =
-            operation
-        {
-            let group = keys::leading_number(key);
-            groups += usize::from(group != last_group);
-            bytes += value.len();
-            last_group = group;
-        }
-    }
-    groups >= CROWDED_GROUPS_MIN && bytes >= BULK_BYTES_MIN
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use levee_protocol::ids::GroupId;
 
     use super::*;
+    use crate::engine::Engine;
     use crate::engine::keys::Keyspace;
-    use crate::engine::{Engine, View};
     use crate::options::Options;
 
     #[test]
-    fn the_small_blocks_of_a_crowded_write_go_to_the_value_log_of_a_quick_disk() {
-        for (quick_write, expected) in [(Duration::MAX, 24), (Duration::ZERO, 0)] {
-            let dir = tempfile::tempdir().unwrap();
-            let options = Options { prepared_log_bytes: 0, quick_write, ..Options::default() };
-            let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
-            let pointers_after_write = |index: u64, groups: u8, bytes: usize| {
-                let key =
-                    |group: u8| Keyspace { group: GroupId(u64::from(group)), generation: 0 }.numbered(index);
-                let mut set = WriteSet::default();
-                (0..groups).for_each(|group| set.put(Table::Blocks, key(group), vec![group; bytes].into()));
-                engine.write(set, Durability::Synced).unwrap();
-                for group in 0..groups {
-                    assert_eq!(engine.read(Table::Blocks, &key(group)).unwrap().unwrap(), vec![group; bytes]);
-                }
-                (0..groups)
-                    .filter_map(|group| RocksEngine::pointer(&engine.db(), &key(group)).unwrap())
-                    .count()
-            };
-            assert_eq!(pointers_after_write(1, 1, 1000), 0);
-            assert_eq!(pointers_after_write(2, 24, 1000), 0, "a store of format 2 keeps them");
-            engine.move_small_blocks(&mut |set| engine.write(set, Durability::Ordered)).unwrap();
+    fn the_small_blocks_of_many_streams_reach_the_value_log_stream_by_stream() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        let key = |group, index| Keyspace { group: GroupId(group), generation: 0 }.numbered(index);
+        let move_blocks =
+            || engine.move_small_blocks(&mut |set| engine.write(set, Durability::Ordered)).unwrap();
+        move_blocks();
 
-            assert_eq!(pointers_after_write(3, 23, 1000), 0, "too few groups");
-            assert_eq!(pointers_after_write(4, 24, 100), 0, "too few bytes");
-            assert_eq!(pointers_after_write(5, 24, 1000), expected);
+        for index in 0..11 {
+            let mut set = WriteSet::default();
+            (0..100).for_each(|group| set.put(Table::Blocks, key(group, index), vec![7; 1000].into()));
+            engine.write(set, Durability::Synced).unwrap();
         }
+        move_blocks();
+
+        let offset = |index| RocksEngine::pointer(&engine.db(), &key(3, index)).unwrap().unwrap().offset;
+        assert_eq!(offset(10) - offset(0), 10_000);
     }
 
     #[test]

@@ -109,8 +109,6 @@ pub(crate) struct RocksEngine {
     inline: InlineBlocks,
     /// Rises with large synced writes, and falls with others.
     pipelining_score: AtomicU32,
-    /// Whether any synced commit was [quick](Options::quick_write).
-    has_quick_disk: AtomicBool,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
     suspect_segments: Mutex<BTreeSet<u64>>,
@@ -148,7 +146,6 @@ impl RocksEngine {
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
             pipelining_score: AtomicU32::new(0),
-            has_quick_disk: AtomicBool::new(false),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
@@ -323,7 +320,7 @@ impl Engine for RocksEngine {
         }
         let removed = self.with_database(|db| {
             let (batch, removed) = self.rocks_batch(db, &set, places.clone())?;
-            self.time_commit(durability, || db.commit(batch, &set, durability)).map(|()| removed)
+            db.commit(batch, &set, durability).map(|()| removed)
         })?;
         self.inline.record(removed.inline);
         drop(placing);
