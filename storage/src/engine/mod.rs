@@ -211,7 +211,7 @@ fn read_part(
     len: usize,
 ) -> Result<Option<Bytes>, Error> {
     let Some(part) = place.part(from, len) else { return Ok(None) };
-    match segment.read(part) {
+    match segment.read_part(place, part) {
         Ok(bytes) => Ok(Some(bytes)),
         // The file is truncated: treat the value as ending there.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),

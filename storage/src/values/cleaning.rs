@@ -209,6 +209,7 @@ impl ValueLog {
                 None
             })
         };
+        self.prefetch(places.iter().copied(), u64::MAX);
         let values: Vec<Option<Bytes>> = places.iter().map(read).collect();
         let present: Vec<&[u8]> = values.iter().flatten().map(|value| &value[..]).collect();
         let mut moved = self.append_copies(&present)?.into_iter();

@@ -12,6 +12,7 @@
 mod buffer;
 mod cleaning;
 mod lost_files;
+mod prefetch;
 mod segment;
 mod spares;
 mod wipe;
@@ -67,6 +68,16 @@ impl ValuePointer {
         fields[16..].copy_from_slice(&self.len.to_le_bytes());
         end.copy_from_slice(&checksum(fields));
         row
+    }
+
+    /// Whether the value is too small for direct I/O.
+    pub(crate) fn is_small(self) -> bool {
+        self.len < segment::DIRECT_BYTES_MIN
+    }
+
+    /// The offset that follows the value.
+    pub(crate) fn end(self) -> u64 {
+        self.offset.saturating_add(u64::from(self.len))
     }
 
     /// A pointer to a part of the value. `None` if the range is out of bounds.

@@ -18,6 +18,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZero;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,8 +39,8 @@ const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12 + 1 + 8 + 4;
 /// Values of at least this size are read with direct I/O.
-const DIRECT_BYTES_MIN: u32 = 64 << 10;
-/// The minimum read from disk when a small part misses the page cache.
+pub(super) const DIRECT_BYTES_MIN: u32 = 64 << 10;
+/// How much of a value is read when a small part of it misses the page cache.
 const PREFETCH_BYTES: u64 = 64 << 10;
 
 /// How a file is written, which determines what survives a machine crash.
@@ -113,6 +114,8 @@ impl Segment {
         bytes: u64,
         memory: &Arc<BufferPool>,
     ) -> Self {
+        // The kernel would read ahead into the values of other streams.
+        let _ = fadvise(&file, 0, None, Advice::Random);
         let (path, direct, memory) = (path.to_path_buf(), OnceLock::new(), Arc::clone(memory));
         let (bytes, stale_end, synced) = (AtomicU64::new(bytes), AtomicU64::new(0), AtomicU64::new(0));
         let (is_retired, is_watched) = (AtomicBool::new(false), AtomicBool::new(true));
@@ -159,10 +162,33 @@ impl Segment {
             && place.offset.checked_add(u64::from(place.len)).is_some_and(|end| end <= self.bytes())
     }
 
+    /// Whether a value is read past the page cache. A direct read of a volatile file would first write back its dirty pages.
+    pub(crate) fn is_read_directly(&self, place: ValuePointer) -> bool {
+        !place.is_small() && self.writes == WriteMode::Synced
+    }
+
+    /// Whether the end of a value is known to be in the page cache.
+    pub(crate) fn is_cached(&self, place: ValuePointer) -> bool {
+        let last = place.end().saturating_sub(1);
+        preadv2(&self.file, &mut [IoSliceMut::new(&mut [0])], last, ReadWriteFlags::NOWAIT).is_ok()
+    }
+
     pub(crate) fn read(&self, place: ValuePointer) -> io::Result<Bytes> {
-        // Not for volatile files: a direct read would first write back their dirty pages.
-        if place.len >= DIRECT_BYTES_MIN
-            && self.writes == WriteMode::Synced
+        self.read_with(place, &|| ())
+    }
+
+    /// Reads a part of `value`. A miss also prefetches what the value has around it, so that random reads of single messages
+    /// wait for the disk less often.
+    pub(crate) fn read_part(&self, value: ValuePointer, part: ValuePointer) -> io::Result<Bytes> {
+        let start = part.offset / PREFETCH_BYTES * PREFETCH_BYTES;
+        self.read_with(part, &|| {
+            self.prefetch(start.max(value.offset)..(start + PREFETCH_BYTES).min(value.end()))
+        })
+    }
+
+    /// Calls `on_miss` before a read through the page cache that may wait for the disk.
+    pub(crate) fn read_with(&self, place: ValuePointer, on_miss: &dyn Fn()) -> io::Result<Bytes> {
+        if self.is_read_directly(place)
             && let Some(direct) = self.direct.get_or_init(|| open_direct(&self.path).ok())
         {
             match disk_waits::certain(|| read_aligned(direct, place.offset, place.len as usize, &self.memory))
@@ -171,33 +197,29 @@ impl Segment {
                 read => return read,
             }
         }
-        self.memory.fill_with(place.len as usize, |value| self.read_cached(value, place.offset))
+        self.memory.fill_with(place.len as usize, |value| self.read_cached(value, place.offset, on_miss))
     }
 
-    /// Reads through the page cache. A miss also prefetches the surrounding range, so that random reads of
-    /// single messages wait for the disk less often.
-    fn read_cached(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
+    fn read_cached(&self, value: &mut [u8], offset: u64, on_miss: &dyn Fn()) -> io::Result<()> {
         let wanted = value.len();
-        let mut pieces = [IoSliceMut::new(value)];
-        match preadv2(&self.file, &mut pieces, offset, ReadWriteFlags::NOWAIT) {
-            Ok(read) if read == wanted => Ok(()),
+        let cached = preadv2(&self.file, &mut [IoSliceMut::new(value)], offset, ReadWriteFlags::NOWAIT);
+        let read = || {
+            on_miss();
+            self.file.read_exact_at(value, offset)
+        };
+        match cached {
+            Ok(bytes) if bytes == wanted => Ok(()),
             // This file system does not tell what it has cached.
-            Err(rustix::io::Errno::OPNOTSUPP) => {
-                disk_waits::possible(|| self.read_and_prefetch(value, offset))
-            }
-            Ok(_) | Err(_) => disk_waits::certain(|| self.read_and_prefetch(value, offset)),
+            Err(rustix::io::Errno::OPNOTSUPP) => disk_waits::possible(read),
+            Ok(_) | Err(_) => disk_waits::certain(read),
         }
     }
 
-    fn read_and_prefetch(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
-        // Only advice: without it the read below takes longer.
-        let _ = fadvise(
-            &self.file,
-            offset / PREFETCH_BYTES * PREFETCH_BYTES,
-            NonZero::new(PREFETCH_BYTES),
-            Advice::WillNeed,
-        );
-        self.file.read_exact_at(value, offset)
+    /// Starts to read a range into the page cache. Only advice: without it, later reads take longer.
+    pub(super) fn prefetch(&self, range: Range<u64>) {
+        if let Some(bytes) = NonZero::new(range.end.saturating_sub(range.start)) {
+            let _ = fadvise(&self.file, range.start, Some(bytes), Advice::WillNeed);
+        }
     }
 
     pub(crate) fn is_synced(&self) -> bool {
@@ -227,7 +249,7 @@ impl Segment {
     }
 
     /// Advises the kernel to drop the file's cached pages.
-    pub(super) fn evict(&self) {
+    pub(crate) fn evict(&self) {
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ReadOptions};
 
-use super::decode_pointer;
+use super::{RocksEngine, decode_pointer};
 use crate::engine::keys::KeyRange;
 use crate::engine::{Cursor, Row, Scan};
 use crate::error::Error;
-use crate::values::{Segments, ValueLog, ValuePin};
+use crate::values::{Segments, ValuePin};
 
 const BULK_READAHEAD_BYTES: usize = 2 << 20;
 
@@ -134,21 +134,21 @@ impl Cursor for BlocksCursor<'_> {
 /// Reads the values of one view.
 #[derive(Clone)]
 pub(super) struct ValueReader<'a> {
-    values: &'a ValueLog,
+    engine: &'a RocksEngine,
     /// Captured before the view, so that segments which cleaning removes stay readable.
     segments: Segments,
     _pin: ValuePin,
 }
 
 impl<'a> ValueReader<'a> {
-    pub(super) fn new(values: &'a ValueLog) -> Self {
-        Self { segments: values.segments(), _pin: values.pins().pin(), values }
+    pub(super) fn new(engine: &'a RocksEngine) -> Self {
+        Self { segments: engine.values.segments(), _pin: engine.values.pins().pin(), engine }
     }
 
     /// Releases all segments but the `needed` ones, and adds those of them that were created just before the
     /// view.
     pub(super) fn keep_only(&mut self, needed: &BTreeSet<u64>) {
-        let newest = self.values.segments();
+        let newest = self.engine.values.segments();
         let segment = |number: &u64| self.segments.get(number).or_else(|| newest.get(number)).cloned();
         let kept = needed.iter().filter_map(|number| Some((*number, segment(number)?)));
         self.segments = Arc::new(kept.collect());
@@ -157,9 +157,9 @@ impl<'a> ValueReader<'a> {
     pub(super) fn read(&self, key: &[u8], row: &[u8]) -> Result<Bytes, Error> {
         let place = decode_pointer(key, row)?;
         let value = match self.segments.get(&place.segment) {
-            Some(segment) => segment.read(place).map(Some),
+            Some(segment) => self.engine.read_value(key, segment, place).map(Some),
             // The segment was created after the view's segments were captured.
-            None => self.values.read(place),
+            None => self.engine.values.read(place),
         };
         super::map_read_error(key, place, value)?
             .ok_or_else(|| super::lost_value_error(key, place, "the file is missing"))

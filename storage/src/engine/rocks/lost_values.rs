@@ -62,7 +62,8 @@ impl RocksEngine {
 
     fn is_intact(&self, key: &[u8], place: ValuePointer, check: &ValueCheck<'_>) -> bool {
         self.values.segment(place).is_some_and(|segment| {
-            !segment.is_deleted() && segment.read(place).is_ok_and(|value| check(key, &value))
+            !segment.is_deleted()
+                && self.read_value(key, &segment, place).is_ok_and(|value| check(key, &value))
         })
     }
 

@@ -11,6 +11,7 @@ mod cursor;
 mod database;
 mod inline;
 mod lost_values;
+mod read_ahead;
 mod redundant;
 mod salvage;
 mod scan;
@@ -109,6 +110,7 @@ pub(crate) struct RocksEngine {
     inline: InlineBlocks,
     /// Rises with large synced writes, and falls with others.
     pipelining_score: AtomicU32,
+    windows: Mutex<read_ahead::Windows>,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
     suspect_segments: Mutex<BTreeSet<u64>>,
@@ -146,6 +148,7 @@ impl RocksEngine {
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
             pipelining_score: AtomicU32::new(0),
+            windows: Mutex::default(),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
@@ -261,6 +264,17 @@ impl RocksEngine {
         row.map(|row| decode_pointer(key, &row)).transpose()
     }
 
+    fn find_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
+        self.with_database(|db| {
+            db.check_key(table, key)?;
+            if table == Table::Blocks {
+                return self.open_block(db, key);
+            }
+            let value = db.get_pinned_cf(db.family(table), key)?;
+            Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))))
+        })
+    }
+
     fn open_block(&self, db: &Database, key: &[u8]) -> Result<Option<Value>, Error> {
         for _ in 0..MOVES_MAX {
             let Some(place) = Self::pointer(db, key)? else {
@@ -285,9 +299,9 @@ impl RocksEngine {
 impl View for RocksEngine {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let _pin = (table == Table::Blocks).then(|| self.values.pins().pin());
-        match self.open_value(table, key)? {
+        match self.find_value(table, key)? {
             Some(Value::InSegment(segment, place)) => {
-                map_read_error(key, place, segment.read(place).map(Some))
+                map_read_error(key, place, self.read_value(key, &segment, place).map(Some))
             }
             Some(Value::Whole(value)) => Ok(Some(value)),
             Some(Value::Encrypted(..)) => unreachable!("only the wrapper of this engine decrypts"),
@@ -296,14 +310,15 @@ impl View for RocksEngine {
     }
 
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
-        self.with_database(|db| {
-            db.check_key(table, key)?;
-            if table == Table::Blocks {
-                return self.open_block(db, key);
-            }
-            let value = db.get_pinned_cf(db.family(table), key)?;
-            Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))))
-        })
+        let value = self.find_value(table, key)?;
+        // The reads of its parts do not know the key.
+        if let Some(Value::InSegment(segment, place)) = &value
+            && place.is_small()
+            && !segment.is_cached(*place)
+        {
+            disk_waits::possible(|| self.read_ahead(key));
+        }
+        Ok(value)
     }
 
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
@@ -347,7 +362,7 @@ impl Engine for RocksEngine {
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
-        let reader = RwLock::new(ValueReader::new(&self.values));
+        let reader = RwLock::new(ValueReader::new(self));
         let db = self.db();
         read(&RocksSnapshot { engine: self, db: &db, reader, snapshot: db.snapshot() });
     }

@@ -24,7 +24,7 @@ impl RocksEngine {
             if table != Table::Blocks {
                 return Ok(Box::new(db.rows(db.family(table), range, how).started()?));
             }
-            let reader = ValueReader::new(&engine.values);
+            let reader = ValueReader::new(engine);
             // Two separate views, of which the second may be newer. Both show everything written before the
             // call.
             let empty = || KeyRange { from: range.to.clone(), to: range.to.clone() };
