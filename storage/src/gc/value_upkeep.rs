@@ -40,6 +40,9 @@ pub(super) struct ValueUpkeep<'a> {
     ends: &'a Receiver<()>,
     /// Whether the store's format has small blocks in the value log.
     moves_small_blocks: bool,
+    /// Whether some pointers were not read since the start. Cleaning waits for them.
+    is_counting: bool,
+    next_count: Instant,
     is_freeing: bool,
     next_free: Instant,
     next_move: Instant,
@@ -70,6 +73,8 @@ impl<'a> ValueUpkeep<'a> {
             pace,
             ends,
             moves_small_blocks: false,
+            is_counting: true,
+            next_count: now(),
             is_freeing: false,
             next_free: now(),
             next_move: now(),
@@ -85,7 +90,8 @@ impl<'a> ValueUpkeep<'a> {
         let mut next_wipe = now();
         loop {
             let next = self.next_move.saturating_duration_since(now()).min(POLL_INTERVAL);
-            if self.sleep(if self.is_freeing { next.min(STEP_PAUSE) } else { next }).is_err() {
+            let has_steps = self.is_freeing || (self.is_counting && now() >= self.next_count);
+            if self.sleep(if has_steps { next.min(STEP_PAUSE) } else { next }).is_err() {
                 return;
             }
             self.move_when_due();
@@ -163,6 +169,9 @@ impl<'a> ValueUpkeep<'a> {
         if now() >= self.next_free {
             self.free_some(rocks);
         }
+        if now() >= self.next_count {
+            self.count_unread(rocks);
+        }
         // Computed each time, so that a disk that fills ends a long pause.
         let pressure = rocks.pressure().unwrap_or(Pressure::NONE);
         let Pass { ended, worked, removed_segments } = self.last_cleaning;
@@ -178,6 +187,9 @@ impl<'a> ValueUpkeep<'a> {
             self.next_rate_check = started + INTERVAL;
             rocks.poll_state_file();
         }
+        if self.is_counting {
+            return;
+        }
         let (queue, is_quiet, mut moving) = (self.queue, self.is_quiet, Duration::ZERO);
         let cleaned = rocks.clean_values(is_quiet, &mut |set| write(queue, set), &mut || {
             // On a nearly full disk, the pass needs the time and the space.
@@ -192,6 +204,14 @@ impl<'a> ValueUpkeep<'a> {
         self.last_cleaning =
             Pass { ended: now(), worked: started.elapsed().saturating_sub(moving), removed_segments };
         self.free_some(rocks);
+    }
+
+    fn count_unread(&mut self, rocks: &RocksEngine) {
+        self.is_counting = rocks.count_unread().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the pointers into the value log; will retry");
+            self.next_count = now() + RETRY_INTERVAL;
+            true
+        });
     }
 
     fn free_some(&mut self, rocks: &RocksEngine) {

@@ -30,8 +30,8 @@ const GARBAGE_PERCENT_MAX: u64 = 40;
 const GARBAGE_PERCENT_MIN: u64 = 2;
 /// The garbage that even a small segment of copies has: its header and some padding.
 const OVERHEAD_BYTES: u64 = 4 * ALIGNMENT as u64;
-/// The most that a pass copies under pressure, in segments. A pass reads all pointers, so a larger one costs less for each
-/// byte, but it delays the other work of its thread.
+/// The most that a pass copies under pressure, in segments. A larger one costs less for each byte, but it delays
+/// the other work of its thread.
 const PASS_SEGMENTS_MAX: u64 = 8;
 
 /// The bytes freed per step. Freeing a whole segment at once stalls fsyncs: for 80 to 300 ms on ext4 with
@@ -44,12 +44,9 @@ pub(crate) struct Census {
 }
 
 impl Census {
-    pub(crate) fn count(&mut self, place: ValuePointer) {
-        // Values that were appended after the start are not part of `bytes`.
-        if let Some(segment) = self.segments.get_mut(&place.segment)
-            && (segment.is_sealed || place.offset < segment.bytes)
-        {
-            segment.live += u64::from(place.len);
+    pub(crate) fn count(&mut self, segment: u64, live_bytes: u64) {
+        if let Some(segment) = self.segments.get_mut(&segment) {
+            segment.live += live_bytes;
         }
     }
 

@@ -15,6 +15,7 @@ mod lost_files;
 mod prefetch;
 mod segment;
 mod spares;
+pub(crate) mod tallies;
 mod wipe;
 
 use std::collections::BTreeMap;

@@ -83,7 +83,7 @@ fn segments_without_a_live_value_are_removed_except_the_active_one() {
     let held = log.segments();
 
     let mut census = log.census();
-    census.count(live);
+    census.count(live.segment, live.len.into());
     assert!(census.dead().eq([dead.segment]));
     log.remove_dead(&census).unwrap();
 
@@ -243,7 +243,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
     // One value is live in each of the first segments, nine in each of the last.
     let live = |segment: usize| if segment < 4 { 1 } else { 9 };
     for (segment, places) in rows.iter().enumerate() {
-        places.iter().take(live(segment)).for_each(|place| census.count(*place));
+        places.iter().take(live(segment)).for_each(|place| census.count(place.segment, place.len.into()));
     }
 
     let victims = log.victims(&census, Pressure::NONE);
@@ -293,7 +293,7 @@ fn little_garbage_is_copied_only_on_a_full_disk_and_only_if_that_frees_space() {
         [200_000, 100_000, 1000].map(|dead| log.append(&[&value(1, 600_000), &value(2, dead)]).unwrap()[0]);
     log.seal_full();
     let mut census = log.census();
-    live.iter().for_each(|place| census.count(*place));
+    live.iter().for_each(|place| census.count(place.segment, place.len.into()));
     let full = Pressure { headroom: 0, garbage: census.garbage(), ..Pressure::NONE };
 
     assert!((300_000..320_000).contains(&full.garbage));
@@ -372,7 +372,7 @@ fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart(
     }
     assert!(!is_sealed(&log, later), "it is still appended to");
     let mut census = log.census();
-    census.count(kept);
+    census.count(kept.segment, kept.len.into());
     log.remove_dead(&census).unwrap();
     assert!(!dir.path().join(format!("{:020}.volatile", 2)).exists());
 }

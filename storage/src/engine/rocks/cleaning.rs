@@ -79,7 +79,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    fn request_pass(&self) {
+    pub(super) fn request_pass(&self) {
         self.removed.store(true, Ordering::Release);
     }
 
@@ -110,24 +110,12 @@ impl RocksEngine {
 
     /// Counts the live values, and removes the segments without one. Also returns their number.
     fn remove_dead(&self, between: &mut dyn FnMut()) -> Result<(Census, usize), Error> {
-        let mut census = {
-            let _nothing_in_between = self.pointer_lock.lock();
-            self.values.seal_full();
-            self.values.census()
-        };
-        let mut read = 0_usize;
-        self.each_pointer(&mut |_, place| {
-            census.count(place);
-            read += 1;
-            if read.is_multiple_of(POINTERS_PER_STEP) {
-                between();
-            }
-            Ok(())
-        })?;
+        let mut census = self.count_live(between)?;
         // After the count, which may itself find that pointers are lost.
         census.spare_below(self.db().held_segments());
         let dead = census.dead().count();
         if dead > 0 {
+            debug_assert!(!self.has_pointer_into(&census.dead().collect()), "a tally has missed a pointer");
             // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
             self.db().flush_wal(true)?;
             failpoints::reached(Failpoint::SegmentsEmpty);
@@ -140,6 +128,16 @@ impl RocksEngine {
         Ok((census, dead))
     }
 
+    /// Reads all pointers, as far as they are readable.
+    fn has_pointer_into(&self, segments: &BTreeSet<u64>) -> bool {
+        let mut is_found = false;
+        let _ = self.each_pointer(&mut |_, place| {
+            is_found |= segments.contains(&place.segment);
+            Ok(())
+        });
+        is_found
+    }
+
     /// Moves the live values out of the given segments. Values removed meanwhile stay removed.
     fn move_survivors(
         &self,
@@ -149,7 +147,7 @@ impl RocksEngine {
     ) -> Result<(), Error> {
         let mut survivors: Vec<(Vec<u8>, ValuePointer)> = Vec::new();
         let (mut bytes, mut read) = (0, 0_usize);
-        self.each_pointer(&mut |key, place| {
+        self.each_pointer_near(victims, &mut |key, place| {
             if victims.contains(&place.segment) {
                 bytes += place.len as usize;
                 survivors.push((key.to_vec(), place));

@@ -5,31 +5,42 @@ use std::collections::BTreeSet;
 use super::{POINTERS, RocksEngine, value_log};
 use crate::engine::keys::KeyRange;
 use crate::error::Error;
-use crate::values::{ValuePointer, WriteMode};
+use crate::values::{Segments, ValuePointer, WriteMode};
+
+/// The steps of the first count that a start waits for.
+const START_STEPS: usize = 4;
+/// Each pointer takes one of RocksDB's sequence numbers, and only a crash leaves a segment that never had a pointer. So segment
+/// numbers grow far slower than this multiple of the sequence number, in every release. A sequence number has 56 bits.
+const SEGMENTS_PER_SEQUENCE: u64 = 128;
 
 /// Verifies a block, given its key and its stored value.
 type ValueCheck<'a> = dyn Fn(&[u8], &[u8]) -> bool + 'a;
 
 impl RocksEngine {
-    /// Finds the segments that pointers reach beyond, and keeps new values out of them: a dangling pointer must
-    /// never come to point at another value. Volatile values lost in a crash are detected when their Raft log
-    /// is opened.
-    pub(super) fn find_dangling_pointers(&self) -> Result<(), Error> {
-        let segments = self.values.segments();
-        let mut lost = BTreeSet::new();
-        self.each_decodable_pointer(&mut |_, place| {
-            let segment = segments.get(&place.segment);
-            if !segment.is_some_and(|segment| segment.writes == WriteMode::Volatile || segment.holds(place)) {
-                lost.insert(place.segment);
+    /// Ensures at the start that no dangling pointer comes to point at another value. A small store checks all its pointers. A
+    /// larger one leaves that to the background, and so must avoid every segment that a pointer could name.
+    pub(super) fn avoid_lost_segments(&self) -> Result<(), Error> {
+        for _ in 0..START_STEPS {
+            if !self.count_unread()? {
+                return Ok(());
             }
-        })?;
-        for segment in &lost {
-            let fate = if segments.contains_key(segment) { "truncated" } else { "missing" };
-            tracing::error!("value log segment {segment} is {fate}");
-            self.values.retire(*segment);
         }
-        self.suspect_segments.lock().extend(lost);
+        self.values.begin_at(self.db().latest_sequence_number() * SEGMENTS_PER_SEQUENCE);
         Ok(())
+    }
+
+    /// Retires the segment of a dangling pointer, unless it is among the `lost` ones already. Volatile values lost in a crash are
+    /// detected when their Raft log is opened.
+    pub(super) fn check_pointer(&self, place: ValuePointer, segments: &Segments, lost: &mut BTreeSet<u64>) {
+        let segment = segments.get(&place.segment);
+        let is_held =
+            segment.is_some_and(|segment| segment.writes == WriteMode::Volatile || segment.holds(place));
+        if !is_held && lost.insert(place.segment) {
+            let fate = if segment.is_some() { "truncated" } else { "missing" };
+            tracing::error!("value log segment {} is {fate}", place.segment);
+            self.values.retire(place.segment);
+            self.suspect_segments.lock().insert(place.segment);
+        }
     }
 
     pub(super) fn suspect_segment_of(&self, key: &[u8]) {

@@ -7,6 +7,7 @@
 
 mod bulk;
 mod cleaning;
+mod counting;
 mod cursor;
 mod database;
 mod inline;
@@ -60,6 +61,7 @@ use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::log::entry_row::has_valid_checksum;
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
+use crate::values::tallies::PointerChanges;
 use crate::values::{ValueLog, ValuePin, ValuePointer};
 
 const DATABASE_DIR: &str = "db";
@@ -105,6 +107,10 @@ pub(crate) struct RocksEngine {
     /// Held from appending values until their pointers are in the database, and during a salvage. Reentrant,
     /// because a write may start one.
     pointer_lock: ReentrantMutex<()>,
+    /// Every write of a pointer must be recorded here, or cleaning could free its segment.
+    pointer_changes: Mutex<PointerChanges>,
+    /// Locked before `pointer_lock`.
+    counts: Mutex<counting::Counts>,
     salvages: Salvages,
     saved: Mutex<state_file::Saved>,
     inline: InlineBlocks,
@@ -128,7 +134,7 @@ impl RocksEngine {
         let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
             .map_err(|error| refused(dir, error))?;
         let engine = Self::new(dir, options, db, values, Some(mark));
-        engine.with_database(|_| engine.find_dangling_pointers()).map_err(|error| refused(dir, error))?;
+        engine.avoid_lost_segments().map_err(|error| refused(dir, error))?;
         engine.fit_segments()?;
         engine.save_state_file();
         Ok(engine)
@@ -144,6 +150,8 @@ impl RocksEngine {
             garbage_bytes: AtomicU64::new(0),
             dead_rows: Mutex::default(),
             pointer_lock: ReentrantMutex::default(),
+            pointer_changes: Mutex::default(),
+            counts: Mutex::default(),
             salvages: Salvages::default(),
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
@@ -185,7 +193,7 @@ impl RocksEngine {
         Ok(self.db().live_files()?.iter().any(is_within))
     }
 
-    /// Converts the set to a RocksDB batch, and reports what it deletes.
+    /// Converts the set to a RocksDB batch, and reports what it deletes. Needs the pointer lock until that is written.
     fn rocks_batch<'a>(
         &self,
         db: &Database,
@@ -196,13 +204,17 @@ impl RocksEngine {
         let mut families = [None; Table::ALL.len()];
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
         let pointers = LazyCell::new(|| db.pointers());
+        let put_pointer = |batch: &mut WriteBatch, key: &[u8], place: ValuePointer| {
+            self.pointer_changes.lock().written(key);
+            batch.put_cf(*pointers, key, place.encode());
+        };
         let (mut removed, mut moved) = (Removed::default(), Vec::new());
         let row_bytes = set.bytes.saturating_sub(places.value_bytes());
         let mut batch = WriteBatch::with_capacity_bytes(row_bytes + set.operations.len() * ADDED_ROW_BYTES);
         for operation in &set.operations {
             match operation {
                 Operation::Put { table, key, value, .. } => match places.next(operation) {
-                    Some(place) => batch.put_cf(*pointers, key, place.encode()),
+                    Some(place) => put_pointer(&mut batch, key, place),
                     None => {
                         batch.put_cf(family(*table), key, value);
                         if *table == Table::Blocks {
@@ -214,6 +226,7 @@ impl RocksEngine {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
                         batch.delete_cf(*pointers, key);
+                        self.pointer_changes.lock().deleted(key);
                         removed.inline.push(InlineChange::Removed(key));
                         removed.blocks = true;
                     }
@@ -223,6 +236,7 @@ impl RocksEngine {
                     match table {
                         Table::Blocks => {
                             batch.delete_range_cf(*pointers, &range.from, &range.to);
+                            self.pointer_changes.lock().deleted_range(&range.from, &range.to);
                             removed.inline.push(InlineChange::RemovedRange(range.clone()));
                             removed.blocks = true;
                         }
@@ -234,19 +248,19 @@ impl RocksEngine {
                 }
                 Operation::Move { key, from, to } => {
                     if Self::pointer(db, key)? == Some(*from) {
-                        batch.put_cf(*pointers, key, to.encode());
+                        put_pointer(&mut batch, key, *to);
                     }
                 }
                 Operation::Link { key, source, place } => {
                     if Self::pointer(db, source).is_ok_and(|now| now == Some(*place)) {
-                        batch.put_cf(*pointers, key, place.encode());
+                        put_pointer(&mut batch, key, *place);
                     }
                 }
                 Operation::MoveInline { key, value, to } => {
                     // An unreadable row stays, because an error here would stop the store.
                     let row = || db.get_pinned_cf(db.family(Table::Blocks), key).ok().flatten();
                     if self.inline.has_copy(key, value) || row().is_some_and(|row| row[..] == value[..]) {
-                        batch.put_cf(*pointers, key, to.encode());
+                        put_pointer(&mut batch, key, *to);
                         moved.push(&key[..]);
                         removed.inline.push(InlineChange::Removed(key));
                     }
