@@ -7,6 +7,7 @@
 //! The leader attaches the snapshot's size to `begin`, and a follower that takes a snapshot by difference says so in its
 //! response. Earlier releases ignore both additions, so they exchange whole snapshots, and never see a `compare`.
 
+mod congestion;
 mod pacer;
 pub(crate) mod receive;
 pub(crate) mod send;
@@ -65,7 +66,7 @@ impl Group {
 
 impl Groups {
     /// Limits the snapshots that this node sends, and those that it receives, to this many bytes per second each. There
-    /// is no limit at first, or with 0.
+    /// is no limit at first, or with 0. Transfers then slow down only while the link or the receiver is congested.
     pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.snapshots.rate.store(bytes_per_second, Ordering::Relaxed);
     }

@@ -1,5 +1,6 @@
 //! The leader's side of a snapshot transfer: when to offer one, and sending it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
+use levee_protocol::ids::GroupId;
 use levee_storage::{ExportStep, SnapshotReader, SnapshotSize};
 use openraft::RPCTypes;
 use openraft::errors::{NetworkError, Timeout, Unreachable};
@@ -15,6 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::SnapshotProgress;
+use super::congestion::{CONGESTED_RATE, Congestion};
 use crate::replication::codec::{self, Reader, Writer as _};
 use crate::replication::messages::{Kind, SNAPSHOT_DECLINED};
 use crate::replication::network::{Link, RpcError, malformed};
@@ -152,6 +155,7 @@ struct Sending<'a> {
     link: &'a Link,
     number: u64,
     chunks: u64,
+    congestion: Congestion,
     progress: SnapshotProgress,
 }
 
@@ -161,6 +165,7 @@ impl<'a> Sending<'a> {
             link,
             number,
             chunks: 0,
+            congestion: Congestion::default(),
             progress: SnapshotProgress { total_bytes, ..SnapshotProgress::default() },
         }
     }
@@ -177,17 +182,24 @@ impl<'a> Sending<'a> {
         }
         loop {
             network.snapshot_progress.lock().insert(link.target, self.progress);
-            let (back, step) = read_blocking(reader, SnapshotReader::step).await?;
+            let (back, step) =
+                self.while_receiving(&mut in_flight, read_blocking(reader, SnapshotReader::step)).await??;
             reader = back;
             let step = step.transpose().map_err(|error| link.export_failed(&error))?;
             if let Some(ExportStep::Chunk(chunk)) = step {
                 let bytes = chunk.len() as u64;
-                network.snapshots.sent.pace(bytes, network.snapshots.rate(network.group)).await;
-                in_flight.push(link.await_snapshot_response(self.call(Kind::SnapshotChunk, vec![chunk])));
+                let (rate, in_flight_max) = self.limits();
+                self.while_receiving(&mut in_flight, network.snapshots.sent.pace(bytes, rate)).await?;
+                let (sent_at, response) = (Instant::now(), self.call(Kind::SnapshotChunk, vec![chunk]));
+                in_flight.push(async move {
+                    link.await_snapshot_response(response).await.map(|_| (bytes, sent_at.elapsed()))
+                });
                 self.chunks += 1;
                 self.progress.received_bytes += bytes;
-                if in_flight.len() >= network.config.snapshot_chunks_in_flight {
-                    in_flight.try_next().await?;
+                while in_flight.len() >= in_flight_max
+                    && let Some((bytes, round_trip)) = in_flight.try_next().await?
+                {
+                    self.congestion.observe(bytes, round_trip);
                 }
                 continue;
             }
@@ -205,6 +217,37 @@ impl<'a> Sending<'a> {
             let compared = link.await_snapshot_response(self.call(Kind::SnapshotCompare, Vec::new())).await?;
             self.progress.reused_bytes = Reader::new(&compared.head).number().map_err(malformed)?;
             reader.request(&compared.payloads.concat()).map_err(|error| link.export_failed(&error))?;
+        }
+    }
+
+    /// The rate for the next chunk, and the number of chunks that may be in flight.
+    fn limits(&self) -> (u64, usize) {
+        let network = &self.link.network;
+        let (rate, chunks) =
+            (network.snapshots.rate(network.group), network.config.snapshot_chunks_in_flight);
+        if rate == 0 && network.group != GroupId::META && self.congestion.is_present() {
+            // The rate alone would not relieve a node that many others send to.
+            return (CONGESTED_RATE, chunks.div_ceil(2));
+        }
+        (rate, chunks)
+    }
+
+    /// Takes the responses to chunks during `work`, so that their round trips do not include it.
+    async fn while_receiving<T>(
+        &mut self,
+        in_flight: &mut FuturesUnordered<impl Future<Output = Result<(u64, Duration), RpcError>>>,
+        work: impl Future<Output = T>,
+    ) -> Result<T, RpcError> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                Some(response) = in_flight.next() => {
+                    let (bytes, round_trip) = response?;
+                    self.congestion.observe(bytes, round_trip);
+                }
+                done = &mut work => return Ok(done),
+            }
         }
     }
 

@@ -43,8 +43,8 @@ pub struct Levee {
     pub catch_up_log_bytes: u64,
     /// How long the logs are kept for a replica that is away. Set it above the time of a reboot. Default: 30 minutes.
     pub catch_up_log_age: Duration,
-    /// The bytes per second of the snapshots that this server sends, and of those that it receives. Raise it on a fast network.
-    /// Default: 64 MiB, about half of a gigabit link.
+    /// The bytes per second of the snapshots that this server sends, and of those that it receives. Set it on a shared network.
+    /// Default: 0, which sets no limit, so that snapshots take what the disks and the link can spare.
     pub catch_up_snapshot_rate: u64,
     /// Links to other sites. Default: none.
     pub links: Option<Links>,
@@ -78,7 +78,7 @@ impl Default for Levee {
             failure_timeout: Duration::from_millis(400),
             catch_up_log_bytes: 1 << 30,
             catch_up_log_age: Duration::from_secs(30 * 60),
-            catch_up_snapshot_rate: 64 << 20,
+            catch_up_snapshot_rate: 0,
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
