@@ -336,7 +336,11 @@ impl Index {
                 let known = newer.next_if(|known| known.first_seq == row.first_seq);
                 match known {
                     Some(known) => found.push(Arc::clone(known)),
-                    None if self.is_dropped(row.first_seq) => {}
+                    None if self.is_dropped(row.first_seq) => {
+                        if let Some(rest) = self.skip_dropped(row.first_seq, &range, Scan::Forward) {
+                            cursor = view.scan(Table::BlockIndex, &rest, Scan::Forward);
+                        }
+                    }
                     None => found.push(Arc::new(row)),
                 }
             }
@@ -610,8 +614,21 @@ impl Index {
             if !self.is_dropped(row.first_seq) {
                 return Ok(Some(row));
             }
+            if let Some(rest) = self.skip_dropped(row.first_seq, range, how) {
+                cursor = view.scan(Table::BlockIndex, &rest, how);
+            }
         }
         Ok(None)
+    }
+
+    /// What is left of a scan's range after the deleted rows around this one, if they may be too many to step over.
+    fn skip_dropped(&self, first_seq: u64, range: &KeyRange, how: Scan) -> Option<KeyRange> {
+        let (start, dropped) = self.dropped_around(first_seq).find(|(_, dropped)| dropped.keys.is_none())?;
+        let (skipped, KeyRange { from, to }) = (self.row_range(*start..dropped.end), range.clone());
+        Some(match how {
+            Scan::Forward | Scan::Bulk => KeyRange { from: skipped.to.min(to.clone()), to },
+            Scan::Backward => KeyRange { to: skipped.from.max(from.clone()), from },
+        })
     }
 
     /// Records that every row that starts in the range is deleted. `only` is its key if there is just one.
@@ -675,9 +692,13 @@ impl Index {
     }
 
     fn is_dropped(&self, first_seq: u64) -> bool {
+        self.dropped_around(first_seq).next().is_some()
+    }
+
+    fn dropped_around(&self, first_seq: u64) -> impl Iterator<Item = (&u64, &Dropped)> {
         let flying = self.in_flight.iter().map(|part| &part.dropped);
-        std::iter::once(&self.dropped).chain(flying).any(|dropped| {
-            dropped.range(..=first_seq).next_back().is_some_and(|(_, dropped)| first_seq < dropped.end)
+        std::iter::once(&self.dropped).chain(flying).filter_map(move |dropped| {
+            dropped.range(..=first_seq).next_back().filter(|(_, dropped)| first_seq < dropped.end)
         })
     }
 
@@ -867,6 +888,23 @@ mod tests {
         assert!(row(&index, 1).is_none());
         write(&storage, &mut index);
         assert!(row(&index, 1).is_none());
+    }
+
+    #[test]
+    fn rows_whose_deletion_is_not_written_yet_are_skipped_unread() {
+        let storage = Storage::in_memory(MemoryDisk::new());
+        let view = storage.engine();
+        let mut index = Index::load(view, SPACE, storage.row_budget()).unwrap();
+        store(&storage, &mut index, 0..BLOCKS);
+        index.removed(view, 1 + 2 * RECORDS, 300 * RECORDS).unwrap();
+        let mut set = WriteSet::default();
+        set.put(Table::BlockIndex, SPACE.tagged(TAG_ROW, 1 + 100 * RECORDS), "fails any reader".into());
+        view.write(set, Durability::Ordered).unwrap();
+
+        assert_eq!(index.rows_from(view, 1, 3).unwrap()[2].first_seq, 1 + 300 * RECORDS);
+        index.removed(view, 1 + RECORDS, 302 * RECORDS).unwrap();
+        index.removed(view, 1, 303 * RECORDS).unwrap();
+        assert_eq!(index.rows_from(view, 1, 1).unwrap()[0].first_seq, 1 + 303 * RECORDS);
     }
 
     #[test]
