@@ -28,6 +28,8 @@ use crate::write::batch::Batch;
 pub(super) const BYTES_PER_CALL: u64 = 8 << 20;
 /// The number of blocks that one call examines.
 const CANDIDATES_PER_CALL: usize = 256;
+/// The runs of dead blocks that one call drops. All appends wait for that write, and a lagging replica lets any number pile up.
+const DEAD_RUNS_PER_CALL: usize = 4096;
 
 /// The result of a call to `MessageStore::clean`.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -56,7 +58,7 @@ impl MessageStore {
     /// it after a checkpoint and a purge. Each call does a bounded amount of work and changes nothing a
     /// reader can see.
     ///
-    /// Returns once the changes are queued, ahead of any later checkpoint. If records were relocated, it
+    /// Returns once the changes are queued, ahead of any later checkpoint. If records were relocated or work is left, it
     /// waits until they are written, so that a caller in a loop reads no faster than the disk writes.
     pub fn clean(self: &Arc<Self>, purged_index: u64) -> Result<CleanReport, Error> {
         let mut report = CleanReport::default();
@@ -69,7 +71,7 @@ impl MessageStore {
             self.carry_out_erasures(purged_index, &mut report)?;
         }
         metrics::cleaned(report.cleaned_blocks, report.relocated_records);
-        if report.cleaned_blocks > 0 {
+        if report.cleaned_blocks > 0 || report.more {
             self.storage.caught_up()?;
         }
         Ok(report)
@@ -94,15 +96,22 @@ impl MessageStore {
     fn drop_dead(&self, purged_index: u64, report: &mut CleanReport) -> Result<(), Error> {
         let (space, dropped, rest, tiered_end) = {
             let mut index = self.index.write();
-            let dead: Vec<DeadBlocks> =
-                index.droppable.range(..=purged_index).map(|(_, dead)| *dead).collect();
+            let dead: Vec<DeadBlocks> = index
+                .droppable
+                .range(..=purged_index)
+                .take(DEAD_RUNS_PER_CALL)
+                .map(|(_, dead)| *dead)
+                .collect();
+            report.more |= dead.len() == DEAD_RUNS_PER_CALL;
             for dead in &dead {
                 index.droppable.remove(&dead.from_index);
             }
             // Of the runs that extend past the purge floor, the longest contains the others.
             let longest = dead.iter().max_by_key(|dead| dead.to_index);
+            let listed = index.droppable.get(&purged_index.saturating_add(1));
+            let listed_until = listed.map_or(purged_index, |listed| listed.to_index);
             let rest = longest
-                .filter(|dead| dead.to_index > purged_index)
+                .filter(|dead| dead.to_index > listed_until)
                 .map(|dead| DeadBlocks { from_index: purged_index + 1, ..*dead });
             if let Some(rest) = rest {
                 index.droppable.insert(rest.from_index, rest);

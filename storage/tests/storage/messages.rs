@@ -342,3 +342,18 @@ fn readers_see_every_live_message_while_blocks_are_moved_and_dropped() {
     });
     assert_eq!(stream.scan(0).len(), 600);
 }
+
+#[test]
+fn many_scattered_dead_blocks_are_dropped_in_steps() {
+    let mut stream = Stream::open(&Storage::in_memory(MemoryDisk::new()));
+    (0..8200).for_each(|time| _ = stream.publish(&["a"], time));
+    (2..=8200).step_by(2).for_each(|seq| stream.remove(seq, seq));
+    stream.checkpoint();
+    let last = stream.log.last().unwrap();
+    stream.log.purge_to(last).unwrap();
+
+    let steps = [(); 2].map(|()| stream.messages.clean(last.index).unwrap());
+
+    assert_eq!(steps.map(|step| (step.dropped_runs, step.more)), [(4096, true), (4, false)]);
+    assert_eq!(stream.text(8199).as_deref(), Some("a"));
+}
