@@ -13,8 +13,10 @@ use std::hash::BuildHasher;
 use std::ops::Range;
 
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use levee_protocol::subject::{Filter, tokens};
+
+use crate::stream::index::chunked::ChunkedVec;
+use crate::stream::index::shards::Shards;
 
 /// A token gets a branch when this many of the examined subjects share it.
 const BRANCH_MIN: u32 = 16;
@@ -34,10 +36,10 @@ const ROOT: u32 = 0;
 /// The subjects of a stream, partitioned by leading tokens. The caller identifies subjects by numbers from 0.
 #[derive(Debug)]
 pub(crate) struct Branches {
-    branches: Vec<Branch>,
+    branches: ChunkedVec<Branch>,
     vacant: Vec<u32>,
     /// The location of each subject, indexed by its number.
-    slots: Vec<MemberSlot>,
+    slots: ChunkedVec<MemberSlot>,
     hasher: RandomState,
 }
 
@@ -48,8 +50,8 @@ struct Branch {
     parent: u32,
     /// The number of tokens from the root.
     depth: u32,
-    children: HashTable<u32>,
-    members: Vec<u32>,
+    children: Shards<u32>,
+    members: ChunkedVec<u32>,
     /// Members added since the last split attempt.
     added_since_split: usize,
     /// The number of new members that triggers the next split attempt.
@@ -65,12 +67,17 @@ struct MemberSlot {
 impl Default for Branches {
     fn default() -> Self {
         let root = Branch { split_threshold: SPLIT_MIN, ..Branch::default() };
-        Self { branches: vec![root], vacant: Vec::new(), slots: Vec::new(), hasher: RandomState::default() }
+        Self {
+            branches: ChunkedVec::of_one(root),
+            vacant: Vec::new(),
+            slots: ChunkedVec::default(),
+            hasher: RandomState::default(),
+        }
     }
 }
 
 impl Branches {
-    /// Reserves capacity for `count` more subjects.
+    /// Sizes an empty index for `count` subjects.
     pub(crate) fn reserve(&mut self, count: usize) {
         self.slots.reserve(count);
     }
@@ -105,9 +112,9 @@ impl Branches {
     pub(crate) fn remove(&mut self, number: u32) {
         let MemberSlot { branch, at } = self.slots[number as usize];
         let members = &mut self.branches[branch as usize].members;
-        members.swap_remove(at as usize);
-        if let Some(moved) = members.get(at as usize) {
-            self.slots[*moved as usize].at = at;
+        if let Some(moved) = members.pop().filter(|last| *last != number) {
+            members[at as usize] = moved;
+            self.slots[moved as usize].at = at;
         }
         if members.is_empty() {
             let branch = &mut self.branches[branch as usize];
@@ -163,10 +170,7 @@ impl Branches {
         let at = u32::try_from(home.members.len()).expect("subject numbers are u32");
         home.members.push(number);
         home.added_since_split += 1;
-        if self.slots.len() <= number as usize {
-            self.slots.resize(number as usize + 1, MemberSlot::default());
-        }
-        self.slots[number as usize] = MemberSlot { branch, at };
+        self.slots.put(number as usize, MemberSlot { branch, at });
     }
 
     /// Once enough members were added, moves those that share a frequent token into child branches.
@@ -178,8 +182,7 @@ impl Branches {
         {
             return;
         }
-        let (depth, count) = (branch.depth, branch.members.len());
-        let looked_at = branch.members.split_off(count.saturating_sub(SPLIT_SAMPLE_MAX));
+        let (depth, looked_at) = (branch.depth, branch.members.take_newest(SPLIT_SAMPLE_MAX));
         // The last token of a subject never creates a branch.
         let next_token = |member: u32| {
             let mut ahead = tokens(text(member)).skip(depth as usize);
@@ -245,9 +248,7 @@ impl Branches {
             }
             let (parent, hash) = (empty.parent, self.hasher.hash_one(&*empty.token));
             let children = &mut self.branches[parent as usize].children;
-            if let Ok(slot) = children.find_entry(hash, |child| *child == branch) {
-                slot.remove();
-            }
+            children.remove(hash, |child| *child == branch);
             self.branches[branch as usize] = Branch::default();
             self.vacant.push(branch);
             branch = parent;

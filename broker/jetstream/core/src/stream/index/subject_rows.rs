@@ -12,6 +12,7 @@ use std::hash::BuildHasher;
 use levee_protocol::command::Undecodable;
 use prost::encoding::encode_varint;
 
+use super::shards::Shards;
 use super::subjects::{DIRTY, FIRST_IS_BOUND, HAS_ROW, IN_PAGE, IndexedMessage, SubjectEntry, SubjectIndex};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
@@ -206,11 +207,10 @@ impl SubjectIndex {
         rows.extend(self.iter().map(SubjectEntry::row));
     }
 
-    /// Reserves capacity for `count` more subjects.
+    /// Sizes an empty index for `count` subjects.
     pub(crate) fn reserve(&mut self, count: usize) {
         self.entries.reserve(count);
         self.branches.reserve(count);
-        self.table.reserve(count, |position| self.hasher.hash_one(&*self.entries[*position as usize].text));
     }
 
     /// Loads the row of one subject. It can be found only after `load_pages`.
@@ -230,7 +230,7 @@ impl SubjectIndex {
         let count = u32::try_from(self.entries.len()).expect("positions are u32");
         let text = |position: u32| &*self.entries[position as usize].text;
         let hash_of = |position: &u32| self.hasher.hash_one(text(*position));
-        self.table.reserve(self.entries.len(), hash_of);
+        self.table = Shards::with_capacity(self.entries.len());
         // Each insertion into a large table misses the cache. The misses overlap only if there is no other work between them.
         let mut hashes = Vec::new();
         for first in (0..count).step_by(HASHED_TOGETHER) {

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
 
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
-use hashbrown::hash_table::Entry as Slot;
 use levee_protocol::subject::{Filter, Trie};
 
 use crate::stream::StreamMachine;
 use crate::stream::index::branches::Branches;
+use crate::stream::index::chunked::ChunkedVec;
+use crate::stream::index::shards::Shards;
 use crate::stream::index::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
 use crate::stream::index::token_index::{SlowLookup, TokenIndexes};
 
@@ -119,9 +119,9 @@ pub(crate) enum AfterRemoval {
 /// All subjects of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectIndex {
-    pub(crate) table: HashTable<u32>,
-    pub(crate) entries: Vec<SubjectEntry>,
-    free: Vec<u32>,
+    pub(crate) table: Shards<u32>,
+    pub(crate) entries: ChunkedVec<SubjectEntry>,
+    free: ChunkedVec<u32>,
     /// The position of the newest message's subject.
     newest: u32,
     pub(crate) branches: Branches,
@@ -300,32 +300,26 @@ impl SubjectIndex {
 
     pub(crate) fn find_or_add(&mut self, subject: &[u8], seq: u64) -> u32 {
         let hash = self.hasher.hash_one(subject);
-        let slot = self.table.entry(
-            hash,
-            |position| *self.entries[*position as usize].text == *subject,
-            |position| self.hasher.hash_one(&*self.entries[*position as usize].text),
-        );
-        match slot {
-            Slot::Occupied(slot) => *slot.get(),
-            Slot::Vacant(slot) => {
-                let entry = SubjectEntry { text: subject.into(), first: seq, ..SubjectEntry::default() };
-                let position = match self.free.pop() {
-                    Some(position) => {
-                        self.entries[position as usize] = entry;
-                        position
-                    }
-                    None => {
-                        self.entries.push(entry);
-                        u32::try_from(self.entries.len() - 1)
-                            .expect("memory runs out before four billion subjects")
-                    }
-                };
-                slot.insert(position);
-                self.branches.insert(position, |position| &self.entries[position as usize].text);
-                self.by_tokens.insert(position, |position| &self.entries[position as usize].text);
+        let found = self.table.find(hash, |position| *self.entries[*position as usize].text == *subject);
+        if let Some(position) = found {
+            return *position;
+        }
+        let entry = SubjectEntry { text: subject.into(), first: seq, ..SubjectEntry::default() };
+        let position = match self.free.pop() {
+            Some(position) => {
+                self.entries[position as usize] = entry;
                 position
             }
-        }
+            None => {
+                self.entries.push(entry);
+                u32::try_from(self.entries.len() - 1).expect("memory runs out before four billion subjects")
+            }
+        };
+        let text = |position: u32| &*self.entries[position as usize].text;
+        self.table.insert_unique(hash, position, |other| self.hasher.hash_one(text(*other)));
+        self.branches.insert(position, text);
+        self.by_tokens.insert(position, text);
+        position
     }
 
     /// Updates the index for a removed message.
@@ -425,7 +419,7 @@ impl SubjectIndex {
         self.by_tokens = TokenIndexes::default();
         self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
         let with_rows =
-            std::mem::take(&mut self.entries).into_iter().filter(|entry| entry.flags & HAS_ROW != 0);
+            std::mem::take(&mut self.entries).into_values().filter(|entry| entry.flags & HAS_ROW != 0);
         self.removed_on_disk.extend(with_rows.map(|entry| (entry.text, HAS_ROW)));
     }
 
@@ -442,7 +436,7 @@ impl SubjectIndex {
         let mut small =
             Self { are_rows_stale: self.are_rows_stale, removed_on_disk: gone, pages, ..Self::default() };
         small.reserve(self.len());
-        for (position, old) in (0..).zip(&self.table) {
+        for (position, old) in (0..).zip(self.table.iter()) {
             let mut entry = std::mem::take(&mut self.entries[*old as usize]);
             if entry.flags & IN_PAGE != 0 {
                 entry.flags = (entry.flags & !IN_PAGE) | DIRTY;
@@ -481,9 +475,7 @@ impl SubjectIndex {
         self.by_tokens.remove(position, |position| &self.entries[position as usize].text);
         let entry = std::mem::take(&mut self.entries[position as usize]);
         let hash = self.hasher.hash_one(&*entry.text);
-        if let Ok(slot) = self.table.find_entry(hash, |other| *other == position) {
-            slot.remove();
-        }
+        self.table.remove(hash, |other| *other == position);
         self.branches.remove(position);
         self.gaps.remove(&position);
         self.free.push(position);

@@ -11,9 +11,10 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
-use hashbrown::hash_table::Entry as Slot;
 use levee_protocol::subject::{Filter, tokens};
+
+use crate::stream::index::chunked::ChunkedVec;
+use crate::stream::index::shards::Shards;
 
 /// An index counts as unused after this many insertions without a lookup.
 const IDLE_MAX: usize = if cfg!(test) { 5000 } else { 1 << 20 };
@@ -151,9 +152,9 @@ fn literal_positions(filter: &Filter) -> u64 {
 #[derive(Debug)]
 struct TokenIndex {
     keys: Keys,
-    lists: HashTable<List>,
+    lists: Shards<List>,
     /// The links of each subject, indexed by its number.
-    links: Vec<Link>,
+    links: ChunkedVec<Link>,
     /// Insertions since the last lookup.
     idle: usize,
 }
@@ -176,33 +177,25 @@ const NONE: u32 = u32::MAX;
 impl TokenIndex {
     fn new(positions: u64) -> Self {
         let keys = Keys { positions, hasher: RandomState::default() };
-        Self { keys, lists: HashTable::new(), links: Vec::new(), idle: 0 }
+        Self { keys, lists: Shards::default(), links: ChunkedVec::default(), idle: 0 }
     }
 
     fn insert<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
         self.idle += 1;
         let (keys, subject) = (&self.keys, text(number));
         let Some(hash) = keys.hash(subject) else { return };
-        let slot = self.lists.entry(
-            hash,
-            |list| keys.are_equal(text(list.first), subject),
-            |list| keys.hash(text(list.first)).unwrap_or_default(),
-        );
-        let next = match slot {
-            Slot::Occupied(mut slot) => {
-                let list = slot.get_mut();
+        let next = match self.lists.find_mut(hash, |list| keys.are_equal(text(list.first), subject)) {
+            Some(list) => {
                 list.len += 1;
                 std::mem::replace(&mut list.first, number)
             }
-            Slot::Vacant(slot) => {
-                slot.insert(List { first: number, len: 1 });
+            None => {
+                let hash_of = |list: &List| keys.hash(text(list.first)).unwrap_or_default();
+                self.lists.insert_unique(hash, List { first: number, len: 1 }, hash_of);
                 NONE
             }
         };
-        if self.links.len() <= number as usize {
-            self.links.resize(number as usize + 1, Link::default());
-        }
-        self.links[number as usize] = Link { previous: NONE, next };
+        self.links.put(number as usize, Link { previous: NONE, next });
         if next != NONE {
             self.links[next as usize].previous = number;
         }
@@ -212,12 +205,11 @@ impl TokenIndex {
         let (keys, subject) = (&self.keys, text(number));
         let Some(hash) = keys.hash(subject) else { return };
         let is_shared = |list: &List| keys.are_equal(text(list.first), subject);
-        let Ok(mut slot) = self.lists.find_entry(hash, is_shared) else { return };
+        let Some(list) = self.lists.find_mut(hash, is_shared) else { return };
         let Link { previous, next } = self.links[number as usize];
         if next != NONE {
             self.links[next as usize].previous = previous;
         }
-        let list = slot.get_mut();
         list.len -= 1;
         if previous == NONE {
             list.first = next;
@@ -225,7 +217,7 @@ impl TokenIndex {
             self.links[previous as usize].next = next;
         }
         if list.len == 0 {
-            slot.remove();
+            self.lists.remove(hash, |list| list.len == 0);
         }
     }
 
