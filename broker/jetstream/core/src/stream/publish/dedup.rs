@@ -4,9 +4,6 @@
 //! must be the same on every node and in every release. It is keyed, but the key is public: accidental
 //! collisions do not occur, and finding one deliberately takes about 2^64 attempts.
 
-use std::collections::VecDeque;
-
-use hashbrown::HashTable;
 use levee_protocol::command::Undecodable;
 use levee_protocol::feed::RemovedId;
 use levee_protocol::ids::Seq;
@@ -15,20 +12,27 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::invariants::{Checked, may_scan, require};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
+use crate::stream::index::chunked::ChunkedQueue;
+use crate::stream::index::shards::Shards;
 
 /// Ids per row.
 const PAGE: u64 = 256;
-/// A capacity of up to this many ids is retained after they expire.
-const CAPACITY_MIN: usize = 4096;
+/// One command frees this many expired ids, and one more for each that was inserted since the last.
+const FREED_MAX: u64 = if cfg!(test) { 64 } else { 8192 };
 
 /// The ids of one stream, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateWindow {
-    seen: VecDeque<Seen>,
-    /// Ordinal of the oldest id. Ordinals count every id ever inserted.
+    /// It may begin with expired ids that are not freed yet. Those have no effect, and differ between replicas.
+    seen: ChunkedQueue<Seen>,
+    /// Ordinal of the first in `seen`.
+    base: u64,
+    /// Ids inserted since the last call of `expire`.
+    inserted: u64,
+    /// Ordinal of the oldest id in the window. Ordinals count every id ever inserted.
     head: u64,
-    /// Ordinals by the hash of their id.
-    table: HashTable<u64>,
+    /// The low halves of the ordinals in `seen`, by the hash of their id.
+    table: Shards<u32>,
     /// The first ordinal that has not been written to a row.
     unwritten: u64,
     /// The rows of pages below this have been deleted.
@@ -47,8 +51,11 @@ struct Seen {
 impl DuplicateWindow {
     /// The sequence under which this id was stored.
     pub(crate) fn find(&self, MsgId(id): MsgId) -> Option<Seq> {
-        let ordinal = self.table.find(table_hash(id), |ordinal| self.at(*ordinal).id == id)?;
-        Some(self.at(*ordinal).seq)
+        let low = self.table.find(table_hash(id), |low| {
+            let at = index(*low, self.base);
+            self.seen[at].id == id && self.base + at as u64 >= self.head
+        })?;
+        Some(self.seen[index(*low, self.base)].seq)
     }
 
     /// Inserts an id that is not in the window. `at` must not decrease between calls.
@@ -56,44 +63,63 @@ impl DuplicateWindow {
         debug_assert!(self.find(MsgId(id)).is_none(), "a message id is stored once within the window");
         let ordinal = self.next();
         self.seen.push_back(Seen { id, seq, at });
-        self.add_to_table(ordinal);
+        self.add_to_table(id, ordinal);
+        self.inserted += 1;
     }
 
     /// Evicts ids that are older than the window.
     pub(crate) fn expire(&mut self, now: Timestamp, window: Nanos) {
-        while let Some(oldest) = self.seen.front()
-            && now.since(oldest.at) >= window
+        let freed_max = FREED_MAX + std::mem::take(&mut self.inserted);
+        self.head = self.partition_point(|seen| now.since(seen.at) >= window);
+        if self.head > self.base {
+            self.free_expired(freed_max);
+        }
+    }
+
+    /// After a pause in the publishes, millions of ids may have expired at once.
+    fn free_expired(&mut self, count_max: u64) {
+        if self.head == self.next() {
+            (self.seen, self.base) = (ChunkedQueue::default(), self.head);
+            return self.table.clear();
+        }
+        let end = self.head.min(self.base + count_max);
+        while self.base < end
+            && let Some(oldest) = self.seen.pop_front()
         {
-            let ordinal = self.head;
-            if let Ok(slot) = self.table.find_entry(table_hash(oldest.id), |other| *other == ordinal) {
-                slot.remove();
+            self.table.remove(table_hash(oldest.id), |low| *low == self.base as u32);
+            self.base += 1;
+        }
+        self.table.shrink(|low| table_hash(self.seen[index(*low, self.base)].id));
+    }
+
+    /// The first ordinal in the window that `is_before` rejects. It is usually near the head, so the search widens from there.
+    fn partition_point(&self, is_before: impl Fn(&Seen) -> bool) -> u64 {
+        let (mut low, mut high) = (self.head, self.next());
+        while low < high {
+            let probe = low + (low - self.head).min((high - low) / 2);
+            if is_before(self.at(probe)) {
+                low = probe + 1;
+            } else {
+                high = probe;
             }
-            self.seen.pop_front();
-            self.head += 1;
         }
-        let len = self.seen.len();
-        if self.seen.capacity() > CAPACITY_MIN.max(4 * len) {
-            self.seen.shrink_to(2 * len);
-            let (seen, head) = (&self.seen, self.head);
-            self.table.shrink_to(2 * len, |ordinal| table_hash(seen[index(*ordinal, head)].id));
-        }
+        low
     }
 
     /// Evicts the ids of messages from `seq` on that `is_kept` does not select. Each leaves a placeholder, because ordinals
     /// are consecutive.
     pub(crate) fn retain_from(&mut self, seq: u64, is_kept: impl Fn(u64) -> bool) {
-        for at in self.seen.partition_point(|seen| seen.seq.0 < seq)..self.seen.len() {
-            let (Seen { id, seq, .. }, ordinal) = (self.seen[at], self.head + at as u64);
+        for ordinal in self.partition_point(|seen| seen.seq.0 < seq)..self.next() {
+            let Seen { id, seq, .. } = *self.at(ordinal);
             if is_kept(seq.0) {
                 continue;
             }
-            if let Ok(slot) = self.table.find_entry(table_hash(id), |other| *other == ordinal) {
-                slot.remove();
-            }
+            self.table.remove(table_hash(id), |low| *low == ordinal as u32);
             // A hash of a hash is that of no message id.
-            self.seen[at].id = SipHasher13::new().hash(&id.to_le_bytes()).as_u128();
+            let placeholder = SipHasher13::new().hash(&id.to_le_bytes()).as_u128();
+            self.seen[index(ordinal as u32, self.base)].id = placeholder;
             // A loaded window can not tell placeholders from ids, and all replicas must find the same.
-            self.add_to_table(ordinal);
+            self.add_to_table(placeholder, ordinal);
             self.changed = Some(self.changed.map_or(ordinal, |first| first.min(ordinal)));
         }
     }
@@ -111,9 +137,8 @@ impl DuplicateWindow {
 
     /// The ids of messages from `seq` on. Ids are inserted in sequence order.
     pub(crate) fn entries_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
-        let first = self.seen.partition_point(|seen| seen.seq.0 < seq);
-        (first..self.seen.len()).map(|index| {
-            let Seen { id, seq, at } = self.seen[index];
+        (self.partition_point(|seen| seen.seq.0 < seq)..self.next()).map(|ordinal| {
+            let Seen { id, seq, at } = *self.at(ordinal);
             let (hash_high, hash_low) = (table_hash(id >> 64), table_hash(id));
             RemovedId { seq: seq.0, at: at.0, hash_high, hash_low, batch: None }
         })
@@ -121,7 +146,7 @@ impl DuplicateWindow {
 
     /// Ids in the window.
     pub(crate) fn len(&self) -> usize {
-        self.seen.len()
+        (self.next() - self.head) as usize
     }
 
     /// The half-open range of ordinals in the window, which is stored in the state row.
@@ -140,23 +165,23 @@ impl DuplicateWindow {
             "the duplicate window's table has one entry for each id",
         )?;
         require(
-            !may_scan(self.len()) || self.seen.iter().is_sorted_by(|a, b| a.seq <= b.seq && a.at <= b.at),
+            !may_scan(self.len()) || self.entries_from(0).is_sorted_by(|a, b| a.seq <= b.seq && a.at <= b.at),
             "the duplicate window is ordered by sequence and by time",
         )
     }
 
     #[inline]
-    fn add_to_table(&mut self, ordinal: u64) {
-        let hash = |ordinal: &u64| table_hash(self.seen[index(*ordinal, self.head)].id);
-        self.table.insert_unique(hash(&ordinal), ordinal, hash);
+    fn add_to_table(&mut self, id: u128, ordinal: u64) {
+        let hash_of = |low: &u32| table_hash(self.seen[index(*low, self.base)].id);
+        self.table.insert_unique(table_hash(id), ordinal as u32, hash_of);
     }
 
     fn next(&self) -> u64 {
-        self.head + self.seen.len() as u64
+        self.base + self.seen.len() as u64
     }
 
     fn at(&self, ordinal: u64) -> &Seen {
-        &self.seen[index(ordinal, self.head)]
+        &self.seen[(ordinal - self.base) as usize]
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
@@ -175,7 +200,7 @@ impl DuplicateWindow {
     }
 
     pub(crate) fn all_rows(&self, rows: &mut Vec<StateRow>) {
-        if !self.seen.is_empty() {
+        if self.head < self.next() {
             rows.extend((self.head / PAGE..=(self.next() - 1) / PAGE).map(|page| self.page_row(page)));
         }
     }
@@ -196,7 +221,7 @@ impl DuplicateWindow {
 
     /// An empty window, ready to load its rows in key order.
     pub(crate) fn loading(head: u64) -> Self {
-        Self { head, rows_from: head / PAGE, ..Self::default() }
+        Self { head, base: head, rows_from: head / PAGE, ..Self::default() }
     }
 
     /// Loads one row. It may contain ids that expired after it was written.
@@ -225,15 +250,15 @@ impl DuplicateWindow {
             return Err(Undecodable(format!("duplicate window ends at {} instead of {next}", self.next())));
         }
         self.unwritten = next;
-        let (seen, head) = (&self.seen, self.head);
-        self.table.reserve(seen.len(), |ordinal| table_hash(seen[index(*ordinal, head)].id));
-        (head..next).for_each(|ordinal| self.add_to_table(ordinal));
+        self.table = Shards::with_capacity(self.len());
+        (self.head..next).for_each(|ordinal| self.add_to_table(self.at(ordinal).id, ordinal));
         Ok(())
     }
 }
 
-fn index(ordinal: u64, head: u64) -> usize {
-    usize::try_from(ordinal - head).expect("the window is in memory")
+/// The position of an ordinal, given its low half. Memory runs out before a window has four billion ids.
+fn index(low: u32, base: u64) -> usize {
+    low.wrapping_sub(base as u32) as usize
 }
 
 /// The hash of a message id.
@@ -284,18 +309,25 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_reclaimed_when_few_ids_remain() {
+    fn many_ids_expire_at_once_and_are_freed_in_steps() {
         let id = |number: u64| MsgId::of(&format!("id-{number}"));
         let mut window = DuplicateWindow::default();
         for number in 0..20_000_u64 {
             window.insert(id(number), Seq(number), Timestamp(number.cast_signed()));
         }
+        window.expire(Timestamp(19_999), Nanos(20_000));
 
         window.expire(Timestamp(19_999), Nanos(100));
 
         assert_eq!(window.len(), 100);
-        assert!(window.seen.capacity() < 1000 && window.table.capacity() < 1000);
+        assert_eq!(window.base, FREED_MAX);
         assert_eq!((window.find(id(19_899)), window.find(id(19_950))), (None, Some(Seq(19_950))));
+        window.insert(id(19_899), Seq(20_000), Timestamp(19_999));
+        for _ in 0..20_000 / FREED_MAX {
+            window.expire(Timestamp(19_999), Nanos(20_000));
+            assert_eq!(window.find(id(19_899)), Some(Seq(20_000)));
+        }
+        assert_eq!((window.seen.len(), window.table.len(), window.table.shards().len()), (101, 101, 1));
     }
 
     #[test]
@@ -324,7 +356,7 @@ mod tests {
                 }
                 loaded.loaded(next).unwrap();
 
-                assert_eq!(loaded.seen, window.seen);
+                assert!(loaded.entries_from(0).eq(window.entries_from(0)));
                 assert!(rows.len() <= 3, "expired pages are deleted");
                 for seen in 0..=step {
                     assert_eq!(loaded.find(id(seen)), window.find(id(seen)));
@@ -377,7 +409,7 @@ mod tests {
             loaded.load_row(&row.key, row.value.as_ref().unwrap()).unwrap();
         }
         loaded.loaded(4 * PAGE).unwrap();
-        assert_eq!(loaded.seen, window.seen);
+        assert!(loaded.entries_from(0).eq(window.entries_from(0)));
 
         loaded.expire(Timestamp(2000), Nanos(0));
         loaded.dirty_rows(&mut deleted);
@@ -386,16 +418,14 @@ mod tests {
     }
 
     #[test]
-    fn a_window_shrinks_only_below_a_quarter_and_keeps_room_to_double() {
-        let mut window = numbered(8192);
-        window.seen.shrink_to_fit();
+    fn ids_are_found_where_the_low_half_of_their_ordinals_wraps() {
+        let id = |seq: u64| MsgId::of(&seq.to_string());
+        let mut window = DuplicateWindow::loading(u64::from(u32::MAX) - 2);
+        (1..=6).for_each(|seq| window.insert(id(seq), Seq(seq), Timestamp(seq.cast_signed())));
 
-        window.expire(Timestamp(8192), Nanos(2048));
-        assert_eq!(window.seen.capacity(), 8192);
-
-        window.expire(Timestamp(8192), Nanos(2047));
-        assert!(
-            [window.seen.capacity(), window.table.capacity()].iter().all(|room| (4094..8192).contains(room))
-        );
+        for now in 0..=6_u64 {
+            window.expire(Timestamp(now.cast_signed()), Nanos(0));
+            assert!((1..=6).filter_map(|seq| window.find(id(seq))).eq((now + 1..=6).map(Seq)));
+        }
     }
 }
