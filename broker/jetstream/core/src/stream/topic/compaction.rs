@@ -1,14 +1,16 @@
 //! Compaction. The leader reads each message once, when it has become old enough, and proposes the removals.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
-use foldhash::HashMap;
+use foldhash::fast::RandomState;
 use levee_protocol::feed::Runs;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{Compaction, KeyRule, is_tombstone};
 
+use crate::stream::index::shards::Shards;
 use crate::stream::messages::{REMOVAL_CHUNK_BYTES, Removals};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
@@ -29,8 +31,11 @@ pub struct Compactor {
     /// When the message at `next` was stored, if that is known.
     next_time: Timestamp,
     /// By the subject of its key, the message below `next` that was the newest when it was read.
-    kept: HashMap<Box<[u8]>, u64>,
-    /// How many of them were live when the others were last evicted.
+    kept: Shards<(Box<[u8]>, u64)>,
+    hasher: RandomState,
+    /// The shards that the current eviction has yet to visit, one in each step. Nothing is read meanwhile.
+    unswept: usize,
+    /// How many keys were live when the others were last evicted.
     kept_live: usize,
     /// Those of them that are tombstones, with their times.
     tombstones: BTreeMap<u64, Timestamp>,
@@ -55,6 +60,8 @@ impl Compactor {
             next,
             next_time,
             kept,
+            hasher: RandomState::default(),
+            unswept: 0,
             kept_live,
             tombstones,
             aliased,
@@ -82,7 +89,7 @@ impl Compactor {
         }
         let (before, Compaction { lag, tombstone_retention, .. }) = (self.next, &self.policy);
         let tombstone_age = Nanos(lag.0.saturating_add(tombstone_retention.0));
-        if now.since(self.next_time) >= *lag {
+        if self.unswept == 0 && now.since(self.next_time) >= *lag {
             self.read(machine, view, now)?;
         }
         while self.removals.len() < REMOVALS_MAX
@@ -93,8 +100,14 @@ impl Compactor {
             self.removals.push(oldest.remove_entry().0);
         }
         let messages = &machine.messages;
-        if self.kept.len() > 2 * self.kept_live.max(messages.subjects.len()).min(messages.count as usize) {
-            self.kept.retain(|_, seq| messages.is_live(*seq));
+        let live_max = self.kept_live.max(messages.subjects.len()).min(messages.count as usize);
+        let was_sweeping = self.unswept > 0;
+        if !was_sweeping && self.kept.len() > 2 * live_max {
+            self.unswept = self.kept.shards().len();
+        }
+        if self.unswept > 0 {
+            self.unswept -= 1;
+            self.kept.retain_in(self.unswept, |(_, seq)| messages.is_live(*seq));
             self.kept_live = self.kept.len();
         }
         if self.aliased.len() > 2 * self.aliased_live {
@@ -102,7 +115,7 @@ impl Compactor {
             self.aliased_live = self.aliased.len();
         }
         let count = self.removals.len().min(REMOVALS_MAX);
-        let has_moved = self.next != before || count > 0;
+        let has_moved = self.next != before || count > 0 || was_sweeping || self.unswept > 0;
         Ok(has_moved.then(|| self.removals.drain(..count).map(|seq| (seq, seq)).collect()))
     }
 
@@ -137,7 +150,8 @@ impl Compactor {
                 let of_key = (Box::from(key), 0)..(Box::from(key), seq.0);
                 self.removals.extend(self.aliased.extract_if(of_key, |_| true).map(|(_, older)| older));
             }
-            if let Some(older) = self.kept.remove(key) {
+            let hash = self.hasher.hash_one(key);
+            if let Some((_, older)) = self.kept.remove(hash, |(other, _)| **other == *key) {
                 self.tombstones.remove(&older);
                 self.removals.push(older);
             }
@@ -150,7 +164,8 @@ impl Compactor {
             {
                 self.removals.push(seq.0);
             } else {
-                self.kept.insert(key.into(), seq.0);
+                self.kept
+                    .insert_unique(hash, (key.into(), seq.0), |(other, _)| self.hasher.hash_one(&**other));
                 let since = released.min(record.timestamp.plus(RELEASE_DELAY_MAX)).max(record.timestamp);
                 self.tombstones.extend(is_tombstone.then_some((seq.0, since)));
             }
