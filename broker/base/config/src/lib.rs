@@ -18,6 +18,7 @@ pub mod account;
 pub mod account_hash;
 mod accounts;
 mod callout;
+mod cgroup;
 pub mod connection_limits;
 mod digest;
 mod draft;

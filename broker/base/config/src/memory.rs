@@ -1,8 +1,8 @@
 //! The memory that this process may use, and its division among caches and queues.
 
-use std::path::Path;
 use std::sync::LazyLock;
 
+use crate::cgroup;
 use crate::resources::memory_total;
 
 const MIB: usize = 1 << 20;
@@ -18,7 +18,7 @@ impl Memory {
     #[must_use]
     pub fn of_process() -> Self {
         static MEMORY: LazyLock<Memory> = LazyLock::new(|| {
-            let granted = cgroup_limit(&|path| std::fs::read_to_string(path).ok());
+            let granted = cgroup::process_limit();
             let least =
                 granted.into_iter().chain(stated_limit().ok().flatten()).fold(memory_total(), u64::min);
             Memory(usize::try_from(least).unwrap_or(usize::MAX))
@@ -91,43 +91,9 @@ fn parse_limit(text: &str) -> Result<Option<u64>, String> {
         .ok_or_else(|| format!("{VARIABLE}={text:?} is ignored: write a size such as 512MiB or 4GiB"))
 }
 
-/// The lowest limit of this process's cgroup and of those above it, in either version of cgroups. A container may see its own
-/// cgroup as the root.
-fn cgroup_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
-    let limit_of = |membership: &str| {
-        let (controllers, group) = membership.split_once(':')?.1.split_once(":/")?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        // An unlimited cgroup has `max` there.
-        let limit = |group| read(&Path::new(root).join(group).join(file))?.trim().parse::<u64>().ok();
-        Path::new(group).ancestors().filter_map(limit).min()
-    };
-    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_limit_of_a_container_a_service_or_its_slice_is_found() {
-        let limit = |membership: &str, file: &str| {
-            cgroup_limit(&|path| match path.strip_prefix("/sys/fs/cgroup") {
-                Ok(path) if path == Path::new(file) => Some("4096\n".to_owned()),
-                Ok(_) => Some("max\n".to_owned()),
-                Err(_) => Some(membership.to_owned()),
-            })
-        };
-
-        assert_eq!(limit("0::/\n", "memory.max"), Some(4096));
-        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/b.service/memory.max"), Some(4096));
-        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/memory.max"), Some(4096));
-        assert_eq!(limit("5:cpu:/\n4:memory:/docker/c\n0::/\n", "memory/memory.limit_in_bytes"), Some(4096));
-        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/c.service/memory.max"), None);
-    }
 
     #[test]
     fn the_variable_has_the_syntax_of_go() {

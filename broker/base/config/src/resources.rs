@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-/// Total memory in bytes, capped by the cgroup limit. `u64::MAX` if unknown.
+use crate::cgroup;
+
+/// Total memory in bytes, capped by a container's limit. `u64::MAX` if unknown.
 #[must_use]
 pub fn memory_total() -> u64 {
     // Uses `sysinfo`, not /proc/meminfo: services may run with a /proc that shows only processes.
     let machine = rustix::system::sysinfo();
     let machine = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
-    let granted = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
-    least(machine, &granted)
+    least(machine, cgroup::container_limit())
 }
 
-/// An unlimited cgroup reports `max`.
-fn least(machine: u64, granted: &str) -> u64 {
-    let granted = granted.trim().parse().unwrap_or(u64::MAX);
+fn least(machine: u64, granted: Option<u64>) -> u64 {
+    let granted = granted.unwrap_or(u64::MAX);
     if machine == 0 { granted } else { granted.min(machine) }
 }
 
@@ -39,9 +39,9 @@ mod tests {
 
     #[test]
     fn unknown_memory_is_no_limit() {
-        assert_eq!(least(0, ""), u64::MAX);
-        assert_eq!(least(0, "4096\n"), 4096);
-        assert_eq!(least(8192, "4096\n"), 4096);
-        assert_eq!(least(8192, "max\n"), 8192);
+        assert_eq!(least(0, None), u64::MAX);
+        assert_eq!(least(0, Some(4096)), 4096);
+        assert_eq!(least(8192, Some(4096)), 4096);
+        assert_eq!(least(8192, None), 8192);
     }
 }
