@@ -69,6 +69,19 @@ impl Share {
         })
     }
 
+    /// What no queue uses, for a queue with a minimum of its own.
+    pub fn unused(&self) -> usize {
+        self.budget
+            .as_ref()
+            .map_or(usize::MAX, |budget| budget.bytes.saturating_sub(budget.used.load(Ordering::Relaxed)))
+    }
+
+    /// The share of another, empty queue in the same budget.
+    #[must_use]
+    pub fn sibling(&self) -> Self {
+        Self { budget: self.budget.clone(), held: AtomicUsize::new(0) }
+    }
+
     /// Whether the queue must shrink before it takes more.
     pub fn is_used_up(&self) -> bool {
         self.held.load(Ordering::SeqCst) >= self.allowance()

@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_auth::permissions::PermissionChecker;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{is_valid_filter, is_valid_literal};
+use levee_runtime::budget::Share;
 
 pub use self::requester::{Request, RequestError, Requester, Response, Responses};
 use crate::encoding::Encoding;
@@ -108,7 +109,18 @@ impl LocalClient {
     /// A client for the subscriptions that are made through [`Self::subscriber`].
     #[must_use]
     pub fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
-        let outbound = Arc::new(Outbound::without_socket(max_pending));
+        Self::with_queue(router, Outbound::without_socket(max_pending))
+    }
+
+    /// Like [`Self::without_subscription`], but its unread bytes count in a budget, and it is never cut off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(router: &Arc<Router>, share: Share) -> Self {
+        Self::with_queue(router, Outbound::lossless(share))
+    }
+
+    fn with_queue(router: &Arc<Router>, outbound: Outbound) -> Self {
+        let outbound = Arc::new(outbound);
         let client = ClientInfo { cid: next_cid(), ..ClientInfo::internal(AccountName::global()) };
         let owner = Subscriber::new(client, Arc::clone(&outbound), Encoding::Structured);
         owner.headers.store(true, Ordering::Relaxed);

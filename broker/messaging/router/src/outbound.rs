@@ -181,6 +181,25 @@ impl Outbound {
         Self { share: budget.share(), is_memory_nearly_full, ..self }
     }
 
+    /// An internal queue for the same client, under the same limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inbox(&self) -> Self {
+        let inbox = Self::without_socket(self.pending_limit());
+        Self { share: self.share.sibling(), is_memory_nearly_full: self.is_memory_nearly_full, ..inbox }
+    }
+
+    /// An internal queue that holds producers back at its share, but is never cut off.
+    pub(crate) fn lossless(share: Share) -> Self {
+        Self { share, ..Self::without_socket(usize::MAX) }
+    }
+
+    /// Its share of the budget.
+    #[doc(hidden)]
+    pub fn share(&self) -> &Share {
+        &self.share
+    }
+
     /// The outbound side of an internal subscriber, which consumes with [`Outbound::take_queued`].
     #[must_use]
     pub fn without_socket(max_pending: usize) -> Self {
@@ -305,7 +324,13 @@ impl Outbound {
     /// Like [`Self::wait_for_drain`], for a producer that can wait indefinitely: it waits each time, even for a
     /// client that reads nothing.
     pub async fn caught_up(&self) {
-        self.drained_to(self.soft_mark / 2, SOFT_STALL).await;
+        self.caught_up_to(usize::MAX).await;
+    }
+
+    /// Like [`Self::caught_up`], for a producer that also needs the queue to be no longer than `mark`.
+    #[doc(hidden)]
+    pub async fn caught_up_to(&self, mark: usize) {
+        self.drained_to(mark.min(self.soft_mark / 2), SOFT_STALL).await;
     }
 
     /// Waits until at most `mark` bytes are queued or the connection ends. False if it takes longer than

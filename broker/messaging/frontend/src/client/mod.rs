@@ -23,6 +23,7 @@ use levee_router::stage::Staged;
 use levee_router::table::unsubscribe_all;
 use levee_router::yield_budget::YieldBudget;
 use levee_router::{ClientInfo, InboundItem, MessageRef, Subscription};
+use levee_runtime::budget::Share;
 use levee_runtime::clock;
 use levee_runtime::net::tcp;
 
@@ -35,6 +36,8 @@ use crate::nats::SessionHandle;
 const STAGED_MAX: usize = 1 << 20;
 /// Bytes in the socket's queue above which deliveries stay in the inbox, where publishers feel the backpressure.
 const SOCKET_PENDING_MAX: usize = 1 << 20;
+/// That limit falls to this as the server's budget for unread messages runs out.
+const SOCKET_PENDING_MIN: usize = 64 << 10;
 /// A topic has to fit into a subject, of at most 64 KiB, behind the prefix of a stream.
 const SUBJECT_BYTES_MAX: usize = 32 << 10;
 const VIOLATION_LOG_PAUSE: Duration = Duration::from_secs(1);
@@ -531,9 +534,20 @@ impl<S> Client<S> {
 
     /// Whether deliveries have to wait for the socket. If so, [`Self::event`] waits for that too.
     pub fn is_congested(&mut self) -> bool {
-        self.was_congested =
-            self.handle.outbound.pending() > SOCKET_PENDING_MAX.min(self.limits.max_pending / 4);
+        self.was_congested = self.handle.outbound.pending() > self.socket_mark();
         self.was_congested
+    }
+
+    fn socket_mark(&self) -> usize {
+        let unused = self.handle.outbound.share().unused();
+        unused.clamp(SOCKET_PENDING_MIN, SOCKET_PENDING_MAX).min(self.limits.max_pending / 4)
+    }
+
+    /// A share of the server's budget for unread messages, for a queue that the protocol keeps.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unread_share(&self) -> Share {
+        self.handle.outbound.share().sibling()
     }
 
     /// Writes or queues whole packets, and empties the buffer.
@@ -555,7 +569,11 @@ impl<S> Client<S> {
     pub async fn event(&self) -> Event {
         let (socket, inbox) = (&self.handle.outbound, &self.handle.subscriber.outbound);
         let ready = async {
-            if self.was_congested { socket.caught_up().await } else { inbox.data_available().await }
+            if self.was_congested {
+                socket.caught_up_to(self.socket_mark()).await
+            } else {
+                inbox.data_available().await
+            }
         };
         let woken = async {
             tokio::select! {

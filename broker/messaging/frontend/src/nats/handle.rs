@@ -116,7 +116,7 @@ impl SessionHandle {
     /// Turns a new handle into that of another protocol's connection, whose messages arrive in an inbox and not at its socket.
     pub(crate) fn with_inbox(self: Arc<Self>, protocol: ConnectionKind) -> Arc<Self> {
         let handle = Arc::into_inner(self).expect("a new handle is not shared");
-        let inbox = Arc::new(Outbound::without_socket(handle.outbound.pending_limit()));
+        let inbox = Arc::new(handle.outbound.inbox());
         let client = ClientInfo::unnamed(handle.cid, handle.remote);
         let subscriber = Subscriber::new(client, inbox, Encoding::Structured);
         subscriber.headers.store(true, Ordering::Relaxed);

@@ -89,6 +89,16 @@ impl Queue {
         });
     }
 
+    /// Copies the newest messages out of the buffer that they arrived in, after the rest of it was dropped.
+    pub(super) fn detach_newest(&mut self, count: usize) {
+        for Queued { message, .. } in self.entries.iter_mut().rev().take(count) {
+            let Received { sid, subject, reply, header, payload } = message;
+            for part in [sid, subject, reply, header, payload] {
+                *part = Bytes::copy_from_slice(part);
+            }
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

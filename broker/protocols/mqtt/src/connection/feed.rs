@@ -3,12 +3,18 @@
 //! The window relies on the session's own consumer to deliver without gaps. So its delivery numbers are checked, and after
 //! a gap, a repetition or a lost ack, all of which a leader change can cause, it is reset and repeats what is
 //! unacknowledged.
+//!
+//! The queue counts in the server's budget for unread messages. When it is full, the connection unsubscribes, which pauses the
+//! consumer on whichever server leads it. Once the client has read enough, a reset brings what was dropped.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_config::memory;
 use levee_protocol::api::AckReply;
 use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester, Response};
+use levee_runtime::budget::Share;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
@@ -18,10 +24,12 @@ use super::deliver::Origin;
 use super::shared::{self, Memberships};
 use crate::consumer::{self, DELIVER_GROUP};
 use crate::cover;
+use crate::frontend::Client;
 use crate::history::Provenance;
 use crate::site;
 use crate::store::{MESSAGES, Store, StoreError};
 use crate::subscriptions::Subscription;
+use crate::window::Arrival;
 use crate::writes::Writes;
 
 /// The subscription number of the session's own consumer.
@@ -30,12 +38,27 @@ const OWN: u64 = 0;
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay of a reset. Deliveries from before an earlier reset look like a gap, until its first delivery arrives.
 const RESET_DELAY: Duration = Duration::from_millis(200);
+/// A queue may hold this much, whatever the others hold.
+const QUEUED_BYTES_MIN: usize = 256 << 10;
+/// The precision with which a queue counts in the budget, so that a client which keeps up writes to nothing shared.
+const BUDGET_STEP: usize = 32 << 10;
+
+/// The session's own consumer, while it is in use.
+enum Own {
+    Receiving {
+        _subscription: LocalSubscription,
+    },
+    /// Until the next reset.
+    Paused,
+}
 
 pub(super) struct Feed {
     /// Its messages carry the number of their subscription.
     pub(super) inbox: LocalClient,
     pub(super) shared: Memberships,
-    own: Option<LocalSubscription>,
+    own: Option<Own>,
+    /// For the connection's queue.
+    share: Share,
     /// The filters of the session's own consumer.
     subjects: Vec<String>,
     /// The next delivery number of that consumer. A new message may also have 1, which follows a reset.
@@ -49,10 +72,11 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new(store: &Store) -> Self {
+    pub(super) fn new(store: &Store, client: &Client) -> Self {
         Self {
             // The consumers' limits on unacknowledged messages bound it.
-            inbox: LocalClient::without_subscription(store.router(), usize::MAX),
+            inbox: LocalClient::within(store.router(), client.unread_share()),
+            share: client.unread_share(),
             shared: Memberships::default(),
             own: None,
             subjects: Vec::new(),
@@ -111,6 +135,38 @@ impl Feed {
         }
     }
 
+    pub(super) fn count_queued(&self, bytes: usize) {
+        self.share.set(bytes / BUDGET_STEP * BUDGET_STEP);
+    }
+
+    /// The bytes beyond which the queue is full.
+    fn allowance(&self, client: &Client) -> usize {
+        self.share.unused().max(QUEUED_BYTES_MIN).min(client.limits().max_pending)
+    }
+
+    fn is_paused(&self) -> bool {
+        matches!(self.own, Some(Own::Paused))
+    }
+
+    fn receive_own(&mut self, store: &Store, session: &str) {
+        let subject = consumer::deliver_subject(&consumer::own_name(session));
+        let subscription = self.inbox.subscriber().subscribe(
+            &store.account,
+            subject.as_bytes(),
+            DELIVER_GROUP.as_bytes(),
+            OWN,
+        );
+        self.own = Some(Own::Receiving { _subscription: subscription });
+    }
+
+    fn pause_own(&mut self, store: &Store) {
+        self.request_reset();
+        // A consumer that can expire must keep its subscriber. Its deliveries are dropped until the reset.
+        if self.own.is_some() && store.parts.settings.load().consumer_inactive_threshold.is_none() {
+            self.own = Some(Own::Paused);
+        }
+    }
+
     fn request_reset(&mut self) {
         if self.own.is_some() {
             self.expected = 1;
@@ -128,6 +184,7 @@ impl Connection {
     pub(super) fn take_deliveries(&mut self) {
         let Some(feed) = &mut self.feed else { return };
         feed.check_confirmations();
+        let (is_memory_nearly_full, mut taken) = (LazyCell::new(memory::is_nearly_full), 0);
         while let Some(mut message) = feed.inbox.next() {
             let number = std::str::from_utf8(&message.sid).ok().and_then(|sid| sid.parse().ok());
             let Some(number) = number else { continue };
@@ -143,15 +200,22 @@ impl Connection {
                 continue;
             }
             message.subject = message.subject.slice(MESSAGES.prefix.len()..);
-            let is_full = self.queue.bytes() > self.client.limits().max_pending;
+            let is_full = self.queue.bytes() > feed.allowance(&self.client);
             if number != OWN {
-                // Otherwise it is redelivered after `ack_wait`, perhaps to another member.
-                if !is_full {
+                // A dropped message is redelivered only after `ack_wait`, so these may exceed the budget while there is memory.
+                let is_dropped = is_full
+                    && (self.queue.bytes() > self.client.limits().max_pending || *is_memory_nearly_full);
+                if !is_dropped {
                     self.queue.push(Origin::Shared(number), message);
                 }
                 continue;
             }
-            if is_full || (delivery != feed.expected && !(delivery == 1 && self.window.is_new(seq))) {
+            if is_full || feed.is_paused() {
+                feed.pause_own(&self.account.store);
+                self.queue.detach_newest(std::mem::take(&mut taken));
+                continue;
+            }
+            if delivery != feed.expected && !(delivery == 1 && self.window.is_new(seq)) {
                 feed.request_reset();
                 continue;
             }
@@ -159,10 +223,15 @@ impl Connection {
                 feed.reset_at = None;
             }
             feed.expected = delivery + 1;
-            let is_queued = seq <= feed.last_queued && self.window.is_new(seq);
-            if !is_queued {
-                feed.last_queued = feed.last_queued.max(seq);
-                self.queue.push(Origin::Own { seq, is_redelivery: attempt > 1 }, message);
+            // Of a message that a reset repeats, only the ack subject matters. The rest would keep new ones out of the queue.
+            let ack = || Bytes::copy_from_slice(&message.reply);
+            match if self.window.is_new(seq) { Arrival::New } else { self.window.classify(seq) } {
+                Arrival::New if seq <= feed.last_queued => {}
+                Arrival::Sent { id, .. } if attempt == 1 => self.window.resend(id, ack()),
+                _ => {
+                    (feed.last_queued, taken) = (feed.last_queued.max(seq), taken + 1);
+                    self.queue.push(Origin::Own { seq, is_redelivery: attempt > 1 }, message);
+                }
             }
             if pending == 0 && attempt == 1 && self.window.has_unsent() {
                 self.queue.push(Origin::CaughtUp, Received::default());
@@ -172,8 +241,8 @@ impl Connection {
 
     /// Resets the session's own consumer, or checks the shared ones. The connection survives a failure, and retries.
     pub(super) async fn repair_feed(&mut self) {
-        let has_capacity = self.queue.bytes() <= self.client.limits().max_pending / 2;
         let Some(feed) = &mut self.feed else { return };
+        let has_capacity = self.queue.bytes() <= feed.allowance(&self.client) / 2;
         let mut repaired = Ok(());
         if is_past(feed.shared.check_at) {
             repaired = self.check_shared().await;
@@ -199,6 +268,9 @@ impl Connection {
                 self.provide_own(self.subscriptions.queued_subjects()).await?;
             }
             reset => reset?,
+        }
+        if let Some(feed) = self.feed.as_mut().filter(|feed| feed.is_paused()) {
+            feed.receive_own(&self.account.store, &self.session.record.id);
         }
         Ok(())
     }
@@ -259,7 +331,7 @@ impl Connection {
             self.adopt_history(info.created.0).await?;
         }
         let store = &self.account.store;
-        let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store)));
+        let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store, &self.client)));
         if feed.own.is_none() {
             feed.expected = info.delivered.consumer_seq + 1;
             // Just after a leader change, a young consumer reports its unacknowledged messages as pending.
@@ -269,10 +341,7 @@ impl Connection {
             } else if self.window.has_unsent() {
                 self.queue.push(Origin::CaughtUp, Received::default());
             }
-            let subject = consumer::deliver_subject(&consumer::own_name(&self.session.record.id));
-            let subscriber = feed.inbox.subscriber();
-            feed.own =
-                Some(subscriber.subscribe(&store.account, subject.as_bytes(), DELIVER_GROUP.as_bytes(), OWN));
+            feed.receive_own(store, &self.session.record.id);
         }
         feed.subjects = subjects;
         Ok(())

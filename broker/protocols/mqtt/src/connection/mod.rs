@@ -349,6 +349,7 @@ impl Connection {
         self.held.send(|message| streams.append(message)).await;
         self.writes.send(|message| streams.append(message)).await;
         if let Some(feed) = &mut self.feed {
+            feed.count_queued(self.queue.bytes());
             feed.send_acks(streams.requester()).await;
         }
         OptionFuture::from(backpressure).await;

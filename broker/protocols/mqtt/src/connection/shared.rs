@@ -76,7 +76,7 @@ impl Connection {
             &rules(&self.client, subscription),
         )
         .await?;
-        let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store)));
+        let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store, &self.client)));
         let (name, subscriber) = (consumer::shared_name(subscription), feed.inbox.subscriber());
         let subjects = [
             (consumer::deliver_subject(&name), DELIVER_GROUP),
