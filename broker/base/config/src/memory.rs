@@ -57,6 +57,12 @@ impl Memory {
     pub fn unread_messages(self) -> usize {
         self.0 / 8
     }
+
+    /// For a protocol's buffer of deliveries that takes `most` on a large server.
+    #[must_use]
+    pub fn delivery_buffer(self, most: usize) -> usize {
+        self.unread_messages().max(64 * MIB).min(most)
+    }
 }
 
 /// The resident memory of this process.

@@ -9,6 +9,7 @@ pub(crate) mod request;
 use std::sync::Arc;
 
 use levee_config::levee::EventGateway;
+use levee_config::memory::Memory;
 use levee_config::{Authorization, Config};
 use levee_events::Event;
 use levee_runtime::net::descriptors;
@@ -72,15 +73,16 @@ impl Shares {
         let (is_shared, max_payload) = (has_several_accounts(config), config.max_payload as usize);
         // The largest messages have to fit, also into a share.
         let memory = |mib: usize| (mib * MIB).max(max_payload.saturating_mul(mib / 16));
+        let deliveries = Memory::of_process().delivery_buffer(256 * MIB).max(max_payload.saturating_mul(16));
         // With several accounts, a quarter of the descriptors is left for NATS clients whatever the gateway does.
         let files = if is_shared { descriptors::budget() / 2 } else { descriptors::budget() };
         let of_server = config.max_connections.and_then(|max| usize::try_from(max).ok());
         let capacities = [
             (&self.connections, options.max_connections.min(of_server.unwrap_or(usize::MAX)).min(files)),
             (&self.readers, options.max_open_streams),
-            (&self.pages, memory(256)),
-            (&self.responses, memory(256)),
-            (&self.events, memory(256)),
+            (&self.pages, deliveries),
+            (&self.responses, deliveries),
+            (&self.events, deliveries),
             (&self.transformed, memory(128)),
             (&self.encoded, memory(128)),
             (&self.sink_connections, SINK_CONNECTIONS_MAX.min(files / 2).max(1)),

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_config::memory::Memory;
 use levee_router::closing::CloseReason;
 use tokio::sync::{Mutex, watch};
 
 use super::Closed;
 
-/// Fetches wait from here on, so that slow consumers take turns.
+/// Fetches wait from here on, or earlier on a small server, so that slow consumers take turns.
 const FETCH_BYTES_MAX: usize = 128 << 20;
 /// A further large response closes its connection. Other requests never wait, because a heartbeat could be behind them.
 const BYTES_MAX: usize = 512 << 20;
@@ -27,13 +28,14 @@ pub(crate) struct UnreadBytes {
 impl UnreadBytes {
     /// Waits until there is room for the response to a fetch.
     pub(crate) async fn room(&self) {
-        if *self.bytes.borrow() < FETCH_BYTES_MAX {
+        let bytes_max = Memory::of_process().delivery_buffer(FETCH_BYTES_MAX);
+        if *self.bytes.borrow() < bytes_max {
             return;
         }
         let _first = self.waiting.lock().await;
         tokio::time::sleep(FETCH_SPACING).await;
         // It fails only without a sender.
-        let _ = self.bytes.subscribe().wait_for(|bytes| *bytes < FETCH_BYTES_MAX).await;
+        let _ = self.bytes.subscribe().wait_for(|bytes| *bytes < bytes_max).await;
     }
 }
 
