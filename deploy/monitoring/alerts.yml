@@ -218,6 +218,22 @@ groups:
           summary: "The disk of {{ $labels.instance }} is filling up, and has {{ $value | humanizePercentage }} free."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveediskfilling
 
+      - alert: LeveeMemoryLow
+        expr: max by (job, instance) (levee_problem{kind="memory_low"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The streams of {{ $labels.instance }} take over half of its memory."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveememorylow
+
+      - alert: LeveeSubjectsRefused
+        expr: max by (job, instance) (levee_problem{kind="subjects_refused"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is low on memory, and refuses new subjects."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesubjectsrefused
+
       - alert: LeveeStorageLimitNear
         expr: |
           max without (kind, severity, server) (levee_problem{kind=~"storage_limit_near|storage_limit_reached"})

@@ -182,3 +182,45 @@ async def test_a_reload_that_raises_max_pending_raises_the_budget_too(start):
 async def test_slow_clients_may_each_reach_max_pending_while_there_is_memory(start):
     (node,) = await start(["env", "GOMEMLIMIT=512MiB"], count=1, top="write_deadline: '10m'")
     await read_a_burst_late(node, subscribers=6, mebibytes=32)
+
+
+async def test_keys_that_outgrow_the_memory_are_reported_and_refused_by_choice(start):
+    (node,) = await start(["env", "GOMEMLIMIT=16MiB"], count=1)
+    client = await node.nats()
+    streams = client.jetstream(timeout=TIMEOUT)
+    await streams.add_stream(name="KEYS", subjects=["keys.>"], max_msgs_per_subject=1)
+    await streams.add_stream(name="SMALL", subjects=["small.>"])
+    keys = [f"keys.{number}.{'x' * 3000}" for number in range(4000)]
+
+    async def error_of(subject):
+        return json.loads((await client.request(subject, b"", TIMEOUT)).data).get("error", {}).get("err_code")
+
+    async def causes(*kinds):
+        async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+            return [one["cause"] for one in (await response.json())["problems"] if one["kind"] in kinds]
+
+    for key in keys:
+        await client.publish(key, b"")
+    (cause,) = await until(lambda: causes("memory_low"))
+    assert "largest: KEYS" in cause
+    assert await error_of("keys.accepted") is None
+
+    await node.reload(levee="low_memory_refuses_subjects: true")
+    await until(lambda: causes("subjects_refused"))
+    mixed = [keys[0], "keys.new", keys[1], "small.new"]
+    assert await asyncio.gather(*map(error_of, mixed)) == [None, 10023, None, None]
+
+    await client.close()
+    node.kill()
+    node.start()
+    await node.ready()
+    client = await node.nats()
+    await until(lambda: causes("subjects_refused"))
+
+    async def has_room():
+        return not await causes("memory_low", "subjects_refused")
+
+    await client.jetstream(timeout=TIMEOUT).purge_stream("KEYS", keep=1500)
+    await until(has_room)
+    assert await error_of("keys.new") is None
+    await client.close()

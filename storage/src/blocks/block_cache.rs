@@ -7,12 +7,14 @@
 //! Hot path: one short lock per block, none per message.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use levee_protocol::ids::GroupId;
 use levee_protocol::record::Block;
 use levee_protocol::record::summary::BlockSummary;
 use parking_lot::Mutex;
 
+use crate::Storage;
 use crate::engine::keys::Keyspace;
 
 const SHARDS: usize = 8;
@@ -38,7 +40,9 @@ impl CacheValue for BlockSummary {
 
 pub(crate) struct BlockCache<T> {
     shards: [Mutex<Shard<T>>; SHARDS],
-    bytes_max: usize,
+    /// The configured size of a shard, and its present limit.
+    full_bytes: usize,
+    bytes_max: AtomicUsize,
 }
 
 struct Shard<T> {
@@ -60,7 +64,14 @@ struct Cached<T> {
 
 impl<T: CacheValue> BlockCache<T> {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { shards: Default::default(), bytes_max: bytes_max / SHARDS }
+        let full_bytes = bytes_max / SHARDS;
+        Self { shards: Default::default(), full_bytes, bytes_max: AtomicUsize::new(full_bytes) }
+    }
+
+    fn set_percent(&self, percent: usize) {
+        let bytes_max = self.full_bytes * percent / 100;
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.shards.iter().for_each(|shard| shard.lock().evict_to(bytes_max));
     }
 
     pub(crate) fn find(&self, space: Keyspace, index: u64) -> Option<T> {
@@ -76,7 +87,7 @@ impl<T: CacheValue> BlockCache<T> {
 
     pub(crate) fn insert(&self, space: Keyspace, index: u64, block: &T) {
         let bytes = cost(block);
-        if bytes > self.bytes_max {
+        if bytes > self.full_bytes {
             return;
         }
         let mut shard = self.shard(space, index).lock();
@@ -86,7 +97,8 @@ impl<T: CacheValue> BlockCache<T> {
         shard.blocks.insert((space, index), Cached { block: block.clone(), referenced: false });
         shard.order.push_back((space, index));
         shard.bytes += bytes;
-        shard.evict_to(self.bytes_max);
+        // A shrunken shard still has room for one large block, which each of its messages would otherwise read again.
+        shard.evict_to(self.bytes_max.load(Ordering::Relaxed).max(bytes));
     }
 
     /// Removes a stale entry.
@@ -135,6 +147,16 @@ impl<T: CacheValue> Shard<T> {
     }
 }
 
+impl Storage {
+    /// Limits the caches of blocks, summaries and offsets to a percentage of their configured sizes.
+    #[doc(hidden)]
+    pub fn set_cache_percent(&self, percent: usize) {
+        self.cache().set_percent(percent);
+        self.summaries().set_percent(percent);
+        self.locations().set_percent(percent);
+    }
+}
+
 fn cost(block: &impl CacheValue) -> usize {
     block.bytes() + OVERHEAD_BYTES
 }
@@ -162,6 +184,11 @@ mod tests {
         let held = (0..400).filter(|index| cache.find(space, *index).is_some()).count();
         assert!(held <= SHARDS * 10, "{held} blocks are held");
         assert!(cache.find(space, 399).is_some());
+        for percent in [20, 100] {
+            cache.set_percent(percent);
+            (0..400).for_each(|index| cache.insert(space, index, &block));
+            assert_eq!((0..400).filter(|index| cache.contains(space, *index)).count(), SHARDS * percent / 10);
+        }
         cache.evict_group(space.group);
         assert!(cache.find(space, 399).is_none());
     }

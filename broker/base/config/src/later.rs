@@ -9,6 +9,9 @@ use crate::Config;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct LaterOptions {
+    /// `levee { low_memory_refuses_subjects }`: whether leaders refuse new subjects while the streams' state is near the limit of
+    /// the server's memory. Default: no.
+    pub low_memory_refuses_subjects: bool,
     /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
     /// nodes, because the leader that handles a request decides.
     pub strictness: Strictness,

@@ -150,6 +150,9 @@ fn read_key(
         "log_format" => text(entry)
             .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
             .map(|format| config.log.format = format),
+        "low_memory_refuses_subjects" => {
+            boolean(entry).map(|on| config.later_mut().low_memory_refuses_subjects = on)
+        }
         "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
         "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
         "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),

@@ -39,6 +39,26 @@ impl Memory {
         (self.0 / 6).min(184 * MIB).max(self.0 / 16).max(16 * MIB)
     }
 
+    /// The percentage of their size that the caches of messages keep beside this much state of streams. It falls evenly from
+    /// where that takes a quarter of the memory to [`Self::state_max`].
+    #[must_use]
+    pub fn cache_percent(self, state_bytes: usize) -> usize {
+        let step = self.state_max().saturating_sub(self.0 / 4) / 100;
+        (self.state_max().saturating_sub(state_bytes) / step.max(1)).clamp(10, 100)
+    }
+
+    /// The state of streams from which the operator is warned.
+    #[must_use]
+    pub fn state_warning(self) -> usize {
+        self.0 / 2
+    }
+
+    /// The most state of streams that leaves room for the queues and connections.
+    #[must_use]
+    pub fn state_max(self) -> usize {
+        self.0 / 8 * 5
+    }
+
     /// For the publishes of this server's clients that await their acks. More would only wait longer.
     #[must_use]
     pub fn unanswered_publishes(self) -> usize {
@@ -110,6 +130,13 @@ mod tests {
         for text in ["1GB", "1.5GiB", "-1", "99999999TiB"] {
             assert!(parse_limit(text).unwrap_err().contains(text));
         }
+    }
+
+    #[test]
+    fn caches_shrink_as_the_state_of_streams_grows() {
+        let percents = [0, 200, 350, 500, 900].map(|state| Memory(800 * MIB).cache_percent(state * MIB));
+
+        assert_eq!(percents, [100, 100, 50, 10, 10]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod dropped_options;
 mod list;
 mod machines;
+mod memory;
 mod partitions;
 mod sites;
 mod tier;

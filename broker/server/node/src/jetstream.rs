@@ -19,7 +19,7 @@ use levee_meta::quota::Quota;
 use levee_meta::{Identity, resources};
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode, Transport};
-use levee_replica::stream::usage;
+use levee_replica::stream::{memory, usage};
 use levee_router::Router;
 use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
@@ -117,6 +117,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
         Limits::of(config),
     );
     jetstream.server.set_strictness(config);
+    jetstream.host.memory.configure(config);
     if let Some(tier) = tier {
         tracing::info!("tiered streams keep their older messages in {}", tier.location());
         jetstream.host.attach_tier(tier);
@@ -124,6 +125,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
     rpcs::register(&jetstream, &bootstrap);
     replication::start(&jetstream.replicator);
+    tasks.spawn("memory of the streams", memory::watch(Arc::clone(&jetstream.host)));
     tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream.resources)));
     membership::register_leave_rpc(&jetstream.host, leaving, stop);
     membership::log_join_refusals(peers, jetstream.nodes.identity().name.clone());

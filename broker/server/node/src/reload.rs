@@ -59,6 +59,7 @@ impl Reload<'_> {
             jetstream.host.change_accounts(Accounts::of(&config));
             jetstream.server.change_limits(&config);
             jetstream.server.set_strictness(&config);
+            jetstream.host.memory.configure(&config);
             jetstream.nodes.set_tags(&config.server_tags);
             if let Some(links) = &config.levee.links {
                 jetstream.server.links().reload(links);

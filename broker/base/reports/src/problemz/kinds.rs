@@ -58,6 +58,10 @@ pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated")
 #[doc(hidden)]
 pub const OPTION_DROPPED: Kind = warning("option_dropped", "LeveeOptionDropped");
 #[doc(hidden)]
+pub const MEMORY_LOW: Kind = warning("memory_low", "LeveeMemoryLow");
+#[doc(hidden)]
+pub const SUBJECTS_REFUSED: Kind = error("subjects_refused", "LeveeSubjectsRefused");
+#[doc(hidden)]
 pub const DISK_SLOW: Kind = warning("disk_slow", "LeveeDiskSlow");
 #[doc(hidden)]
 pub const DISK_OUTLIER: Kind = warning("disk_outlier", "LeveeDiskSlow");

@@ -15,7 +15,7 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, dropped_options, partitions, replica_failure,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, dropped_options, memory, partitions, replica_failure,
     server_failure, sites, tier,
 };
 use crate::JetStream;
@@ -41,6 +41,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     add_cluster(jetstream, config, &connectivity, &mut found);
     add_server(jetstream, &mut found);
     add_space(jetstream, &mut found);
+    found.extend(memory::problem(&jetstream.host));
     add_replicas(jetstream, &connectivity, &mut found);
     dropped_options::add(jetstream, &mut found);
     tier::add_server(&jetstream.host, &mut found);

@@ -49,6 +49,10 @@ struct ByFilter {
 }
 
 impl Consumers {
+    pub(crate) fn len(&self) -> usize {
+        self.ledgers.len()
+    }
+
     /// Adds a consumer.
     pub(crate) fn insert(&mut self, name: ConsumerName, ledger: Ledger) {
         self.remove(&name);

@@ -22,6 +22,7 @@
 //! | `transactions` | open transactions, their end, and the last stable sequence |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
+//! | `footprint` | the memory that the state takes |
 //! | `query` | read-only queries |
 //! | `invariants` | what holds after every command |
 
@@ -55,6 +56,7 @@ use crate::stream::retention::purge;
 
 mod consumers;
 mod earlier_positions;
+mod footprint;
 pub(crate) mod index;
 pub(crate) mod invariants;
 mod inventory;

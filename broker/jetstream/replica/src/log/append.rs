@@ -23,6 +23,7 @@ use crate::log::Log;
 use crate::spans;
 use crate::stream::duty::Duty;
 use crate::stream::ingest::{CONFIRM_TIMEOUT, DirectWrite};
+use crate::stream::memory::check_subject;
 use crate::stream::write::{Cost, Proposed, Refused, Writer};
 
 /// Further runs are refused. The frontend bounds their bytes.
@@ -122,7 +123,11 @@ impl Log {
         assert!(!run.messages.items.is_empty(), "a run has messages");
         let (to, outcome) = oneshot::channel();
         let responder = Responder { to: Some(to), outcome: None, is_proposed: false, arrived: spans::now() };
-        match self.check_ticket(&run).and_then(|()| self.check_copies(&run)) {
+        match self
+            .check_ticket(&run)
+            .and_then(|()| self.check_copies(&run))
+            .and_then(|()| self.check_subjects(&run))
+        {
             Ok(()) => self.enqueue(run, responder),
             Err(error) => responder.respond(Err(error)),
         }
@@ -137,6 +142,19 @@ impl Log {
             Some(_) => self.check_transactional(),
             None => Ok(()),
         }
+    }
+
+    /// A run is stored whole, so one new subject for which there is no memory refuses it.
+    fn check_subjects(&self, Run { messages, is_free, .. }: &Run) -> Result<(), ApiError> {
+        if *is_free || !self.host.memory.is_refusing() {
+            return Ok(());
+        }
+        self.replica.read(|machine, _| {
+            if !self.host.memory.restricts(machine) {
+                return Ok(());
+            }
+            messages.items.iter().try_for_each(|item| check_subject(machine, messages.subject(item)))
+        })
     }
 
     /// A retried run makes no copies, so one that was lost with a leader would stay lost.

@@ -20,6 +20,7 @@ use crate::stream::forwarder::Forwarder;
 use crate::stream::ingest::barrier::PendingBarriers;
 use crate::stream::ingest::in_flight;
 use crate::stream::machine::Machine;
+use crate::stream::memory::StateMemory;
 use crate::stream::probe::Probe;
 use crate::stream::replicas::Replicas;
 use crate::stream::{LeaderHandle, Replica, usage};
@@ -31,6 +32,9 @@ pub struct StreamHost {
     pub nodes: Arc<Nodes>,
     /// The server that the streams are on.
     pub server: Arc<Server>,
+    /// The memory of the replicas' state.
+    #[doc(hidden)]
+    pub memory: StateMemory,
     replicas: Replicas,
     quota: Quota,
     /// For the blocks that the leaders have in flight.
@@ -67,6 +71,7 @@ impl StreamHost {
             server,
             replicas: Replicas::default(),
             quota,
+            memory: StateMemory::default(),
             proposals: in_flight::budget(),
             pending_barriers: PendingBarriers::default(),
             tier_ownership: Arc::default(),

@@ -323,7 +323,8 @@ impl Ingest {
                 .try_read()
                 .is_some_and(|machine| machine.composition().is_none() && !machine.is_frozen())
         };
-        if self.is_behind() || !is_simple() {
+        let is_low_on_memory = self.host.upgrade().is_some_and(|host| host.memory.is_refusing());
+        if self.is_behind() || is_low_on_memory || !is_simple() {
             return false;
         }
         let mut queue = self.queue.lock();
@@ -349,7 +350,10 @@ impl Ingest {
             return false;
         }
         let Some(replica) = self.replica.upgrade() else { return false };
-        let composition = replica.read(|machine, _| Writer::Publishes(self).composition(machine));
+        let composition = replica.read(|machine, _| {
+            let own = Writer::Publishes(self).composition(machine);
+            own.map(|own| own.or_else(|| composer.host.memory.composition(machine)))
+        });
         let mut queue = self.queue.lock();
         // A sum follows from the one before, so that one has to be applied.
         let counts = matches!(&composition, Ok(Some(composition)) if composition.counts);

@@ -16,6 +16,8 @@ pub mod ingest;
 pub mod leader;
 pub mod machine;
 pub mod members;
+#[doc(hidden)]
+pub mod memory;
 pub mod no_responders;
 pub mod probe;
 mod read_failures;
@@ -68,6 +70,8 @@ pub struct Replica {
     pub(super) bytes: AtomicU64,
     /// Like `bytes`, including the tiered messages.
     pub(super) total_bytes: AtomicU64,
+    /// The memory of its state, readable without the lock.
+    memory_bytes: AtomicU64,
     /// The newest timestamp of any command, readable without the lock.
     clock: AtomicI64,
     /// The time of the last tick, readable without the lock.
@@ -104,6 +108,7 @@ impl Replica {
             group: OnceLock::new(),
             assignment: ArcSwap::from_pointee(assignment),
             bytes: AtomicU64::new(loaded.local_bytes()),
+            memory_bytes: AtomicU64::new(loaded.memory_bytes() as u64),
             total_bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
             ticked: AtomicI64::new(loaded.ticked().0),
@@ -203,6 +208,7 @@ impl Replica {
     fn update_cached(&self, machine: &StreamMachine) {
         self.bytes.store(machine.local_bytes(), Ordering::Release);
         self.total_bytes.store(machine.bytes(), Ordering::Release);
+        self.memory_bytes.store(machine.memory_bytes() as u64, Ordering::Relaxed);
         self.clock.store(machine.clock().0, Ordering::Release);
         self.ticked.store(machine.ticked().0, Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);

@@ -92,6 +92,8 @@ pub(super) fn write_storage(jetstream: &JetStream, config: &Config, out: &mut Ex
             limits.max_memory_bytes() as f64,
         );
     }
+    let state_bytes = jetstream.host.memory.bytes() as f64;
+    out.gauge("levee_storage_state_memory_bytes", "Estimated memory of the streams' state", state_bytes);
     let is_full = !jetstream.server.storage().has_space(SpaceClass::Messages);
     out.gauge(
         "levee_storage_disk_full",

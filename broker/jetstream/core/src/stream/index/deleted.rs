@@ -79,6 +79,11 @@ impl DeletedSet {
         }
     }
 
+    /// The number of pages that may have a bitmap.
+    pub(crate) fn bitmaps_max(&self) -> usize {
+        self.pages.len()
+    }
+
     /// Adds a sequence that is not in the set.
     pub(crate) fn insert(&mut self, seq: u64) {
         self.add_to_page(seq / PAGE, |page| page.set(seq % PAGE));

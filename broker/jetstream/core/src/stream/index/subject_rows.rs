@@ -241,6 +241,7 @@ impl SubjectIndex {
             }
         }
         self.branches.extend(0..count, text);
+        self.text_bytes = self.entries.iter().map(|entry| entry.text.len()).sum();
     }
 
     /// Completes a load after all subject rows, with the pages in key order.

@@ -122,6 +122,8 @@ pub(crate) struct SubjectIndex {
     pub(crate) table: Shards<u32>,
     pub(crate) entries: ChunkedVec<SubjectEntry>,
     free: ChunkedVec<u32>,
+    /// The length of all subjects together.
+    pub(crate) text_bytes: usize,
     /// The position of the newest message's subject.
     newest: u32,
     pub(crate) branches: Branches,
@@ -305,6 +307,7 @@ impl SubjectIndex {
             return *position;
         }
         let entry = SubjectEntry { text: subject.into(), first: seq, ..SubjectEntry::default() };
+        self.text_bytes += subject.len();
         let position = match self.free.pop() {
             Some(position) => {
                 self.entries[position as usize] = entry;
@@ -413,6 +416,7 @@ impl SubjectIndex {
         }
         self.table.clear();
         self.free.clear();
+        self.text_bytes = 0;
         self.dirty.clear();
         self.gaps.clear();
         self.branches = Branches::default();
@@ -477,6 +481,7 @@ impl SubjectIndex {
         let hash = self.hasher.hash_one(&*entry.text);
         self.table.remove(hash, |other| *other == position);
         self.branches.remove(position);
+        self.text_bytes -= entry.text.len();
         self.gaps.remove(&position);
         self.free.push(position);
         debug_assert_eq!(

@@ -175,6 +175,23 @@ impl StreamMachine {
     pub fn composition(&self) -> Option<&std::sync::Arc<Composition>> {
         self.settings.as_ref()?.composition.as_ref()
     }
+
+    /// A composition that rewrites nothing, for a stream that has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verbatim_composition(&self) -> Option<Composition> {
+        self.settings.as_ref().map(|settings| Composition {
+            name: settings.config.name.clone(),
+            transform: None,
+            ttl_min: None,
+            republish: None,
+            limits: settings.limits,
+            schedules: false,
+            counts: false,
+            batches: false,
+            fast_batches: false,
+        })
+    }
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub(crate) struct Expiries {
     /// has expired, so this can be dropped at any time.
     current: Option<(i64, Vec<Entry>)>,
     /// Entries in all slots.
-    count: u64,
+    pub(crate) count: u64,
     dirty: BTreeSet<i64>,
     /// Slot and page of rows that may be obsolete because their slot was removed or shrank.
     obsolete_rows: BTreeSet<(i64, u32)>,

@@ -32,7 +32,7 @@ use crate::stream::ingest::deferred_acks::{
     Answer, AnswerKind, CopyWait, DEFER_TIMEOUT, DeferredAcks, Waited,
 };
 use crate::stream::ingest::republishing::{CopyCheck, Republishing, Sender, destination};
-use crate::stream::{Replica, StreamHost};
+use crate::stream::{Replica, StreamHost, memory};
 
 const BATCH_ID_BYTES_MAX: usize = 64;
 /// A block is closed at this size and the rest goes into the next one. Committed batches and the totals in
@@ -70,7 +70,7 @@ pub(crate) struct Composed {
 
 /// The composing half of an ingest.
 pub(crate) struct Composer {
-    host: Arc<StreamHost>,
+    pub(super) host: Arc<StreamHost>,
     batches: Batches,
     fast: FastBatches<BatchPermit>,
     /// The epoch for the fast batches' timestamps.
@@ -235,7 +235,7 @@ impl Composer {
         // Malformed headers are rejected when the block is applied.
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let batch = intent.rare.as_ref().filter(|rare| draft.composition.batches && rare.batch_id.is_some());
-        let admitted = self.check_copy(&piece, draft);
+        let admitted = self.admit(&piece, draft);
         let Some(rare) = batch else {
             if let Err(error) = admitted {
                 return at_once.answers.extend((!reply.is_empty()).then_some((account, reply, Some(error))));
@@ -306,7 +306,7 @@ impl Composer {
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let mut fast_responses = Vec::new();
         let (id, ticket) = match self
-            .check_copy(&piece, draft)
+            .admit(&piece, draft)
             .and_then(|()| self.checked_fast(&piece, &reply, &header, draft))
             .and_then(|fast| piece.check_level().inspect_err(|_| self.fast.abort(fast.id)).map(|()| fast))
         {
@@ -342,8 +342,12 @@ impl Composer {
         askers.push(PendingAck { account, reply, pieces: vec![piece], last, sum, batch, fast: Some(ticket) });
     }
 
-    /// Refuses a message whose republished copy would be lost.
-    fn check_copy(&mut self, piece: &ComposerMessage, draft: &Draft<'_>) -> Result<(), ApiError> {
+    /// Refuses a new subject for which there is no memory, and a message whose republished copy would be lost.
+    fn admit(&mut self, piece: &ComposerMessage, draft: &Draft<'_>) -> Result<(), ApiError> {
+        // The original of a copy is stored already.
+        if self.host.memory.restricts(draft.machine) && Sender::of(piece.header()) != Sender::Republisher {
+            memory::check_subject(draft.machine, piece.subject())?;
+        }
         let Some(check) = &draft.copy_check else { return Ok(()) };
         let (subject, sender) =
             (draft.composition.subject(piece.subject(), &mut || self.rng.draw()), Sender::of(piece.header()));
