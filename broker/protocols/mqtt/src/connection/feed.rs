@@ -227,6 +227,7 @@ impl Connection {
             let ack = || Bytes::copy_from_slice(&message.reply);
             match if self.window.is_new(seq) { Arrival::New } else { self.window.classify(seq) } {
                 Arrival::New if seq <= feed.last_queued => {}
+                Arrival::Done if attempt == 1 => feed.acknowledge(ack()),
                 Arrival::Sent { id, .. } if attempt == 1 => self.window.resend(id, ack()),
                 _ => {
                     (feed.last_queued, taken) = (feed.last_queued.max(seq), taken + 1);

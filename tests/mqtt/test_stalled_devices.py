@@ -1,0 +1,43 @@
+"""The backlog of a device that takes nothing stays in the stream, and not in the server's memory."""
+
+import pytest
+from support.brokers import until
+from support.harness import STEADY
+from support.mqtt_clients import PUBACK, V5, Raw
+
+RECEIVE_MAXIMUM_2 = b"\x21\0\2"
+
+
+def bound_consumers(nodes):
+    accounts = [one for node in nodes for one in node.get("/jsz?consumers=1")["account_details"]]
+    streams = [one for account in accounts for one in account.get("stream_detail", [])]
+    consumers = [one for stream in streams for one in stream.get("consumer_detail", [])]
+    return len({one["name"] for one in consumers if one.get("push_bound")})
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_stalled_devices_pause_their_consumers_and_later_get_each_message_once(start, monkeypatch, count):
+    monkeypatch.setenv("GOMEMLIMIT", "16MiB")
+    nodes = start(count, top=f"max_pending: 2MB, levee {{ {STEADY} }}", mqtt="ack_wait: '10m'")
+    devices = [
+        Raw.connected(node.mqtt, f"device{number}", V5, properties=RECEIVE_MAXIMUM_2)
+        for number, node in enumerate(nodes * 3)
+    ]
+    for device in devices:
+        device.subscribe("firmware", 1)
+    # Less than `max_pending`, so only the budget that they share can pause them.
+    publisher, parts = Raw.connected(nodes[0].mqtt, "publisher"), [bytes([n]) * 50_000 for n in range(36)]
+    for part in parts:
+        publisher.publish("firmware", part, 1)
+        publisher.expect(PUBACK, 1)
+
+    until(lambda: bound_consumers(nodes) == 0)
+
+    for part in parts:
+        for device in devices:
+            _, id, payload = device.message()
+            assert payload == part
+            device.ack(PUBACK, id)
+    for device in devices:
+        device.ping()
+    until(lambda: bound_consumers(nodes) == len(devices))
