@@ -165,7 +165,7 @@ async fn buses(
         .map(str::to_owned)
         .collect();
     for (name, spec) in &mut buses {
-        let mut bus = Bus::deferred(name, convert(spec)?)?;
+        let mut bus = Bus::from_json(name, spec)?;
         let mut replicas = 1;
         if let Some(stream) = streams.get_mut(&bus.stream) {
             let config: StreamConfig = convert(&stream.config)?;
@@ -173,7 +173,7 @@ async fn buses(
                 (config.num_replicas, stream.is_of_bus || bus.spec.stream.is_none());
             if bus.spec.stream.is_none() {
                 follow_stream(spec, &bus, &config, default_replicas);
-                bus = Bus::deferred(name, convert(spec)?)?;
+                bus = Bus::from_json(name, spec)?;
             }
         }
         for children in ["types", "triggers"] {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, EventType, HookSpec, Trigger, check_name, secrets};
+use levee_events::resource::{Bus, BusOptions, EventType, HookSpec, Trigger, check_name, secrets};
 use levee_gateway::bus_streams;
 use serde_json::{Map, Value};
 
@@ -210,13 +210,13 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
         Target::Bus(name) => {
             check_name(name)?;
             units::nanoseconds(&spec["max_age"]).map_err(|error| error.within("max_age"))?;
-            let bus = convert(spec).map_err(|mut error| {
+            let bus = BusOptions::split(spec).map_err(|mut error| {
                 if error.detail.starts_with("unknown field") {
                     error.detail += ", `triggers`, `types`, `schedules`";
                 }
                 error
             });
-            Bus::new(name, bus?).map(drop)
+            Bus::new(name, bus?.0).map(drop)
         }
         Target::Type { name, .. } => {
             EventType::check_name(name).and_then(|()| EventType::new(convert(spec)?).map(drop))
@@ -243,7 +243,7 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
 fn check_bus_streams(wanted: &Wanted) -> anyhow::Result<()> {
     for (target, Described { spec, .. }) in wanted {
         let Target::Bus(name) = target else { continue };
-        let bus = Bus::deferred(name, convert(spec)?)?;
+        let bus = Bus::from_json(name, spec)?;
         let stream = Target::Stream(bus.stream.clone());
         let Some(described) = wanted.get(&stream).filter(|_| bus.spec.stream.is_none()) else { continue };
         let settings = jetstream::settings(&stream, &described.spec)?;

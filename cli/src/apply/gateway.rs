@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, bail};
 use levee_client::{Client, Error};
 use levee_events::Invalid;
-use levee_events::json::convert;
 use levee_events::resource::Bus;
 use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SUBJECT};
 use serde_json::Value;
@@ -31,7 +30,7 @@ pub(super) async fn may_exist(client: &Client, path: &str) -> anyhow::Result<boo
 /// The bus that another resource belongs to.
 pub(super) async fn bus(client: &Client, name: &str) -> anyhow::Result<Bus> {
     let spec = get(client, &format!("/v1/buses/{name}")).await?.context("its bus does not exist")?;
-    Ok(Bus::deferred(name, convert(&spec)?)?)
+    Ok(Bus::from_json(name, &spec)?)
 }
 
 /// Fails if the server would refuse the sinks of a trigger. Returns whether the server has this check.

@@ -10,7 +10,7 @@ use levee_auth::rate_limits::Buckets;
 use levee_config::levee::Rate;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, HookSpec, Trigger, TypeSpec};
+use levee_events::resource::{Bus, BusOptions, HookSpec, Trigger, TypeSpec};
 use levee_meta::Meta;
 use levee_meta::resources;
 use levee_protocol::ids::AccountName;
@@ -80,6 +80,7 @@ pub(crate) type Entries<T> = BTreeMap<String, Arc<Entry<T>>>;
 pub(crate) struct LiveBus {
     pub(crate) name: String,
     pub(crate) rules: Bus,
+    pub(crate) options: BusOptions,
     pub(crate) buckets: Buckets,
     pub(crate) metrics: BusMetrics,
     /// When a schema violation was last logged, in the clock's ticks.
@@ -249,11 +250,12 @@ fn compile(
         |text: &Option<String>| text.as_ref().map(|text| Program::transform(workers, account, text));
     Ok(match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [BUSES, name] => {
-            let bus = Bus::deferred(name, convert(spec)?)?;
+            let (spec, options) = BusOptions::split(spec)?;
+            let bus = Bus::deferred(name, spec)?;
             let program = transform(&bus.spec.transform);
             Compiled::Bus(Arc::new(Entry {
                 program,
-                ..entry(revision, live_bus(account, name, bus), document)
+                ..entry(revision, live_bus(account, name, bus, options), document)
             }))
         }
         [BUSES, _, TRIGGERS, _] => {
@@ -274,7 +276,7 @@ fn compile(
     })
 }
 
-fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
+fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) -> LiveBus {
     let number = |limit: Option<std::num::NonZeroU32>| limit.map(|limit| u64::from(limit.get()));
     let rate = rules.spec.rate_limit.map(|limit| Rate {
         messages_per_second: number(limit.events_per_second),
@@ -282,7 +284,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
         burst: number(limit.burst),
     });
     let (buckets, metrics) = (Buckets::new(rate.unwrap_or_default()), BusMetrics::new(account, name));
-    LiveBus { name: name.to_owned(), rules, buckets, metrics, warned_at: AtomicU64::new(0) }
+    LiveBus { name: name.to_owned(), rules, options, buckets, metrics, warned_at: AtomicU64::new(0) }
 }
 
 /// The resources of this server's meta state, as it is now.

@@ -46,8 +46,8 @@ impl Plan<'_> {
     }
 
     async fn bus(&mut self, name: &str, before: Option<&Value>, spec: &Value) -> anyhow::Result<()> {
-        let bus = Bus::deferred(name, convert(spec)?)?;
-        let old = before.map(|before| Bus::deferred(name, convert(before)?)).transpose()?;
+        let bus = Bus::from_json(name, spec)?;
+        let old = before.map(|before| Bus::from_json(name, before)).transpose()?;
         if let Some(old) = &old {
             let triggers = gateway::get(self.client, &format!("/v1/buses/{name}/triggers")).await?;
             bus_streams::check_change(

@@ -1,12 +1,15 @@
 //! The resources of the gateway as users write them (`*Spec`), and their validated forms.
 
 mod bus;
+mod bus_options;
 mod event_type;
 mod hook;
 pub mod secrets;
 mod trigger;
 
 pub use self::bus::{Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
+#[doc(hidden)]
+pub use self::bus_options::{AttemptLimits, BusOptions};
 pub use self::event_type::{EventType, TypeSpec};
 pub use self::hook::HookSpec;
 pub use self::trigger::{

@@ -7,8 +7,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::json::convert;
-use levee_events::resource::{Bus, BusSpec, check_name};
+use levee_events::resource::{Bus, BusOptions, BusSpec, check_name};
 use levee_protocol::api::{Endpoint, StreamConfig, call};
 
 use super::{Change, check_transform, listed, read_spec, shown_with_failure};
@@ -18,6 +17,16 @@ use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::trigger::consumer;
 use crate::{bus_streams, owned_streams};
+
+/// A bus. Every field is optional.
+#[derive(serde::Deserialize, utoipa::ToSchema)]
+#[expect(dead_code, reason = "it only describes the JSON")]
+struct BusWithOptions {
+    #[serde(flatten)]
+    spec: BusSpec,
+    #[serde(flatten)]
+    options: BusOptions,
+}
 
 /// List the buses that the user may see, by name.
 #[utoipa::path(get, path = "/v1/buses", tag = "buses", operation_id = "list_buses", responses(
@@ -39,7 +48,7 @@ pub(crate) async fn list(
 
 /// Read a bus.
 #[utoipa::path(get, path = "/v1/buses/{bus}", tag = "buses", operation_id = "get_bus", params(("bus" = String, Path)), responses(
-    (status = 200, description = "The bus, with an ETag", body = BusSpec),
+    (status = 200, description = "The bus, with an ETag", body = BusWithOptions),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(crate) async fn get(
@@ -54,7 +63,7 @@ pub(crate) async fn get(
 }
 
 /// Create or replace a bus.
-#[utoipa::path(put, path = "/v1/buses/{bus}", tag = "buses", operation_id = "put_bus", request_body = BusSpec,
+#[utoipa::path(put, path = "/v1/buses/{bus}", tag = "buses", operation_id = "put_bus", request_body = BusWithOptions,
     params(("bus" = String, Path), ("If-Match" = Option<String>, Header)), responses(
     (status = 201, description = "Created", body = BusSpec),
     (status = 200, description = "Replaced", body = BusSpec),
@@ -69,7 +78,8 @@ pub(crate) async fn put(
 ) -> Result<Response, Problem> {
     check_name(&name)?;
     let spec = read_spec(&gateway, &client, &headers, body).await?;
-    let bus = Bus::deferred(&name, convert(&spec)?)?;
+    let (settings, options) = BusOptions::split(&spec)?;
+    let bus = Bus::deferred(&name, settings)?;
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
@@ -79,6 +89,9 @@ pub(crate) async fn put(
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
     change.check_writable(&bus.stream).await?;
+    if options != BusOptions::default() && existing.is_none_or(|node| node.bus.value.options != options) {
+        super::require_level_6(&gateway, "this setting of a bus")?;
+    }
     if let Some(node) = existing {
         bus_streams::check_change(&node.bus.value.rules, &bus, node.triggers.len())
             .map_err(Problem::conflict)?;
