@@ -45,6 +45,8 @@ pub mod backup;
 pub mod call;
 mod compiled_once;
 pub mod compression;
+#[doc(hidden)]
+pub mod confirmation;
 pub mod consumer_check;
 pub mod consumer_config;
 pub mod consumer_conflict;

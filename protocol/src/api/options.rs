@@ -6,7 +6,7 @@
 use crate::api::backup::RESTORING_KEY;
 use crate::api::consumer_extension::{self, DEAD_LETTER, NAK_DELAY_FREES_SLOT};
 use crate::api::site::{DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY};
-use crate::api::{compression, consumer_policy, leader_tags, republish, tiering};
+use crate::api::{compression, confirmation, consumer_policy, leader_tags, republish, tiering};
 use crate::feature_level::FeatureLevel;
 use crate::spelling;
 use crate::topic::{KEY_RULE_KEY, PARTITIONS_KEY};
@@ -40,6 +40,14 @@ const OF_STREAMS: &[Definition] = &[
         meaning: "Compresses new messages on disk.",
         level: FeatureLevel::V3,
         protects_data: false,
+    },
+    Definition {
+        key: confirmation::KEY,
+        label: "MQTT waits for storage",
+        values: Values::FLAG,
+        meaning: "An MQTT publish is acknowledged only when the stream has it. Buses do this by default.",
+        level: FeatureLevel::V6,
+        protects_data: true,
     },
     Definition {
         key: consumer_policy::DEFAULT_DEAD_LETTER,

@@ -307,6 +307,10 @@ impl Services for Proxy {
         self.directory.defers(account, subject)
     }
 
+    fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.directory.confirms(account, subject)
+    }
+
     fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
         self.directory.passive_capturing(account, subject)
     }

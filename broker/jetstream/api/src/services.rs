@@ -103,6 +103,10 @@ impl Services for StreamServices {
         self.remote.resolve(subject).is_none() && self.jetstream.server.directory().defers(account, subject)
     }
 
+    fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.jetstream.server.directory().confirms(account, subject)
+    }
+
     fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
         self.jetstream.server.directory().passive_capturing(account, subject)
     }

@@ -4,6 +4,8 @@
 //! leader id (term, node) wins: one term can have two leaders. The view may be stale, so a node never
 //! re-forwards a message for a stream that it does not lead.
 
+#[doc(hidden)]
+pub mod buses;
 mod partitions;
 mod roles;
 
@@ -13,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
+use levee_protocol::api::confirmation;
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
@@ -57,6 +60,7 @@ pub struct StreamSubjects {
 struct Streams {
     by_account: HashMap<AccountName, AccountStreams, RandomState>,
     by_group: HashMap<GroupId, StreamEntry>,
+    buses: buses::BusesByStream,
     /// As the streams' leaders have reported them.
     fences: HashMap<GroupId, FenceState>,
     /// The newest group adopted. Meta numbers groups in order, and they are adopted in that order.
@@ -77,6 +81,8 @@ struct StreamEntry {
     /// Whether it is the standby of a stream that another site still has.
     has_remote_origin: bool,
     allows_direct: bool,
+    /// See [`confirmation::of`].
+    confirms: Option<bool>,
     settings: PublishSettings,
 }
 
@@ -470,6 +476,7 @@ impl Streams {
                 && assignment.config.origin_loss().is_none(),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
+            confirms: confirmation::of(&assignment.config),
             settings: PublishSettings {
                 name: assignment.config.name.clone(),
                 no_ack: assignment.config.no_ack,

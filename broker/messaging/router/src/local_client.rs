@@ -171,6 +171,18 @@ impl LocalClient {
         Ok(())
     }
 
+    /// Stages a request that only the stream of its subject gets. Its first publisher has made the checks.
+    fn publish_to_stream(&mut self, message: MessageRef<'_>) -> Result<(), Refusal> {
+        let Publishing { publisher, chunk, .. } = self.publishing.as_deref_mut().ok_or(Refusal::Subject)?;
+        if chunk.is_empty() {
+            publisher.refresh_routes();
+        }
+        if !publisher.publish_to_stream(message.subject, InboundItem::append(chunk, message)) {
+            publisher.send_no_responders(message.subject, message.reply);
+        }
+        Ok(())
+    }
+
     /// The size of the messages since the last flush.
     #[must_use]
     pub fn staged_bytes(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Hot path: the publishing side of a client, independent of its protocol. A frontend calls
 //! [`Publisher::authorize`] and [`Publisher::publish`] for each message of a read chunk, then flushes once.
 
+mod confirmed;
 mod leaf;
 
 use std::sync::Arc;

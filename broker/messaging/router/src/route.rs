@@ -47,6 +47,8 @@ pub struct Route {
     pub(crate) is_uncounted: bool,
     /// Set if it is meant for a fenced stream or a standby.
     pub(crate) misdirection: Option<Box<Misdirection>>,
+    /// See [`Services::confirms`](crate::Services::confirms). It is looked up when a publisher first asks.
+    pub(crate) confirms: Option<bool>,
 }
 
 /// A local subscription, and where its messages are staged.
@@ -150,6 +152,7 @@ impl Route {
         self.sinks.clear();
         self.responders = false;
         self.misdirection = None;
+        self.confirms = None;
         self.is_uncounted = false;
     }
 

@@ -30,6 +30,12 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
+    /// Whether a protocol with acknowledgments of its own must wait for the stream of this subject.
+    #[doc(hidden)]
+    fn confirms(&self, _account: &AccountName, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// The fenced stream or standby that a publish is meant for.
     #[doc(hidden)]
     fn passive_capturing(&self, _account: &AccountName, _subject: &[u8]) -> Option<String> {
@@ -134,6 +140,10 @@ impl ServiceRegistry {
     /// See [`Services::defers`].
     pub(super) fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.entries().any(|entry| entry.services.defers(account, subject))
+    }
+
+    pub(super) fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.entries().any(|entry| entry.services.confirms(account, subject))
     }
 
     pub(super) fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {

@@ -10,7 +10,7 @@ use levee_protocol::time::Nanos;
 use serde_json::json;
 
 /// The key in a stream's metadata whose value is the bus that created the stream. It is stored.
-pub const MARK: &str = "io.levee.bus";
+pub const MARK: &str = levee_protocol::api::confirmation::BUS_MARK;
 
 /// The replicas of a new stream whose bus sets none.
 #[must_use]

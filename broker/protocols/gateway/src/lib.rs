@@ -10,6 +10,7 @@
 //! | `shares` | each account's share of connections and memory |
 //! | `catalog` | this server's compiled copy of the resources in the meta state |
 //! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
+//! | `bus_directory` | what other protocols' publishers need to know of buses |
 //! | `owned_streams` | which streams a bus created |
 //! | `ingest` | from a request to a stored event |
 //! | `read` | Server-Sent Events, WebSocket and pages |
@@ -21,6 +22,7 @@
 
 mod access;
 mod body;
+mod bus_directory;
 pub mod bus_streams;
 mod catalog;
 mod filters;

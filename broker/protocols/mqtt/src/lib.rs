@@ -9,6 +9,7 @@
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
 //! | `subscriptions`, `window` | a session's filters; its unacknowledged deliveries |
 //! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
+//! | `confirm` | the write to a bus that an acknowledgment waits for |
 //! | `consumer`, `cover` | the consumers that queue QoS 1 and 2 messages; their filters |
 //! | `handover` | a shared subscription's message for a member that may not receive it |
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
@@ -19,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod account;
+mod confirm;
 mod connection;
 mod consumer;
 mod cover;

@@ -2,8 +2,8 @@
 //! users need no permissions for them.
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
@@ -13,7 +13,7 @@ use levee_protocol::api::{
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
-use levee_router::local_client::LocalUser;
+use levee_router::local_client::{LocalUser, Requester};
 use levee_router::{ClientInfo, ConnectionKind, Router};
 use levee_runtime::clock;
 use levee_stream_handle::{Error, Message, Options, Page, Read, Streams};
@@ -107,6 +107,7 @@ pub(crate) struct Store {
     pub(crate) account: AccountName,
     pub(crate) streams: Streams,
     pub(crate) roles: Roles,
+    confirmations: OnceLock<Requester>,
     /// Whether the streams existed at the last check.
     is_ready: AtomicBool,
     creating: tokio::sync::Mutex<()>,
@@ -114,9 +115,7 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(parts: Arc<MqttParts>, account: AccountName) -> Self {
-        let client = ClientInfo { kind: ConnectionKind::Mqtt, ..ClientInfo::internal(account.clone()) };
-        // The MQTT client's own limit was checked before the broker added its headers.
-        let user = LocalUser { client, domain_prefix: None, max_payload: usize::MAX };
+        let user = Self::user(&account);
         // A reload can change `js_api_timeout`, so each attempt has its own timeout.
         let streams =
             Streams::start(parts.sessions.router(), user, Options { inbox: INBOX, timeout: Duration::MAX });
@@ -126,9 +125,22 @@ impl Store {
             account,
             streams,
             roles,
+            confirmations: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             creating: Default::default(),
         }
+    }
+
+    fn user(account: &AccountName) -> LocalUser {
+        let client = ClientInfo { kind: ConnectionKind::Mqtt, ..ClientInfo::internal(account.clone()) };
+        // The MQTT client's own limit was checked before the broker added its headers.
+        LocalUser { client, domain_prefix: None, max_payload: usize::MAX }
+    }
+
+    /// The queue for the user's own streams. It is separate, so that a congested one delays no session.
+    pub(crate) fn confirmations(&self) -> &Requester {
+        self.confirmations
+            .get_or_init(|| Requester::to_streams(self.router(), Self::user(&self.account), INBOX))
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {

@@ -49,9 +49,14 @@ impl<T, R: Future + Unpin> Writes<T, R> {
 
     /// Sends what is staged. Waits while the streams exert backpressure.
     pub(crate) async fn send<F: Future<Output = R>>(&mut self, queue: impl Fn(Message) -> F) {
+        self.send_by(|request, _| queue(request)).await;
+    }
+
+    /// Like [`Self::send`], if the queue depends on what follows the request.
+    pub(crate) async fn send_by<F: Future<Output = R>>(&mut self, queue: impl Fn(Message, &T) -> F) {
         for (request, bytes, then) in self.staged.drain(..) {
             let response = match request {
-                Some(request) => Some(queue(request).await),
+                Some(request) => Some(queue(request, &then).await),
                 None => None,
             };
             self.sent.push_back(Sent { response, outcome: None, bytes, at: clock::monotonic(), then });

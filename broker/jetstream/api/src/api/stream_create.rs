@@ -12,7 +12,7 @@ use levee_protocol::api::envelope;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
-    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression,
+    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression, confirmation,
     consumer_policy, republish, stream_check, stream_metadata,
 };
 use levee_protocol::command::MetaCommand;
@@ -102,6 +102,11 @@ fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiErro
             .nodes
             .meta()
             .read(|meta| meta.require_level(&format!("metadata {key}"), FeatureLevel::V6))?;
+    }
+    let confirms = config.metadata.get(confirmation::KEY).filter(|_| config.standby_of().is_none());
+    if confirms.is_some() && confirms != old.as_ref().and_then(|old| old.metadata.get(confirmation::KEY)) {
+        confirmation::check(config)?;
+        cx.jetstream.nodes.meta().read(|meta| meta.require_level(confirmation::KEY, FeatureLevel::V6))?;
     }
     if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
         tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);

@@ -56,6 +56,8 @@ pub struct Client<S> {
     /// The messages since the last flush, for streams.
     chunk: Vec<u8>,
     destination: Vec<u8>,
+    can_confirm: bool,
+    must_confirm: bool,
     received: TrafficCount,
     budget: YieldBudget,
     should_flush: bool,
@@ -116,6 +118,8 @@ impl<S> Client<S> {
             publisher: Publisher::new(Arc::clone(port.sessions.router()), Arc::clone(&handle.subscriber)),
             chunk: Vec::new(),
             destination: Vec::new(),
+            can_confirm: false,
+            must_confirm: false,
             received: TrafficCount::default(),
             budget: YieldBudget::default(),
             should_flush: false,
@@ -353,11 +357,31 @@ impl<S> Client<S> {
     fn stage(&mut self, route: RouteId, message: MessageRef<'_>) {
         let item = InboundItem::append(&mut self.chunk, message);
         let staged = Staged { message, to: message.subject, tail: &[] };
-        let work =
-            self.publisher.publish(route, &staged, item, false).copies + self.publisher.take_looked_up();
+        self.must_confirm = self.can_confirm && self.publisher.needs_confirmation(route, &self.destination);
+        let published = if self.must_confirm {
+            self.publisher.publish_past_stream(route, &staged, item)
+        } else {
+            self.publisher.publish(route, &staged, item, false)
+        };
+        let work = published.copies + self.publisher.take_looked_up();
         self.should_flush = self.budget.should_yield_after(work)
             || self.publisher.stage.staged() > STAGED_MAX
             || self.admission.is_charge_due(self.received);
+    }
+
+    /// Sets whether the protocol acknowledges the next messages, and so can wait for a stream that asks for it.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_can_confirm(&mut self, can_confirm: bool) {
+        self.can_confirm = can_confirm;
+    }
+
+    /// Whether the last message was kept from such a stream. The protocol then has to store it on [`Self::destination`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn must_confirm(&self) -> bool {
+        self.must_confirm
     }
 
     /// The subject of the last message that was published or checked, after the account's mappings. Empty if one drops it.

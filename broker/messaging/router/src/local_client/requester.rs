@@ -51,6 +51,7 @@ pub enum RequestError {
     Closed,
 }
 
+type Publish = fn(&mut LocalClient, MessageRef<'_>) -> Result<(), Refusal>;
 type Outcome = Result<Received, RequestError>;
 
 enum Queued {
@@ -118,12 +119,24 @@ impl Requester {
     /// Like [`Self::start`], with reply subjects under `prefix`.
     #[must_use]
     pub fn with_inbox(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
+        Self::with_publish(router, user, prefix, LocalClient::publish)
+    }
+
+    /// Like [`Self::with_inbox`], but a request reaches only the stream that captures its subject. No permissions apply.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_streams(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
+        Self::with_publish(router, user, prefix, LocalClient::publish_to_stream)
+    }
+
+    fn with_publish(router: &Arc<Router>, user: LocalUser, prefix: &str, publish_request: Publish) -> Self {
         let inbox = format!("{prefix}.{}.", nuid::generate(22)).into_bytes();
         let mut client = LocalClient::connect(router, user, PENDING_BYTES_MAX);
         client.listen(&[&inbox[..], b"*"].concat());
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
         let pending = Pending {
             inbox,
+            publish_request,
             next_id: 0,
             responses: HashMap::default(),
             groups: BTreeMap::new(),
@@ -171,6 +184,7 @@ impl Requester {
 struct Pending {
     /// The prefix of reply subjects.
     inbox: Vec<u8>,
+    publish_request: Publish,
     next_id: u64,
     responses: HashMap<u64, oneshot::Sender<Outcome>>,
     /// By the id of their first request.
@@ -191,10 +205,10 @@ impl Pending {
         match queued {
             Queued::One { request, respond: None, .. } => {
                 // Nobody waits for the outcome.
-                let _ = publish(client, &request, b"");
+                let _ = publish(client, &request);
             }
             Queued::One { preceding, request, respond: Some(respond) } => {
-                let published = preceding.iter().try_for_each(|message| publish(client, message, b""));
+                let published = preceding.iter().try_for_each(|message| publish(client, message));
                 match published.and_then(|()| self.request(client, &request)) {
                     Ok(()) => drop(self.responses.insert(id, respond)),
                     Err(refusal) => drop(respond.send(Err(refusal.into()))),
@@ -223,7 +237,9 @@ impl Pending {
         let prefix = self.inbox.len();
         write!(self.inbox, "{}", self.next_id).expect("writing to a vector does not fail");
         self.next_id += 1;
-        let published = publish(client, request, &self.inbox);
+        let Request { subject, header, payload } = request;
+        let published =
+            (self.publish_request)(client, MessageRef { subject, reply: &self.inbox, header, payload });
         self.inbox.truncate(prefix);
         published
     }
@@ -255,9 +271,9 @@ impl Pending {
     }
 }
 
-fn publish(client: &mut LocalClient, request: &Request, reply: &[u8]) -> Result<(), Refusal> {
+fn publish(client: &mut LocalClient, request: &Request) -> Result<(), Refusal> {
     let Request { subject, header, payload } = request;
-    client.publish(MessageRef { subject, reply, header, payload })
+    client.publish(MessageRef { subject, reply: b"", header, payload })
 }
 
 fn is_no_responders(header: &[u8]) -> bool {

@@ -47,9 +47,15 @@ impl Stage {
     /// Notes a message of the current chunk for a sink of the route.
     pub(crate) fn sink(&mut self, route: &Route, item: InboundItem) {
         for &at in &route.sinks {
-            self.sinks[at as usize].items.push(item);
-            self.dirty_sinks = true;
+            self.sink_at(at, item);
         }
+    }
+
+    /// The same for the sink in one slot.
+    #[inline]
+    pub(crate) fn sink_at(&mut self, at: u32, item: InboundItem) {
+        self.sinks[at as usize].items.push(item);
+        self.dirty_sinks = true;
     }
 
     /// Copies a message for those sinks of the route that the stage captures for. False if there are none.

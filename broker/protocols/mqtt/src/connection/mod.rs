@@ -32,6 +32,7 @@ use futures::FutureExt;
 use futures::future::OptionFuture;
 use levee_frontend::client::Event;
 use levee_router::closing::CloseReason;
+use levee_router::local_client::Response;
 use levee_runtime::clock;
 use levee_runtime::net::tcp::ReadHalf;
 use prost::Message as _;
@@ -45,6 +46,7 @@ use self::output::Output;
 use self::receive::{Held, Inbound};
 use self::retained::RetainedReads;
 use crate::account::{Account, Accounts, Membership};
+use crate::confirm::{Confirmation, check_stored};
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::packet::{Ack, Frame, Version, control, kind, reason};
@@ -89,7 +91,7 @@ struct Connection {
     inbound: Inbound,
     /// The writes of retained messages, and what waits for them.
     held: Writes<Held>,
-    writes: Writes<Then>,
+    writes: Writes<Then, Response>,
     /// Only if the session has had a subscription with a consumer.
     feed: Option<Box<Feed>>,
     retained: RetainedReads,
@@ -102,6 +104,8 @@ struct Connection {
 enum Then {
     Nothing,
     Send(Ack),
+    /// The write is to a stream of the user's.
+    Confirm(Box<Confirmation>),
     /// A released QoS 2 message is stored, and the session can drop it.
     Complete(u16),
     /// The window is saved, with the packet ids of the packets that wait for that.
@@ -311,16 +315,20 @@ impl Connection {
     fn complete_writes(&mut self) -> Result<(), StoreError> {
         self.release_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
-            if matches!((&outcome, &then), (Some(Ok(_)), Then::Send(_))) {
+            let outcome = outcome.map(|response| match &then {
+                Then::Confirm(confirmation) => confirmation.end(&self.account.store, response),
+                _ => check_stored(response).map_err(StoreError::from),
+            });
+            if matches!((&outcome, &then), (Some(Ok(())), Then::Send(_) | Then::Confirm(_))) {
                 self.account.request_failure.clear();
             }
             if let Some(Err(error)) = outcome {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
                 (self.held, self.writes) = (Writes::new(), Writes::new());
-                return Err(error.into());
+                return Err(error);
             }
             match then {
-                Then::Nothing => {}
+                Then::Nothing | Then::Confirm(_) => {}
                 Then::Send(ack) => ack.put(self.output.ready(), self.version),
                 Then::Complete(id) => self.complete_release(id),
                 Then::SendHeld => self.output.saved(),
@@ -347,7 +355,17 @@ impl Connection {
         self.output.send(&self.client, &self.account.metrics);
         let streams = &self.account.store.streams;
         self.held.send(|message| streams.append(message)).await;
-        self.writes.send(|message| streams.append(message)).await;
+        let store = &self.account.store;
+        self.writes
+            .send_by(|message, then| {
+                let queue = if matches!(then, Then::Confirm(_)) {
+                    store.confirmations()
+                } else {
+                    streams.requester()
+                };
+                queue.send(Vec::new(), message)
+            })
+            .await;
         if let Some(feed) = &mut self.feed {
             feed.count_queued(self.queue.bytes());
             feed.send_acks(streams.requester()).await;

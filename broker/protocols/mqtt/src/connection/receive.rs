@@ -1,5 +1,5 @@
 //! Hot path: the client's publishes. Each goes to the router at once, and is acknowledged when all of its writes are
-//! committed.
+//! committed, including [that to a bus](crate::confirm).
 //!
 //! A retained message is the exception: it is held until it is stored, and so is whatever follows it. A new subscription
 //! therefore either finds it in the stream or is in time for its delivery.
@@ -19,6 +19,7 @@ use levee_router::local_client::Request;
 use prost::Message as _;
 
 use super::{Connection, Then};
+use crate::confirm::Confirmation;
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::headers::{self, Flags};
@@ -156,6 +157,7 @@ impl Connection {
         if flags.retain || !self.held.is_empty() {
             return self.hold(message, flags, id);
         }
+        self.client.set_can_confirm(flags.qos > 0);
         if !self.client.publish(message) {
             return reason::NOT_AUTHORIZED;
         }
@@ -186,8 +188,10 @@ impl Connection {
             }
             match held {
                 Held::Publish(message, reservation) => {
+                    let flags = Flags::parse(&message.header);
+                    self.client.set_can_confirm(flags.qos > 0);
                     self.client.publish_reserved(message.borrowed(), reservation);
-                    self.stage_writes(message.borrowed(), &Flags::parse(&message.header), Some(&message.id));
+                    self.stage_writes(message.borrowed(), &flags, Some(&message.id));
                 }
                 Held::Write(request, then) => self.writes.stage(request, then),
             }
@@ -201,6 +205,10 @@ impl Connection {
         if message::is_stored(self.client.destination(), flags) {
             let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
             let message = MessageRef { subject: self.client.destination(), ..message };
+            if self.client.must_confirm() {
+                let (write, confirmation) = Confirmation::begin(message, &id);
+                self.writes.stage(Some(write), Then::Confirm(Box::new(confirmation)));
+            }
             for write in message::writes(message, &id, self.account.store.now()) {
                 self.writes.stage(Some(write), Then::Nothing);
             }

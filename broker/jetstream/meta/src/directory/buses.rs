@@ -1,0 +1,47 @@
+//! What the buses of the event gateway change about the way into their streams.
+
+use std::collections::HashMap;
+
+use levee_protocol::ids::AccountName;
+use levee_protocol::subject;
+
+use super::Directory;
+
+/// By account and by the name of a stream, the buses that use it.
+pub type BusesByStream = HashMap<AccountName, HashMap<String, Buses>>;
+
+/// The buses on one stream.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub struct Buses {
+    /// The filters of their subjects.
+    pub subjects: Vec<String>,
+}
+
+impl Directory {
+    /// Replaces what is known of buses. A server without JetStream knows only the streams that they have created.
+    #[doc(hidden)]
+    pub fn set_buses(&self, buses: BusesByStream) {
+        self.streams.write().buses = buses;
+        self.bump_generation();
+    }
+
+    /// Whether the stream or standby of a subject must have an MQTT message before that is acknowledged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        let streams = self.streams.read();
+        let group = streams.by_account.get(account).and_then(|known| {
+            [&known.captures, &known.standby_captures]
+                .into_iter()
+                .find_map(|all| all.find_match(subject, |_| true))
+        });
+        let Some(stream) = group.and_then(|group| streams.by_group.get(group)) else { return false };
+        stream.confirms.unwrap_or_else(|| {
+            let name = stream.partition_of.as_ref().unwrap_or(&stream.settings.name);
+            let buses = streams.buses.get(account).and_then(|all| all.get(name));
+            buses.is_some_and(|buses| {
+                buses.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+            })
+        })
+    }
+}
