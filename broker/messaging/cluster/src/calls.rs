@@ -101,6 +101,8 @@ pub enum Call {
     TransactionCoordinator = 175,
     /// Commits or aborts a transaction in a stream that the peer leads. Feature level 4.
     EndTransaction = 176,
+    /// Whether a stream that the peer leads has a consumer for a subject. Feature level 6.
+    HasConsumer = 88,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
     /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.

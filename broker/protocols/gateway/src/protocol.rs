@@ -48,6 +48,7 @@ impl Protocol for EventGateway {
         let catalog = Arc::new(Catalog::new(Config::default().max_payload as usize));
         tasks.spawn("idle schema workers", Arc::clone(&catalog.workers).sweep());
         BusSchemas::install(jetstream, &catalog);
+        crate::trigger::devices::register_rpc(jetstream);
         tasks.spawn("directory of buses", crate::bus_directory::follow(Arc::clone(jetstream)));
     }
 }

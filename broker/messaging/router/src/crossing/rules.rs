@@ -125,6 +125,13 @@ impl AccountRules {
 }
 
 impl AccountTable {
+    /// Whether a mapping applies to a client's message on `subject`.
+    #[doc(hidden)]
+    pub fn is_mapped(&self, subject: &[u8]) -> bool {
+        let rules = self.rules.load();
+        rules.as_ref().is_some_and(|rules| rules.mapping(subject).is_some())
+    }
+
     /// Whether `is_it` accepts a subject of another account that the node's message on `subject` would reach
     /// through a stream import or as a response.
     pub fn any_crossing(&self, subject: &[u8], is_it: &dyn Fn(&Self, &[u8]) -> bool) -> bool {

@@ -428,6 +428,7 @@ impl Attempt<'_> {
         client.require(subject)?;
         let mut draft = store::draft(subject.to_owned(), &event, &how.id(self.route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
+        let is_queued = super::devices::queue(self.gateway, self.route, subject, &mut draft).await?;
         let message = draft.finish();
         let publish = || async {
             let directory = self.gateway.jetstream.server.directory();
@@ -438,7 +439,7 @@ impl Attempt<'_> {
                 store::one(&client, message.clone()).await.map(|stored| Outcome::of(Some(&stored)))
             } else if let Some(problem) = standby {
                 Err(problem)
-            } else if self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
+            } else if is_queued || self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
                 store::check_size(&client, &message)?;
                 client.requester.publish(message.clone()).await;
                 Ok(Outcome::Delivered)

@@ -12,6 +12,7 @@
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
+//! | [`devices`] | queues an event for MQTT sessions |
 //! | [`derivation`] | the ids of the events that an attempt publishes |
 //! | [`attempts`], [`journal`], [`untried`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
@@ -24,6 +25,7 @@ mod connector;
 pub(crate) mod consumer;
 mod deliver;
 mod derivation;
+pub(crate) mod devices;
 mod dispatcher;
 mod journal;
 pub(crate) mod pool;
@@ -142,6 +144,7 @@ struct Route {
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
     stream: String,
+    devices: devices::Devices,
     settings: Arc<Settings>,
     /// For the sink and the dead-letter sink, if they are URLs. Each has its own connections.
     webhook: Option<Webhook>,
@@ -167,6 +170,7 @@ impl Route {
             account: key.0.clone(),
             consumer: consumer::name(&bus.value, &key.2),
             partition,
+            devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
             webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
             dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
