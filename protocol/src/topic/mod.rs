@@ -4,6 +4,8 @@
 mod compaction;
 pub mod configs;
 #[doc(hidden)]
+pub mod event_key;
+#[doc(hidden)]
 pub mod groups;
 mod name;
 mod partitions;

@@ -249,8 +249,24 @@ impl KeyRule {
             Some(key) => decode_key(key),
             None => Cow::Borrowed(self.select(subject, header)),
         };
-        (murmur2(&key) & 0x7fff_ffff) as usize % count
+        partition_of_key(&key, count)
     }
+
+    /// Like [`Self::partition`], but the default rule finds the key of an event in any of its forms.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partition_of_event(&self, subject: &[u8], header: &[u8], payload: &[u8], count: usize) -> usize {
+        // A topic that a Kafka client has created has this rule without anybody having chosen it.
+        let is_of_topic = *self == Self::Token(3) && subject.starts_with(b"kafka.");
+        let is_default =
+            (*self == Self::Default || is_of_topic) && HeaderBlock(header).get(KEY_HEADER).is_none();
+        let key = if is_default { super::event_key::of(subject, header, payload) } else { None };
+        key.map_or_else(|| self.partition(subject, header, count), |key| partition_of_key(&key, count))
+    }
+}
+
+fn partition_of_key(key: &[u8], count: usize) -> usize {
+    (murmur2(key) & 0x7fff_ffff) as usize % count
 }
 
 /// MurmurHash2 with Kafka's seed.

@@ -38,10 +38,11 @@ fn by_stream(documents: Vec<(AccountName, String, String)>) -> BusesByStream {
     let mut all = BusesByStream::new();
     for (account, name, body) in documents {
         let Ok(document) = serde_json::from_str::<Document>(&body) else { continue };
-        let Ok((spec, _)) = BusOptions::split(&document.spec) else { continue };
+        let Ok((spec, options)) = BusOptions::split(&document.spec) else { continue };
         let Ok(bus) = Bus::deferred(&name, spec) else { continue };
         let buses = all.entry(account).or_default().entry(bus.stream.clone()).or_default();
-        buses.subjects.push(bus.template.filter());
+        buses.subjects.extend(crate::bus_events::subjects(&bus));
+        buses.has_bindings |= options.bindings;
     }
     all
 }

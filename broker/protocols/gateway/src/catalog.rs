@@ -81,6 +81,8 @@ pub(crate) struct LiveBus {
     pub(crate) name: String,
     pub(crate) rules: Bus,
     pub(crate) options: BusOptions,
+    /// See [`crate::bus_events::subjects`].
+    pub(crate) subjects: Vec<String>,
     pub(crate) buckets: Buckets,
     pub(crate) metrics: BusMetrics,
     /// When a schema violation was last logged, in the clock's ticks.
@@ -284,7 +286,15 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) 
         burst: number(limit.burst),
     });
     let (buckets, metrics) = (Buckets::new(rate.unwrap_or_default()), BusMetrics::new(account, name));
-    LiveBus { name: name.to_owned(), rules, options, buckets, metrics, warned_at: AtomicU64::new(0) }
+    LiveBus {
+        name: name.to_owned(),
+        subjects: crate::bus_events::subjects(&rules),
+        rules,
+        options,
+        buckets,
+        metrics,
+        warned_at: AtomicU64::new(0),
+    }
 }
 
 /// The resources of this server's meta state, as it is now.

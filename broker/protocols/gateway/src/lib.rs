@@ -11,6 +11,7 @@
 //! | `catalog` | this server's compiled copy of the resources in the meta state |
 //! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
 //! | `bus_directory` | what other protocols' publishers need to know of buses |
+//! | `bus_events` | from a stored message to an event |
 //! | `owned_streams` | which streams a bus created |
 //! | `ingest` | from a request to a stored event |
 //! | `read` | Server-Sent Events, WebSocket and pages |
@@ -23,6 +24,7 @@
 mod access;
 mod body;
 mod bus_directory;
+mod bus_events;
 pub mod bus_streams;
 mod catalog;
 mod filters;

@@ -590,7 +590,8 @@ impl Dispatch {
             self.ready.append(&mut self.slots.clear());
         }
         if self.keyed.is_none() {
-            self.keyed = self.extensions.key.clone().map(Keyed::new);
+            self.keyed =
+                self.extensions.key.clone().map(|source| Keyed::of_consumer(source, ledger.config()));
         }
         self.filters = ledger.filters.clone();
         if filters_changed {

@@ -7,12 +7,14 @@
 //!
 //! Keys are stored as hashes. Colliding keys are serialized together, which is slower but still correct.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use levee_protocol::api::KeySource;
+use levee_protocol::api::{ConsumerConfig, KeySource};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
+use levee_protocol::topic::event_key;
 use levee_protocol::wire::headers::HeaderBlock;
 
 /// Maximum number of deferred messages. At the limit, later messages wait too.
@@ -28,6 +30,8 @@ pub(crate) struct Key(u64);
 #[derive(Debug)]
 pub(crate) struct Keyed {
     source: KeySource,
+    /// Whether [`event_key::of`] replaces the source.
+    has_event_keys: bool,
     open: HashMap<Key, BTreeSet<Seq>>,
     /// The messages in flight that a returned message of their key precedes. Each stays the first of its key until it is closed.
     overtaken: HashMap<Key, Seq>,
@@ -41,14 +45,29 @@ pub(crate) struct Keyed {
 impl Keyed {
     pub(crate) fn new(source: KeySource) -> Self {
         let (free, unread) = (BTreeSet::new(), BTreeSet::new());
-        Self { source, open: HashMap::new(), overtaken: HashMap::new(), keys: BTreeMap::new(), free, unread }
+        Self {
+            source,
+            has_event_keys: false,
+            open: HashMap::new(),
+            overtaken: HashMap::new(),
+            keys: BTreeMap::new(),
+            free,
+            unread,
+        }
+    }
+
+    pub(crate) fn of_consumer(source: KeySource, config: &ConsumerConfig) -> Self {
+        Self { has_event_keys: config.metadata.contains_key(event_key::CONSUMER_MARK), ..Self::new(source) }
     }
 
     /// The key of a message; `None` if it has no key and is exempt from ordering.
     pub(crate) fn key(&self, record: &Record) -> Option<Key> {
         let key = match &self.source {
-            KeySource::Token(number) => record.subject.split(|byte| *byte == b'.').nth(number - 1),
-            KeySource::Header(name) => HeaderBlock(&record.header).get(name),
+            _ if self.has_event_keys => event_key::of(&record.subject, &record.header, &record.payload),
+            KeySource::Token(number) => {
+                record.subject.split(|byte| *byte == b'.').nth(number - 1).map(Cow::Borrowed)
+            }
+            KeySource::Header(name) => HeaderBlock(&record.header).get(name).map(Cow::Borrowed),
         };
         let mut hasher = DefaultHasher::new();
         key.filter(|key| !key.is_empty())?.hash(&mut hasher);

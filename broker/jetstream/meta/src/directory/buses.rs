@@ -15,6 +15,8 @@ pub type BusesByStream = HashMap<AccountName, HashMap<String, Buses>>;
 pub struct Buses {
     /// The filters of their subjects.
     pub subjects: Vec<String>,
+    /// Whether any has `bindings`.
+    pub has_bindings: bool,
 }
 
 impl Directory {
@@ -23,6 +25,18 @@ impl Directory {
     pub fn set_buses(&self, buses: BusesByStream) {
         self.streams.write().buses = buses;
         self.bump_generation();
+    }
+
+    /// Whether a bus with `bindings` uses a stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_bindings(&self, account: &AccountName, stream: &str) -> bool {
+        self.streams
+            .read()
+            .buses
+            .get(account)
+            .and_then(|all| all.get(stream))
+            .is_some_and(|buses| buses.has_bindings)
     }
 
     /// Whether the stream or standby of a subject must have an MQTT message before that is acknowledged.

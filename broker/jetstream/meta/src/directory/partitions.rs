@@ -23,6 +23,13 @@ impl Partitions {
         self.groups[self.key.partition(subject, header, self.groups.len())]
     }
 
+    /// The same for the stream of a bus with `bindings`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn choose_for_event(&self, subject: &[u8], header: &[u8], payload: &[u8]) -> Option<GroupId> {
+        self.groups[self.key.partition_of_event(subject, header, payload, self.groups.len())]
+    }
+
     pub(super) fn insert(&mut self, partition: Partition<'_>, assignment: &StreamAssignment) {
         partition.stream.clone_into(&mut self.stream);
         self.key = KeyRule::of(&assignment.config);

@@ -4,6 +4,7 @@
 //! percent-decode headers, and accepts attribute names and values that the specification forbids.
 
 pub mod binary;
+mod bindings;
 pub mod stored;
 pub mod structured;
 #[cfg(test)]

@@ -105,30 +105,35 @@ impl Message<'_> {
     #[doc(hidden)]
     #[must_use]
     pub fn to_event_in(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
-        decode(self.header, self.payload).map(|event| self.as_firing(event)).unwrap_or_else(|| {
-            let source = format!("/streams/{}", binary::encode_value(self.stream));
-            let (kind, source) = wrap_as.unwrap_or((WRAPPED_TYPE, &source));
-            let mut event = Event::empty();
-            event.data = self.payload.clone();
-            let id = match partition.filter(|_| wrap_as.is_some()) {
-                Some(index) => format!("{index}:{}", self.seq),
-                None => self.seq.to_string(),
-            };
-            let time = self.time.to_string();
-            for (name, value) in
-                [("specversion", "1.0"), ("id", &id), ("source", source), ("type", kind), ("time", &time)]
-            {
-                event.push(name, value);
-            }
-            // Both are optional, and left out if they are not valid attributes.
-            let _ = event.add("subject", self.subject);
-            let _ = event.add(CONTENT_TYPE, content_type(self.header).unwrap_or_default());
-            event
-        })
+        decode(self.header, self.payload)
+            .map(|event| self.as_firing(event))
+            .unwrap_or_else(|| self.wrapped(partition.filter(|_| wrap_as.is_some()), wrap_as))
+    }
+
+    /// The event that stands for a message that is none. Its id names the partition, if one is given.
+    pub(super) fn wrapped(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
+        let source = format!("/streams/{}", binary::encode_value(self.stream));
+        let (kind, source) = wrap_as.unwrap_or((WRAPPED_TYPE, &source));
+        let mut event = Event::empty();
+        event.data = self.payload.clone();
+        let id = match partition {
+            Some(index) => format!("{index}:{}", self.seq),
+            None => self.seq.to_string(),
+        };
+        let time = self.time.to_string();
+        for (name, value) in
+            [("specversion", "1.0"), ("id", &id), ("source", source), ("type", kind), ("time", &time)]
+        {
+            event.push(name, value);
+        }
+        // Both are optional, and left out if they are not valid attributes.
+        let _ = event.add("subject", self.subject);
+        let _ = event.add(CONTENT_TYPE, content_type(self.header).unwrap_or_default());
+        event
     }
 
     /// A message schedule repeats its headers, so each firing gets an id and a time of its own.
-    fn as_firing(&self, mut event: Event) -> Event {
+    pub(super) fn as_firing(&self, mut event: Event) -> Event {
         if HeaderBlock(self.header).get("Nats-Scheduler").is_some() {
             event.annotate("id", &format!("{}-{}", event.id(), self.seq));
             event.annotate("time", &self.time.to_string());
@@ -137,7 +142,7 @@ impl Message<'_> {
     }
 }
 
-fn content_type(header: &[u8]) -> Option<&str> {
+pub(super) fn content_type(header: &[u8]) -> Option<&str> {
     let (_, value) =
         HeaderBlock(header).iter().find(|(name, _)| name.eq_ignore_ascii_case(b"content-type"))?;
     std::str::from_utf8(value).ok()

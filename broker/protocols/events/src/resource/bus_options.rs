@@ -12,7 +12,7 @@ use crate::delivery::parse_duration;
 use crate::json::convert;
 
 /// The fields of [`BusOptions`].
-const KEYS: &[&str] = &["attempts"];
+const KEYS: &[&str] = &["attempts", "bindings"];
 const ATTEMPTS_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 const ATTEMPTS_BYTES: i64 = 64 << 20;
 const ATTEMPTS_BYTES_MIN: i64 = 1 << 20;
@@ -23,6 +23,9 @@ const ATTEMPTS_BYTES_MIN: i64 = 1 << 20;
 pub struct BusOptions {
     /// Records the attempts of its triggers in the stream `ATTEMPTS_<bus>`.
     pub attempts: Option<AttemptLimits>,
+    /// Reads the messages of MQTT, Kafka and NATS clients by their protocols' CloudEvents bindings, with their keys and headers.
+    #[serde(default)]
+    pub bindings: bool,
 }
 
 /// The limits of the stream of attempts.

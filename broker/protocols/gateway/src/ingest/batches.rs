@@ -10,7 +10,6 @@ use levee_jetstream::{BatchRules, JetStream, Verdict};
 use levee_meta::{Meta, unavailable};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::AccountName;
-use levee_protocol::subject;
 use levee_protocol::time::Timestamp;
 use levee_router::Inbound;
 use levee_runtime::tasks;
@@ -83,12 +82,10 @@ fn buses(snapshot: &Snapshot, account: &AccountName, stream: &str) -> Vec<Arc<Bu
 
 async fn check(node: &BusNode, messages: &Inbound) -> Result<(), ApiError> {
     let bus = &node.bus.value;
-    let filter = bus.rules.template.filter();
     for items in messages.items.chunks(CHUNK_EVENTS) {
         let mut events = Vec::new();
         for item in items {
-            // The stream may have other subjects than those of the bus.
-            if subject::matches(filter.as_bytes(), messages.subject(item)) {
+            if bus.has_subject(messages.subject(item)) {
                 let message = Message {
                     stream: &bus.rules.stream,
                     seq: 0,
@@ -97,7 +94,7 @@ async fn check(node: &BusNode, messages: &Inbound) -> Result<(), ApiError> {
                     header: messages.header(item),
                     payload: &messages.chunk.slice_ref(messages.payload(item)),
                 };
-                events.push(message.to_event(bus.rules.wrap_as()));
+                events.push(bus.event(&message, None));
             }
         }
         check_schemas(node, &events).await.map_err(|(at, refusal)| {

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::resource::{Bus, BusOptions, BusSpec, check_name};
+use levee_events::resource::{Bus, BusOptions, BusSpec, Order, check_name};
 use levee_protocol::api::{Endpoint, StreamConfig, call};
 
 use super::{Change, check_transform, listed, read_spec, shown_with_failure};
@@ -95,6 +95,11 @@ pub(crate) async fn put(
     if let Some(node) = existing {
         bus_streams::check_change(&node.bus.value.rules, &bus, node.triggers.len())
             .map_err(Problem::conflict)?;
+        let has_ordered = node.triggers.values().any(|trigger| trigger.value.spec.order == Order::Key);
+        if has_ordered && options.bindings != node.bus.value.options.bindings {
+            let detail = "this changes the keys of events, so first delete the triggers that order by key";
+            return Err(Problem::conflict(Invalid::at("bindings", detail)));
+        }
     }
     let own = gateway.settings().access.own_client(client.account());
     let config = own.streams.call_if_exists(&call::stream_info(&bus.stream)).await?.map(|info| info.config);

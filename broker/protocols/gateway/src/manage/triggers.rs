@@ -103,7 +103,7 @@ pub(crate) async fn put(
         owned_streams::check_dead_letters(&gateway, node, &name, &client)?;
     }
     let own = gateway.settings().access.own_client(client.account());
-    let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger).await?;
+    let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger, &client).await?;
     let response = change.write(spec).await?;
     // Events that follow the response, and those that a pause held back, must not go by the old filter to the old sink.
     let written = gateway

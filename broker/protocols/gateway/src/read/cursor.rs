@@ -83,8 +83,10 @@ pub(super) struct Batch {
 pub(super) struct Selection {
     pub(super) client: Arc<Client>,
     pub(super) bus: Option<Arc<BusNode>>,
-    /// All must match.
-    pub(super) subjects: Vec<Filter>,
+    /// The filters of the bus, one of which must match.
+    pub(super) of_bus: Option<Vec<String>>,
+    /// Permissions and tokens name it, so it applies to the stored subject.
+    pub(super) subject: Option<Filter>,
     pub(super) cesql: Option<Expression>,
 }
 
@@ -268,17 +270,21 @@ impl Evaluation for Selected {
 impl Selection {
     fn item(&self, entry: &Entry, stream: &str, budget: &Budget) -> Result<Option<Item>, Exhausted> {
         let (subject, header) = (&entry.record.subject, &entry.record.header);
-        if !self.subjects.iter().all(|filter| filter.matches(subject)) || self.client.is_denied(subject) {
+        let matches = |filter: &String| levee_protocol::subject::matches(filter.as_bytes(), subject);
+        let is_selected = self.subject.as_ref().is_none_or(|filter| filter.matches(subject))
+            && self.of_bus.as_ref().is_none_or(|filters| filters.iter().any(matches));
+        if !is_selected || self.client.is_denied(subject) {
             return Ok(None);
         }
         // A redriven dead letter is a second copy, meant for one trigger.
         if self.bus.is_some() && HeaderBlock(header).get(REDRIVEN_TO).is_some() {
             return Ok(None);
         }
-        let wrap_as = self.bus.as_ref().and_then(|node| node.bus.value.rules.wrap_as());
+        let bus = self.bus.as_ref().map(|node| &node.bus.value);
         let is_wrapped = || entry.event(stream).kind() == stored::WRAPPED_TYPE;
-        let rewrapped =
-            wrap_as.filter(|_| is_wrapped()).map(|wrap_as| entry.message(stream).to_event(Some(wrap_as)));
+        let rewrapped = bus
+            .filter(|bus| bus.options.bindings || (bus.rules.wrap_as().is_some() && is_wrapped()))
+            .map(|bus| bus.event(&entry.message(stream), None));
         let event = rewrapped.as_ref().unwrap_or_else(|| entry.event(stream));
         if let Some(cesql) = &self.cesql
             && !cesql.matches_within(event, budget)?

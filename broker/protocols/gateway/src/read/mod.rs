@@ -103,9 +103,8 @@ async fn follow(
     let (mut head, settings) = (request.into_parts().0, gateway.settings());
     let of_bus = bus.as_ref().map(|node| node.bus.value.rules.template.filter());
     client.require_consumer(&stream, CONSUMER, options.subject.as_deref().or(of_bus.as_deref()))?;
-    let subjects =
-        options.subject.iter().chain(&of_bus).map(|filter| parameter("subject", Filter::parse(filter)));
-    let subjects = subjects.collect::<Result<_, _>>()?;
+    let subject = parameter("subject", options.subject.as_deref().map(Filter::parse).transpose())?;
+    let of_bus = bus.as_ref().map(|node| node.bus.value.subjects_for(&client, CONSUMER).to_vec());
     let cesql = parameter("cesql", options.cesql.as_deref().map(Expression::parse).transpose())?;
     let from = options.from.as_deref().unwrap_or("new");
     let (start, after) = if from.contains(id::SEPARATOR) {
@@ -129,7 +128,7 @@ async fn follow(
     let stops = [gateway.closing.clone(), settings.revoked.clone()];
     let user = Arc::clone(&client);
     let revoked = Box::pin(async move { settings.access.revoked(&user).await });
-    let selection = Selection { client, bus, subjects, cesql };
+    let selection = Selection { client, bus, of_bus, subject, cesql };
     let cursor = Cursor::new(Arc::clone(&gateway), source, selection, next, lineage);
     let reader = Reader::new(cursor, reset_from, ids, stops, revoked, admission);
     if !head.headers.contains_key(header::UPGRADE)

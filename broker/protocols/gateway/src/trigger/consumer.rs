@@ -10,6 +10,7 @@ use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
 };
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::{KEY_HEADER, event_key};
 
 use crate::access::Client;
 use crate::bus_streams;
@@ -39,11 +40,13 @@ pub(crate) async fn provide(
     bus: &LiveBus,
     name: &str,
     trigger: &Trigger,
+    author: &Client,
 ) -> Result<bool, Problem> {
     let (stream, consumer) = (&bus.rules.stream, self::name(bus, name));
     if trigger.dead_letter_sink.is_none() {
         provide_dead_letters(client, bus).await?;
     }
+    let subjects = bus.subjects_for(author, &consumer);
     let is_keyed = trigger.spec.order == Order::Key;
     let info = client.streams.call_if_exists(&call::consumer_info(stream, &consumer)).await?;
     let is_paused = info.as_ref().is_some_and(|info| info.paused);
@@ -62,10 +65,16 @@ pub(crate) async fn provide(
                 description: "A trigger of the event gateway".to_owned(),
                 ack_policy: AckPolicy::Explicit,
                 ack_wait: Nanos(ACK_WAIT.as_nanos() as i64),
-                filter_subject: bus.rules.template.filter(),
                 metadata: is_keyed.then(|| (KEY.0.to_owned(), KEY.1.to_owned())).into_iter().collect(),
                 ..ConsumerConfig::default()
             };
+            if is_keyed && bus.options.bindings {
+                config.metadata.insert(event_key::CONSUMER_MARK.to_owned(), "true".to_owned());
+                // A topic's partitions follow its records' keys, and it refuses a consumer that names another header.
+                if subjects[0].split('.').take(2).eq(["kafka", stream.as_str()]) {
+                    config.metadata.insert(KEY.0.to_owned(), format!("header:{KEY_HEADER}"));
+                }
+            }
             if gateway.jetstream.server.directory().partitions(client.account(), stream).is_some() {
                 // The API refuses a start that needs one sequence.
                 (config.deliver_policy, config.opt_start_seq, config.opt_start_time) = match trigger.start {
@@ -87,6 +96,13 @@ pub(crate) async fn provide(
             config
         }
     };
+    // A trigger of an earlier release gets no other events unless its bus asks for them.
+    if existing.is_none() || bus.options.bindings || !config.filter_subjects.is_empty() {
+        (config.filter_subject, config.filter_subjects) = match subjects {
+            [only] => (only.clone(), Vec::new()),
+            several => (String::new(), several.to_vec()),
+        };
+    }
     config.max_ack_pending = (trigger.max_in_flight + PREFETCH).into();
     if existing.as_ref() != Some(&config) {
         let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };

@@ -264,7 +264,7 @@ impl Dispatcher {
             header: &message.header,
             payload: &message.payload,
         };
-        let event = stored.to_event_in(route.partition, route.bus.value.rules.wrap_as());
+        let event = route.bus.value.event(&stored, route.partition);
         let is_match = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
             Some(consumer) if consumer != route.consumer.as_bytes() => Ok(false),
             // The attempt decides, because it removes the attributes of the dead letter.

@@ -78,7 +78,7 @@ pub(super) async fn is_held_back(gateway: &Gateway, route: &Route, next: u64) ->
     if !has_transaction {
         return false;
     }
-    let filters = vec![route.bus.value.rules.template.filter()];
+    let filters = route.bus.value.subjects.clone();
     let request = FetchRequest { from: next, filters, bytes_max: 1, ..FetchRequest::default() };
     let source = Source { jetstream, account, stream: route.stream().to_owned() };
     source.fetch_patiently(request).await.is_ok_and(|page| page.entries.is_empty())
@@ -202,7 +202,9 @@ impl Evaluation for Pass {
             let filter = &trigger.route.trigger.value.filter;
             // The bus gives such a message another type, so the dispatcher has to decide.
             let rewraps = trigger.route.bus.value.rules.wrap_as().is_some();
-            let is_certain = |kind: &str| !trigger.applies_filter || (rewraps && kind == WRAPPED_TYPE);
+            // With `bindings`, any event may have other attributes than the one that the page shares.
+            let applies_filter = trigger.applies_filter && !trigger.route.bus.value.options.bindings;
+            let is_certain = |kind: &str| !applies_filter || (rewraps && kind == WRAPPED_TYPE);
             // The dispatcher also decides about its own dead letters, and counts those that no longer match.
             let is_own =
                 |(seq, to): &&(u64, &[u8])| *seq >= trigger.next && *to == trigger.route.consumer.as_bytes();

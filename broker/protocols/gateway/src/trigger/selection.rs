@@ -12,7 +12,12 @@ use crate::gateway::Gateway;
 
 /// Whether an event matches, if that takes little work.
 pub(super) fn matches_quickly(route: &Route, event: &Event, subject: &str) -> Result<bool, Exhausted> {
-    route.trigger.value.filter.evaluate(&Candidate::new(event, subject), &budget_on_arrival(event.data.len()))
+    let subject = route.bus.value.filtered_subject(event, subject);
+    route
+        .trigger
+        .value
+        .filter
+        .evaluate(&Candidate::new(event, &subject), &budget_on_arrival(event.data.len()))
 }
 
 /// Whether an event matches, within the full budget.
@@ -22,8 +27,8 @@ pub(super) async fn matches(
     event: &Event,
     subject: &str,
 ) -> Result<bool, Exhausted> {
-    let test =
-        Test { route: Arc::clone(route), event: event.clone(), subject: subject.to_owned(), is_match: false };
+    let subject = route.bus.value.filtered_subject(event, subject).into_owned();
+    let test = Test { route: Arc::clone(route), event: event.clone(), subject, is_match: false };
     let (test, outcome) = gateway.filters.run(&route.account, test).await;
     outcome.map(|()| test.is_match)
 }

@@ -25,11 +25,15 @@ impl Sink for PartitionedSink {
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let mut parts: BTreeMap<Option<GroupId>, Vec<InboundItem>> = BTreeMap::new();
+        let has_bindings = self.forwarder.directory.has_bindings(&from.account, &self.partitions.stream);
         for item in &batch.items {
-            parts
-                .entry(self.partitions.choose(batch.subject(item), batch.header(item)))
-                .or_default()
-                .push(*item);
+            let (subject, header) = (batch.subject(item), batch.header(item));
+            let group = if has_bindings {
+                self.partitions.choose_for_event(subject, header, batch.payload(item))
+            } else {
+                self.partitions.choose(subject, header)
+            };
+            parts.entry(group).or_default().push(*item);
         }
         let mut full = Vec::new();
         for (group, items) in parts {
