@@ -1,8 +1,6 @@
-import asyncio
-import json
-
 import aiohttp
 import pytest
+import ways
 from support import matrix
 from support.harness import Node, Sink, free_port
 
@@ -45,42 +43,18 @@ def start(new_node):
 @pytest.fixture
 async def node(start, request):
     """One server with the bus `orders`. A case of the matrix sets the kind of its stream, and the way that `send` takes."""
-    (kind, way), port = getattr(request, "param", ("plain", "nats")), free_port()
-    node = await start(levee="" if way == "nats" else f"kafka {{ listen: '127.0.0.1:{port}' }}")
-    node.kind, post = kind, node.send
+    (kind, way), port = getattr(request, "param", ("plain", "http")), free_port()
+    node = await start(**ways.settings(way, port))
+    node.kind, node.bindings = kind, {"bindings": True} if way in ways.NEED_BINDINGS else {}
     if kind == "plain":
-        await node.create("/v1/buses/orders")
+        await node.create("/v1/buses/orders", node.bindings)
     else:
         async with await node.nats() as client:
             config = {"name": "BUS_orders", "subjects": ["bus.orders.>"], "metadata": matrix.KINDS[kind]}
             await client.jetstream().add_stream(**config)
-        await node.create("/v1/buses/orders", {"stream": "BUS_orders"})
-    node.writer = writer = None if way == "nats" else matrix.Writer(port, "BUS_orders", way)
-
-    async def send(body):
-        events = body if isinstance(body, list) else [body]
-        if writer:
-            await asyncio.to_thread(writer.write, map(as_record, events))
-        else:
-            # A partitioned stream takes no batches.
-            for event in events:
-                await post(event)
-
-    if (kind, way) != ("plain", "nats"):
-        node.send = send
-    return node
-
-
-def as_record(event):
-    subject = f"bus.orders.{event['type']}"
-    headers = {f"ce_{name}": value for name, value in event.items() if name != "data"}
-    payload = json.dumps(event["data"]) if "data" in event else ""
-    return (
-        subject,
-        event.get("partitionkey", subject),
-        headers | {"content-type": "application/json"},
-        payload,
-    )
+        await node.create("/v1/buses/orders", {"stream": "BUS_orders"} | node.bindings)
+    async with ways.sender(node, way, port) as node.send:
+        yield node
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ import socket
 import subprocess
 
 import pytest
+import ways
 from aiohttp import web
-from support import matrix
 from support.harness import TIMEOUT, blocks, event, levee_backup, take, until
 
 # `kafka/test_matrix.py` reads partitions.
-by_every_way = pytest.mark.parametrize("node", matrix.cases(["plain"]), indirect=True)
+by_every_way = ways.every(kinds=["plain"], ways=("http", "kafka", "transaction"))
 
 
 @by_every_way

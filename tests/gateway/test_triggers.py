@@ -12,6 +12,7 @@ import subprocess
 import aiohttp
 import pytest
 import standardwebhooks
+import ways
 from aiohttp import web
 from cloudevents.core.bindings import http as sdk
 from cloudevents.core.v1.event import CloudEvent
@@ -21,7 +22,7 @@ from support.harness import BATCH, event, free_port, until
 TRIGGERS = "/v1/buses/orders/triggers/"
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
-on_every_bus = pytest.mark.parametrize("node", matrix.cases(), indirect=True)
+on_every_bus = ways.every()
 
 
 async def finished(node, *triggers):
@@ -51,7 +52,8 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
         "bus.orders.any", headers={f"ce-{k}": v for k, v in event("nats", "order.paid").items()}
     )
     raw = await streams.publish("bus.orders.raw", b"no event")
-    triggers["subject"][1].append(str(raw.seq))
+    partition = raw.stream.partition("~")[2] if node.bindings else ""
+    triggers["subject"][1].append(f"{partition}:{raw.seq}".lstrip(":"))
 
     for name, (_, expected) in triggers.items():
         await sink.wait(len(expected), f"/{name}")
@@ -59,8 +61,21 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
     for name, (_, expected) in triggers.items():
         assert sorted(delivery.id for delivery in sink.at(f"/{name}")) == expected, name
     # The noise was skipped without being delivered to the consumer.
-    if node.kind == "plain":
+    if node.kind == "plain" and not node.bindings:
         assert (await streams.consumer_info("BUS_orders", "trigger:orders:data")).delivered.consumer_seq < 10
+
+
+@ways.every([("plain", way) for way in ways.ALL])
+async def test_an_event_is_the_same_whichever_way_it_came(node, sink):
+    filters = [{"subject": "bus.orders.order.>"}, {"exact": {"partitionkey": "k"}}, {"data": {"total": [5]}}]
+    await node.create(TRIGGERS + "t", {"sink": sink.url, "format": "json", "filters": filters})
+    sent = event(1, partitionkey="k", region="eu", data={"total": 5})
+
+    await node.send([sent | {"id": "0", "type": "other"}, sent])
+
+    await sink.wait(1)
+    await finished(node, "t")
+    assert [json.loads(one.body) for one in sink.received] == [sent | {"datacontenttype": "application/json"}]
 
 
 async def test_a_delivery_is_transformed_signed_and_traced(node, sink):
@@ -175,7 +190,7 @@ async def test_replies_return_to_the_bus_up_to_a_hop_limit(node, sink):
     assert (await subscription.next_msg(60)).headers["ce-id"] == "2"
 
 
-@on_every_bus
+@ways.every([("plain", "http"), ("partitioned", "record")])
 async def test_events_of_one_key_arrive_in_order_through_failures(node, sink):
     accepted, chance = collections.defaultdict(list), random.Random(1)
 
@@ -244,7 +259,7 @@ async def test_wrapped_messages_have_different_ids(node, sink):
         "subject": "bus.orders.{type}",
         "wrap_raw": {"type": "raw", "source": "/raw"},
     }
-    await node.create("/v1/buses/raw", bus)
+    await node.create("/v1/buses/raw", bus | node.bindings)
     await node.create("/v1/buses/raw/triggers/t", {"sink": sink.url})
     streams = (await node.nats()).jetstream()
 
@@ -263,7 +278,7 @@ async def failing_triggers(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("node", [(kind, "nats") for kind in matrix.KINDS], ids=matrix.KINDS, indirect=True)
+@pytest.mark.parametrize("node", [(kind, "http") for kind in matrix.KINDS], ids=matrix.KINDS, indirect=True)
 async def test_a_trigger_without_progress_is_a_problem_and_an_idle_or_paused_one_is_not(node, sink):
     sink.respond = lambda delivery: web.Response(status=429, headers={"retry-after": "600"})
     spec = {"sink": sink.url, "delivery": {"timeout": "PT5S", "retryAfterMax": "PT10M"}}

@@ -11,9 +11,9 @@ KINDS = {"plain": {}, "partitioned": {"levee.partitions": "3"}}
 WAYS = ("nats", "kafka", "transaction")
 
 
-def cases(kinds=KINDS, quick=(("plain", "nats"),)):
+def cases(kinds=KINDS, quick=(("plain", "nats"),), ways=WAYS):
     """Pairs of a kind and a way. All but the quick ones are left to `deploy/test --all`."""
-    pairs = [(kind, way) for kind in kinds for way in WAYS]
+    pairs = [(kind, way) for kind in kinds for way in ways]
     return [
         pytest.param(one, id="-".join(one), marks=() if one in quick else pytest.mark.slow) for one in pairs
     ]
@@ -42,7 +42,8 @@ class Writer:
         if self.is_transactional:
             producer.begin_transaction()
         for subject, key, headers, payload in messages:
-            record = {"value": payload, "key": key, "headers": headers | {"Nats-Subject": subject}}
+            named = {"Nats-Subject": subject} if subject else {}
+            record = {"value": payload, "key": key, "headers": headers | named}
             producer.produce(self.topic, on_delivery=lambda error, _: errors.append(error), **record)
         assert producer.flush(TIMEOUT) == 0 and not any(errors), errors
         if self.is_transactional:
