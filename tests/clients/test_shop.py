@@ -25,3 +25,8 @@ async def test_one_shop_gets_through_all_maintenance_and_outages(tmp_path):
 @pytest.mark.slow
 async def test_a_restart_of_the_only_replica_misses_nothing(tmp_path):
     await check(tmp_path, [procedures.single_replica_restart], replicas=1)
+
+
+@pytest.mark.slow
+async def test_the_events_of_devices_and_kafka_reach_their_webhooks_through_a_kill(tmp_path):
+    await check(tmp_path, [procedures.kill], bridges=True)

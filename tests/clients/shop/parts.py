@@ -44,6 +44,8 @@ class Part:
     repeats_when_moved: bool = False
     # The durable consumer of ORDERS that gets its acks.
     consumer: str | None = None
+    # It needs `bindings`, which 0.5.0 lacks, so it runs only if a test asks for it.
+    is_bridge: bool = False
     instances: int = 1
     lines: list = field(default_factory=list)
     # The indexes of the lines whose items only a lost site may have stored.
@@ -96,15 +98,20 @@ def parts():
             repeats_when_moved=True,
         ),
         Part("webhook", python("webhook.py"), "GATEWAY_URL", "checkout", consumer="trigger:shop:webhook"),
+        Part(
+            "tracking", python("webhook.py", "parcels"), "GATEWAY_URL", "scanner", first=None, is_bridge=True
+        ),
+        Part("receipts", python("webhook.py", "payments"), "GATEWAY_URL", "till", is_bridge=True),
     ]
 
 
 class Shop:
     """Runs each part for which `settings`, the variables of deploy/clients/README.md, have an address."""
 
-    def __init__(self, directory, settings):
+    def __init__(self, directory, settings, bridges=False):
         self.directory, self.readers = directory, []
-        self.parts = {part.name: part for part in parts() if part.address in settings}
+        wanted = [part for part in parts() if bridges or not part.is_bridge]
+        self.parts = {part.name: part for part in wanted if part.address in settings}
         own = {"SHOP_AUDIT_FROM": str(AUDIT_FROM), "WEBHOOK_ADDRESS": f"127.0.0.1:{free_port()}"}
         self.environment = {**os.environ, **own, **settings}
 
@@ -119,10 +126,11 @@ class Shop:
 
     async def start_parts(self, parts):
         for part in parts:
+            own = {"WEBHOOK_ADDRESS": f"127.0.0.1:{free_port()}"} if part.is_bridge else {}
             for instance in range(part.instances):
                 with self.log(part).open("a") as log:
                     process = await asyncio.create_subprocess_exec(
-                        *part.command, env=self.environment, stdout=subprocess.PIPE, stderr=log
+                        *part.command, env=self.environment | own, stdout=subprocess.PIPE, stderr=log
                     )
                 part.processes.append(process)
                 self.readers.append(asyncio.create_task(self.read(part, instance)))

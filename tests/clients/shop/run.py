@@ -51,12 +51,14 @@ class Report:
 
 
 @contextlib.asynccontextmanager
-async def running_shop(directory, binary=LEVEE, replicas=3, levee_settings=STEADY, two_sites=False):
+async def running_shop(
+    directory, binary=LEVEE, replicas=3, levee_settings=STEADY, two_sites=False, bridges=False
+):
     """The directory gets the logs of the servers and the parts, and each part's items with their times."""
     async with aiohttp.ClientSession() as http:
         setup = directory, http, binary, levee_settings
         cluster = Sites(*setup, size=replicas) if two_sites else Cluster(*setup)
-        shop = Shop(directory, {**cluster.settings(), "SHOP_REPLICAS": str(replicas)})
+        shop = Shop(directory, {**cluster.settings(), "SHOP_REPLICAS": str(replicas)}, bridges)
         try:
             await cluster.start()
             await shop.start()
