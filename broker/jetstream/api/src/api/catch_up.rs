@@ -2,6 +2,7 @@
 //!
 //! Two things reach that state late. Acks without a reply subject are batched, and a request must not overtake those that
 //! arrived before it. Expired messages are removed by the next tick, and a request that counts messages would include them.
+//! So would it include those that a large rollup has replaced, whose sweep follows the PubAck.
 
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn before(cx: &Context<'_>) {
     let group = cx.jetstream.server.directory().group(cx.account, cx.request.stream);
     if let Some(led) = group.and_then(|group| cx.jetstream.host.local_leader(group)) {
+        if counts_messages(cx.request.endpoint) {
+            led.replica.rolled_up().await;
+        }
         let caught_up = async {
             wait_for_acks(cx, &led).await;
             if counts_messages(cx.request.endpoint) {
@@ -30,13 +34,14 @@ pub(super) async fn before(cx: &Context<'_>) {
     }
 }
 
-/// Whether acks have arrived that may remove messages and are not applied yet.
+/// Whether acks have arrived that may remove messages and are not applied yet, or a rollup is unfinished.
 pub(super) fn has_pending_removals(led: &LeaderHandle) -> bool {
-    acks_remove(led) && !led.leader.progress.is_idle()
+    (acks_remove(led) && !led.leader.progress.is_idle()) || led.replica.is_rolling_up()
 }
 
 /// Returns when gets may be served: messages that were acked before the call are removed, if the retention policy says so.
 pub(super) async fn before_gets(led: &LeaderHandle) {
+    led.replica.rolled_up().await;
     if has_pending_removals(led) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
     }

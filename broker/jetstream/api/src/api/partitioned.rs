@@ -85,7 +85,7 @@ pub(super) async fn decided(
     partitions: &[StreamAssignment],
     action: Action,
 ) -> Result<StreamInfo, ApiError> {
-    let infos = from_leaders(cx, partitions).await;
+    let infos = remote_info::adopted(&cx.jetstream.host, &with_quorum(cx, partitions), LIST_TIMEOUT).await;
     if with_quorum(cx, partitions).iter().any(|one| !infos.contains_key(&one.group)) {
         return Err(ApiError::not_available());
     }

@@ -87,14 +87,17 @@ impl Messages {
             "a subject begins and ends with a live message",
         )?;
         require(first + count <= last + 1, "a subject's messages fit between its first and its last")?;
-        let history = entry
-            .history
-            .as_ref()
-            .and_then(|history| Some((history.front()?.seq, history.back()?.seq, history.len() as u64)));
-        require(
-            history == self.keep_history.then_some((first, last, count)),
-            "a subject's history, if the stream keeps one, lists all its messages",
-        )
+        let rule = "a subject's history, if the stream keeps one, lists all its messages";
+        let listed = entry.history.as_ref().map_or(0, |history| history.len() as u64);
+        if listed == count {
+            let ends = entry.history.as_ref().and_then(|list| Some((list.front()?.seq, list.back()?.seq)));
+            return require(
+                ends == Some((first, last)) && (self.keep_history || self.sweeps.is_enabled),
+                rule,
+            );
+        }
+        let may_lack = self.sweeps.has_subject_limit() || (self.sweeps.is_enabled && count == 1);
+        require(listed < count && (!self.keep_history || may_lack), rule)
     }
 
     fn check_tier(&self) -> Checked {

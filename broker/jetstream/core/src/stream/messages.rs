@@ -17,6 +17,7 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::Timestamp;
 
 use super::reads::Reads;
+use super::retention::sweep::Sweeps;
 use super::topic::{LogStart, TimeIndex};
 use super::transactions::Transactions;
 use super::view::ReadFailed;
@@ -46,6 +47,8 @@ pub(crate) struct Messages {
     pub(crate) transactions: Transactions,
     /// The oldest messages, whose contents are in the object store.
     pub(crate) tier: Manifest,
+    /// The removals that proceed in steps.
+    pub(crate) sweeps: Sweeps,
     /// Bloom filters of the subjects in ranges that searches have scanned.
     pub(crate) bloom_filters: SubjectBloomFilters,
     /// The subjects of individually removed messages.
@@ -89,6 +92,7 @@ impl Default for Messages {
             subjects: SubjectIndex::default(),
             transactions: Transactions::default(),
             tier: Manifest::default(),
+            sweeps: Sweeps::default(),
             bloom_filters: SubjectBloomFilters::default(),
             departures: RemovedSubjects::default(),
             purged: BTreeMap::new(),
@@ -186,6 +190,21 @@ impl Messages {
             return 0;
         }
         last - first + 1 - self.deleted.count_within(first, last)
+    }
+
+    /// The oldest of the newest `count` live messages up to `last`, or the first sequence if there are fewer.
+    pub(crate) fn start_of_newest(&self, mut count: u64, last: u64) -> u64 {
+        let (mut low, mut high) = (self.first, last.min(self.last));
+        while low < high {
+            let middle = high - (high - low) / 2;
+            let above = self.live_within(middle, high);
+            if above >= count {
+                low = middle;
+            } else {
+                (high, count) = (middle - 1, count - above);
+            }
+        }
+        low
     }
 
     /// The number of removed sequences from `from` to the last, counted on the shorter side of `from`.
@@ -498,6 +517,6 @@ impl Messages {
     }
 }
 
-fn indexed_bytes(bytes: u64) -> u32 {
+pub(super) fn indexed_bytes(bytes: u64) -> u32 {
     u32::try_from(bytes).expect("a message is far below 4 GiB")
 }

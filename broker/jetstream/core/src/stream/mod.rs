@@ -14,7 +14,7 @@
 //! | `index/` | the subject index, with lookup by leading tokens and by prefix; removed sequences |
 //! | `subject_spans/` | the sequences of each subject in ranges of the stream, which a replica derives to save reads |
 //! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters and schedules |
-//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges and lost messages |
+//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
@@ -127,7 +127,7 @@ pub struct StreamMachine {
     clock: Timestamp,
     /// The time of the last tick.
     ticked: Timestamp,
-    /// The last tick removed a full chunk or a part of an abort, so more may be due. Not persisted: the next tick recomputes it.
+    /// The last tick removed a full chunk or a part of an abort or a sweep, so more may be due. Not persisted.
     left_some_due: bool,
     messages: Messages,
     /// Messages with a per-message TTL.
@@ -220,6 +220,7 @@ impl StreamMachine {
         self.clock = self.clock.max(command.now());
         self.messages.log_start = self.log_start_at(self.clock);
         self.dirty = true;
+        self.messages.sweeps.entry = log_index;
         (self.messages.count_before, self.messages.bytes_before) = (self.messages.count, self.messages.bytes);
         let settings = match (command, &self.settings) {
             (StreamCommand::RaiseLevel { level }, _) => {
@@ -232,6 +233,9 @@ impl StreamMachine {
                     self.messages.log_start.align_steps(self.clock);
                     self.messages.transactions.holds.is_enabled = true;
                     self.grant_leases();
+                }
+                if *level >= FeatureLevel::V6 {
+                    self.messages.enable_sweeps();
                 }
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
@@ -371,7 +375,8 @@ impl StreamMachine {
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
         let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
-        let shrinks = if is_aborting { Some(Timestamp::ZERO) } else { self.shrinks_at() };
+        let shrinks =
+            if is_aborting || self.is_sweeping() { Some(Timestamp::ZERO) } else { self.shrinks_at() };
         let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
         let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
         let forgotten = self.window.empty_at(settings.duplicate_window);
@@ -381,7 +386,7 @@ impl StreamMachine {
     /// Whether ticks are still removing the excess over a lowered limit.
     #[must_use]
     pub fn is_shrinking(&self) -> bool {
-        self.shrinks_at().is_some_and(|due| due <= self.clock)
+        self.is_adopting() || self.shrinks_at().is_some_and(|due| due <= self.clock)
     }
 
     /// When a tick can remove the excess over the size limits.
@@ -392,7 +397,7 @@ impl StreamMachine {
         self.messages.transactions.postponed(Hold::Brief, self.messages.first, Timestamp::ZERO)
     }
 
-    /// Whether the last tick removed a full chunk or a part of an abort, so that more may be due.
+    /// Whether the last tick removed a full chunk or a part of an abort or a sweep, so that more may be due.
     #[must_use]
     pub fn left_some_due(&self) -> bool {
         self.left_some_due
@@ -425,8 +430,8 @@ impl StreamMachine {
         };
         // Set even if the stream is empty: a message on an old subject may be in flight from another node.
         self.has_foreign_subjects |= before.may_leave_foreign_subjects(&settings);
-        let keep_history = settings.limits.keep_history();
-        if self.messages.keep_history && !keep_history {
+        self.messages.sweeps.call_off(&before, &settings);
+        if self.level < FeatureLevel::V6 && self.messages.keep_history && !settings.limits.keep_history() {
             self.messages.keep_history = false;
             self.messages.subjects.drop_history();
         }
@@ -443,18 +448,13 @@ impl StreamMachine {
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
         if interest(&settings) && !interest(&before) && !settings.is_frozen {
             let store = (&mut self.messages, &reads, &mut removals);
-            retention::interest_begins(&self.consumers, store)?;
+            retention::interest_begins(self.level, &self.consumers, store)?;
         }
         if self.level >= FeatureLevel::V5 {
             self.sources.keep_redirected(&before, &settings);
         }
         self.rescan_copied(&before, &settings, view)?;
-        settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
-        // Build the history only now, because there may have been far more messages than the limit keeps.
-        if keep_history && !self.messages.keep_history {
-            self.messages.keep_history = true;
-            self.messages.rebuild_index(self.messages.count, &reads)?;
-        }
+        self.adopt_subject_limit((before.limits.per_subject, &settings), &reads, &mut removals)?;
         self.enforce(&settings, &reads, &mut removals)?;
         self.window.expire(self.clock, settings.duplicate_window);
         if before.config.mirror.is_some() && config.mirror.is_none() && self.window.len() == 0 {
@@ -535,10 +535,12 @@ impl StreamMachine {
         self.expire_by_ttl(settings, &reads, &mut removals)?;
         self.schedules.drop_stale_due(self.clock, |seq| self.messages.is_live(seq));
         self.enforce(settings, &reads, &mut removals)?;
+        let was_sweeping = self.is_sweeping();
+        self.advance_sweep(settings, u64::MAX, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
         self.schedules.sweep(&self.messages);
         let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
-        self.left_some_due = removals.is_chunk_full() || is_aborting;
+        self.left_some_due = removals.is_chunk_full() || is_aborting || was_sweeping;
         Ok(Outcome::removed(removals, Reply::None))
     }
 

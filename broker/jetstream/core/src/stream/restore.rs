@@ -181,9 +181,9 @@ impl StreamMachine {
         // An archive without consumers does not imply that its messages are unwanted.
         if settings.config.retention == RetentionPolicy::Interest && !self.consumers.is_empty() {
             let store = (&mut self.messages, &reads, &mut removals);
-            retention::interest_begins(&self.consumers, store)?;
+            retention::interest_begins(self.level, &self.consumers, store)?;
         }
-        settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
+        self.adopt_subject_limit((None, settings), &reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
         self.has_foreign_subjects = true;
         let mut outcome = Outcome::removed(removals, Reply::None);

@@ -27,6 +27,7 @@ use crate::stream::publish::schedules::Schedules;
 use crate::stream::retention::expiry::Expiries;
 use crate::stream::retention::limits::Limits;
 use crate::stream::retention::markers::PendingMarkers;
+use crate::stream::retention::sweep::StoredSweep;
 
 /// The most subjects for which memory is reserved before loading: about a gigabyte.
 const EXPECTED_MAX: usize = 1 << 24;
@@ -196,6 +197,9 @@ struct StateValue {
     /// Feature level 5.
     #[prost(sint64, optional, tag = "36")]
     overfull_since: Option<i64>,
+    /// Feature level 6.
+    #[prost(message, repeated, tag = "40")]
+    sweeps: Vec<StoredSweep>,
 }
 
 impl StreamMachine {
@@ -287,6 +291,7 @@ impl StreamMachine {
         messages.transactions.holds.released_at = Timestamp(state.released_at);
         messages.transactions.holds.released_to = state.released_to;
         messages.transactions.holds.overfull_since = state.overfull_since.map(Timestamp);
+        messages.sweeps.load(state.sweeps)?;
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -344,6 +349,7 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             revision: self.revision,
+            sweeps: self.messages.sweeps.stored(),
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
             age_holds: self.messages.transactions.holds.age.clone(),
@@ -431,6 +437,9 @@ impl Loading {
         machine.messages.subjects.load_pages(&subjects)?;
         machine.messages.times.is_enabled = machine.level >= FeatureLevel::V3;
         machine.messages.transactions.holds.is_enabled = machine.level >= FeatureLevel::V5;
+        if machine.level >= FeatureLevel::V6 {
+            machine.messages.enable_sweeps();
+        }
         let is_empty =
             machine.messages.subjects.len() == 0 && window.is_empty() && machine.consumers.is_empty();
         match state {

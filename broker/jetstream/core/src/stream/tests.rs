@@ -22,6 +22,7 @@ use crate::testing::{Bench, load, run_script};
 mod aging;
 mod many_subjects;
 mod removals;
+mod sweeps;
 
 /// The scripts record the current behavior. `UPDATE_EXPECT=1` rewrites them; review the diff.
 #[test]

@@ -284,7 +284,8 @@ impl ReplicatedMachine for Machine {
             self.routine_since_bytes = None;
             run_blocking(|| apply(replica, id, &skip))?;
         }
-        let is_routine = is_routine(&command);
+        let is_step = matches!(command, StreamCommand::Tick { .. }) && replica.is_sweeping();
+        let is_routine = is_routine(&command) && !is_step;
         let applying = || apply(replica, id, &command);
         let (reply, has_erased) = if is_routine { applying() } else { run_blocking(applying) }?;
         if has_erased || !is_routine {
@@ -307,7 +308,8 @@ impl ReplicatedMachine for Machine {
         }
         let events = std::mem::take(&mut *self.replica.events.lock());
         if let Some(leader) = self.replica.leader()
-            && !events.is_empty()
+            // A sweep may begin without an event, and needs ticks.
+            && (!events.is_empty() || self.replica.is_sweeping())
         {
             leader.on_events(&events);
         }

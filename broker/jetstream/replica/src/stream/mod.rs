@@ -28,6 +28,7 @@ mod repair_wait;
 pub mod replicas;
 pub mod skips;
 mod subject_spans;
+mod sweeps;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod ticker;
@@ -78,6 +79,8 @@ pub struct Replica {
     ticked: AtomicI64,
     /// Whether it has standbys in other sites, readable without the lock.
     has_standbys: AtomicBool,
+    /// Whether it has a sweep to continue, readable without the lock.
+    is_sweeping: AtomicBool,
     codec: compression::ActiveCodec,
     /// The index after that of the last command, set under the state machine's lock. 0 if there was none since the state
     /// was loaded.
@@ -112,6 +115,7 @@ impl Replica {
             total_bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
             ticked: AtomicI64::new(loaded.ticked().0),
+            is_sweeping: AtomicBool::new(loaded.is_sweeping()),
             has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
             codec: compression::ActiveCodec::new(loaded.codec()),
             machine: RwLock::new(loaded),
@@ -211,6 +215,7 @@ impl Replica {
         self.memory_bytes.store(machine.memory_bytes() as u64, Ordering::Relaxed);
         self.clock.store(machine.clock().0, Ordering::Release);
         self.ticked.store(machine.ticked().0, Ordering::Release);
+        self.is_sweeping.store(machine.is_sweeping(), Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
         self.codec.set(machine.codec());
     }

@@ -35,6 +35,11 @@ const REACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a list of infos waits for acks and expiry to be applied. Well within [`RESPONSE_TIMEOUT`].
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a leader waits for a stream to adopt a configuration and shrink to it, before it responds.
+const PATIENCE_MAX: Duration = Duration::from_millis(500);
+/// How long an update waits for its sweep, and how often it asks.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(300);
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Sentinel revision for a deleted stream.
 const DELETED: u64 = u64::MAX;
 
@@ -69,11 +74,42 @@ pub fn of(server: &Server, replica: &Replica) -> StreamInfo {
 /// Stream info for a client, once the leader and the other nodes have adopted the assignment.
 pub async fn decided(host: &StreamHost, assignment: &StreamAssignment) -> Result<StreamInfo, ApiError> {
     let StreamAssignment { group, revision, .. } = *assignment;
-    let mut infos = from_leaders(host, BTreeMap::from([(group, revision)]), LEADER_INFO_TIMEOUT).await;
+    let mut infos = adopted(host, &[assignment], LEADER_INFO_TIMEOUT).await;
     let mut info = infos.remove(&group).ok_or_else(ApiError::not_available)?;
     reachable(&host.server, group, revision).await;
     info.config = info.config.shown();
     Ok(info)
+}
+
+/// Like [`from_leaders`], but also waits for the sweeps that put these assignments into effect.
+#[doc(hidden)]
+pub async fn adopted(
+    host: &StreamHost,
+    streams: &[&StreamAssignment],
+    timeout: Duration,
+) -> BTreeMap<GroupId, StreamInfo> {
+    let wanted: BTreeMap<GroupId, u64> = streams.iter().map(|one| (one.group, one.revision)).collect();
+    let began = clock::monotonic();
+    let mut infos = from_leaders(host, wanted.clone(), timeout).await;
+    // A leader that is still sweeping responds only at the end of its patience.
+    let mut may_sweep = clock::monotonic() >= began + PATIENCE_MAX
+        && infos.len() == wanted.len()
+        && infos.values().any(|info| info.state.messages > 0)
+        && streams.iter().all(|one| one.level >= FeatureLevel::V6);
+    // A leader may also fall silent because it was replaced, so the next one is asked again.
+    while std::mem::take(&mut may_sweep) {
+        while clock::monotonic() < began + SWEEP_TIMEOUT {
+            let mut sweeping = BTreeMap::new();
+            query_leaders(host, &wanted, (timeout, Detail::Sweeping), &mut sweeping).await;
+            if sweeping.is_empty() {
+                break;
+            }
+            may_sweep = true;
+            tokio::time::sleep(SWEEP_POLL_INTERVAL).await;
+        }
+        infos.extend(from_leaders(host, wanted.clone(), timeout).await);
+    }
+    infos
 }
 
 /// Fetches the infos of streams that the peer leads or holds.
@@ -120,13 +156,15 @@ enum Detail {
     All,
     /// Only bytes and consumer count.
     Size,
+    /// Like `Size`, and only of the streams that a sweep is still bringing in line with their configuration. Feature level 6.
+    Sweeping,
 }
 
 impl Detail {
     fn of(self, server: &Server, replica: &Replica) -> StreamInfo {
         match self {
             Self::All => of(server, replica),
-            Self::Size => {
+            Self::Size | Self::Sweeping => {
                 StreamInfo { state: replica.read(|machine, _| machine.state()), ..StreamInfo::default() }
             }
         }
@@ -136,7 +174,7 @@ impl Detail {
     fn encode(self, infos: &[(GroupId, StreamInfo)]) -> Bytes {
         let encoded = match self {
             Self::All => serde_json::to_vec(infos),
-            Self::Size => {
+            Self::Size | Self::Sweeping => {
                 let size = |(group, info): &(GroupId, StreamInfo)| {
                     let (bytes, consumers) = (info.state.bytes, info.state.consumer_count);
                     (*group, json!({ "state": { "bytes": bytes, "consumer_count": consumers } }))
@@ -333,17 +371,20 @@ async fn answer_stream_infos(host: Arc<StreamHost>, Json(request): Json<StreamIn
 }
 
 async fn local_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
-    if !request.held {
+    let only_sweeping = matches!(request.detail, Detail::Sweeping);
+    if !request.held && !only_sweeping {
         return local_leader_infos(host, request).await;
     }
     let replicas = request.wanted.iter().filter_map(|(group, _)| host.replica(*group));
+    let replicas =
+        replicas.filter(|replica| !only_sweeping || replica.read(|machine, _| machine.is_adopting()));
     replicas.map(|replica| (replica.group_id(), request.detail.of(&host.server, &replica))).collect()
 }
 
 async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
     let wanted = &request.wanted;
     // Adoption takes milliseconds, and there is no point in waiting if another node leads.
-    let timeout = Duration::from_millis(request.patience_ms.min(500));
+    let timeout = Duration::from_millis(request.patience_ms).min(PATIENCE_MAX);
     if matches!(request.detail, Detail::All) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(host, wanted)).await;
     }

@@ -89,7 +89,9 @@ async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
         () = tokio::time::sleep(wait) => {}
         () = changed.notified() => {
             // Recheck the due time, but not for every message.
-            tokio::time::sleep(TICK_SPACING).await;
+            if !replica.is_sweeping() {
+                tokio::time::sleep(TICK_SPACING).await;
+            }
         }
     }
 }

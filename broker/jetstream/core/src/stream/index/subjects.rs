@@ -30,7 +30,8 @@ pub(crate) struct SubjectEntry {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) count: u64,
-    /// Every message, oldest first, if history is tracked.
+    /// The oldest messages, in order, and never empty. If the stream keeps history, these are all messages, unless a sweep has
+    /// yet to list them, or the subject has only one.
     #[allow(
         clippy::box_collection,
         reason = "most streams keep no history, and boxing saves 24 bytes per subject"
@@ -73,7 +74,7 @@ impl SubjectEntry {
 
     /// Every message of the subject, oldest first, when that is known without reading.
     pub(crate) fn known_messages(&self) -> Option<Vec<IndexedMessage>> {
-        match &self.history {
+        match self.history.as_ref().filter(|history| history.len() as u64 == self.count) {
             Some(history) => Some(history.iter().copied().collect()),
             None => self.only().map(|held| vec![held]),
         }
@@ -85,6 +86,17 @@ impl SubjectEntry {
             Some(history) => history.front().copied(),
             None => self.only(),
         }
+    }
+
+    /// Takes the first and the last message from the list, if that is complete. Returns whether it is.
+    fn take_bounds_from_list(&mut self) -> bool {
+        let complete = self.history.as_ref().filter(|history| history.len() as u64 == self.count);
+        let Some((oldest, newest)) = complete.and_then(|history| history.front().zip(history.back())) else {
+            return false;
+        };
+        (self.first, self.last, self.last_bytes) = (oldest.seq, newest.seq, newest.bytes);
+        self.flags &= !(FIRST_IS_BOUND | LAST_IS_REMOVED);
+        true
     }
 
     /// The only message, if there is one and it is known.
@@ -142,6 +154,8 @@ pub(crate) struct SubjectIndex {
     /// Per subject position, two sequences between which the subject has no message. Without this, one job
     /// that is never completed would cause a scan back to it each time a later job on its subject completes.
     gaps: BTreeMap<u32, (u64, u64)>,
+    /// A subject with one message has no list. Releases before feature level 6 rely on one.
+    pub(crate) omits_single_lists: bool,
     /// The previous index after a bulk removal, kept so that it can be dropped in the background.
     discarded: Option<Box<Self>>,
 }
@@ -197,11 +211,16 @@ impl SubjectIndex {
 
     /// The subjects that match a filter and may have messages below a sequence, in no particular order.
     pub(crate) fn matching_below(&self, filter: &Filter, below: u64) -> Vec<&SubjectEntry> {
+        self.some_matching_below(filter, below, usize::MAX)
+    }
+
+    /// Up to `max` of those subjects. Which ones differs between replicas.
+    pub(crate) fn some_matching_below(&self, filter: &Filter, below: u64, max: usize) -> Vec<&SubjectEntry> {
         if filter.is_literal() {
             return self.get(filter.as_bytes()).into_iter().collect();
         }
         let candidates = self.narrowed(filter).1.map(|position| self.at(position));
-        candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).collect()
+        candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).take(max).collect()
     }
 
     /// The number of candidate subjects that must be examined to find those that match one of the filters.
@@ -294,7 +313,15 @@ impl SubjectIndex {
         entry.last = message.seq;
         entry.last_bytes = message.bytes;
         if keep_history {
-            entry.history.get_or_insert_default().push_back(message);
+            if let Some(history) = &mut entry.history {
+                if history.len() as u64 + 1 == entry.count {
+                    history.push_back(message);
+                }
+            } else if !self.omits_single_lists {
+                entry.history.get_or_insert_default().push_back(message);
+            } else if let Some(only) = only_before {
+                entry.history.get_or_insert_default().extend([only, message]);
+            }
         }
         self.mark(position);
         (position, before, only_before)
@@ -347,10 +374,13 @@ impl SubjectIndex {
             if let Ok(index) = history.binary_search_by_key(&seq, |held| held.seq) {
                 history.remove(index);
             }
-            if let (Some(oldest), Some(newest)) = (history.front(), history.back()) {
-                entry.first = oldest.seq;
-                entry.last = newest.seq;
-                entry.last_bytes = newest.bytes;
+            if history.is_empty() {
+                entry.history = None;
+            }
+        }
+        if entry.take_bounds_from_list() {
+            if entry.count == 1 && self.omits_single_lists {
+                entry.history = None;
             }
         } else {
             if seq == entry.first {
@@ -411,6 +441,7 @@ impl SubjectIndex {
         if self.entries.len() + self.removed_on_disk.len() > BULK_DELETE_THRESHOLD {
             let pages = std::mem::take(&mut self.pages);
             let before = std::mem::replace(self, Self { are_rows_stale: true, pages, ..Self::default() });
+            self.omits_single_lists = before.omits_single_lists;
             self.discarded = Some(Box::new(Self { discarded: None, ..before }));
             return;
         }
@@ -451,7 +482,25 @@ impl SubjectIndex {
             small.entries.push(entry);
         }
         small.index_entries();
+        small.omits_single_lists = self.omits_single_lists;
         self.discarded = Some(Box::new(std::mem::replace(self, small)));
+    }
+
+    /// Adds a message to its subject's list, which has all earlier ones, or drops the list if the stream keeps no history.
+    pub(crate) fn relist(&mut self, position: u32, message: IndexedMessage, keep_history: bool) {
+        let entry = &mut self.entries[position as usize];
+        if !keep_history || entry.count == 1 {
+            if entry.history.take().is_some() {
+                self.mark(position);
+            }
+            return;
+        }
+        let history = entry.history.get_or_insert_default();
+        if history.back().is_none_or(|newest| newest.seq < message.seq) {
+            history.push_back(message);
+            entry.take_bounds_from_list();
+            self.mark(position);
+        }
     }
 
     /// Drops the message history of all subjects, keeping only first and last.

@@ -133,6 +133,10 @@ impl StreamMachine {
         let mut removals = Removals::default();
         self.expire_before_block(settings, &reads, &mut removals)?;
         settings.limits.enforce(&mut self.messages, self.clock, &reads, &mut removals)?;
+        if self.messages.sweeps.suspend_size_limits() {
+            // Twice as many, so that publishers cannot outrun the sweep.
+            self.advance_sweep(settings, 2 * u64::from(block.count()), &reads, &mut removals)?;
+        }
         Ok((reads, removals))
     }
 
@@ -376,6 +380,9 @@ impl StreamMachine {
                 Some(Scope::Stream) => self.messages.remove_below(appended.seq, reads, removals)?,
                 Some(Scope::Subject) => match appended.only_before {
                     Some(before) => self.messages.remove_indexed(appended.subject, before, removals),
+                    None if self.messages.defer_rollup(appended.subject, appended.before) => {
+                        settings.limits.enforce_subject(&mut self.messages, &appended, reads, removals)?;
+                    }
                     None => {
                         self.messages.remove_older(appended.subject, appended.before + 1, reads, removals)?;
                     }

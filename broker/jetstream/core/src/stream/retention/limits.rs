@@ -166,6 +166,13 @@ impl Limits {
             return Ok(());
         }
         while messages.subjects.at(appended.subject).count > limit {
+            if messages.sweeps.has_subject_limit() {
+                // The sweep has kept no message of such a subject yet, and will come to the oldest without a search.
+                let entry = messages.subjects.at(appended.subject);
+                if entry.oldest().is_none() && (messages.keep_history || entry.count > limit + 1) {
+                    break;
+                }
+            }
             let oldest = messages.oldest_of(appended.subject, reads)?;
             messages.remove_indexed(appended.subject, oldest, removals);
         }
@@ -212,7 +219,7 @@ impl Limits {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let bounded = self.discard == DiscardPolicy::Old;
+        let bounded = self.discard == DiscardPolicy::Old && !messages.sweeps.suspend_size_limits();
         // Records count from their commit on, since an abort could not bring back what they had evicted.
         let open = messages.transactions.totals();
         let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(open.count);
@@ -228,7 +235,11 @@ impl Limits {
             && messages.count / 2 >= max_msgs
             && !messages.transactions.holds_any(Hold::Brief, now);
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
-        if most_leave && max_msgs <= REMOVAL_CHUNK_COUNT && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES {
+        if most_leave
+            && max_msgs <= REMOVAL_CHUNK_COUNT
+            && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES
+            && !messages.is_slow_below(messages.start_of_newest(max_msgs, messages.last))
+        {
             // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }

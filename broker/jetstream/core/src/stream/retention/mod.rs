@@ -5,11 +5,13 @@ pub(crate) mod limits;
 mod lost;
 pub(crate) mod markers;
 pub(crate) mod purge;
+pub(crate) mod sweep;
 
 use levee_protocol::api::{ConsumerConfig, RetentionPolicy};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 
+use self::sweep::Rule;
 use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::view::ReadFailed;
@@ -77,15 +79,6 @@ pub(crate) fn released(
     if policy != RetentionPolicy::Interest && !is_copy_of_queue {
         return Ok(());
     }
-    let workers: Vec<&Ledger> = match is_copy_of_queue {
-        true => consumers.values().filter(|ledger| !only_copies(&ledger.config, level)).collect(),
-        false => Vec::new(),
-    };
-    let mut unwanted = |seq, subject: &[u8]| {
-        before.needs(Seq(seq), subject)
-            && !is_wanted(consumers, Seq(seq), subject)
-            && (!is_copy_of_queue || workers.iter().any(|worker| worker.wants(subject)))
-    };
     // Releasing a consumer that is caught up costs nothing, however long the stream is.
     let first = before.first_needed().0.max(messages.first);
     // Messages that another consumer has yet to receive are retained anyway and need no scan.
@@ -94,7 +87,7 @@ pub(crate) fn released(
     if first > last {
         return Ok(());
     }
-    messages.remove_run((first, last), &mut unwanted, reads, removals)
+    release((policy, level), consumers, (Some(before), (first, last)), (messages, reads, removals))
 }
 
 /// Removes the messages that were retained only for consumers that a promotion could not restore. A work queue keeps those that
@@ -107,20 +100,48 @@ pub(crate) fn stranded_released(
     if policy == RetentionPolicy::Limits || consumers.has_stranded {
         return Ok(());
     }
-    let workers: Vec<&Ledger> =
-        consumers.values().filter(|ledger| !only_copies(&ledger.config, level)).collect();
-    let mut unwanted = |seq, subject: &[u8]| {
-        !is_wanted(consumers, Seq(seq), subject)
-            && (policy == RetentionPolicy::Interest || workers.iter().any(|worker| worker.wants(subject)))
-    };
-    messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+    let all = (messages.first, messages.last);
+    release((policy, level), consumers, (None, all), (messages, reads, removals))
 }
 
 /// Removes all messages that no consumer needs, when the stream switches to interest retention.
 pub(crate) fn interest_begins(
+    level: FeatureLevel,
     consumers: &Consumers,
     (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
 ) -> Result<(), ReadFailed> {
-    let mut unwanted = |seq, subject: &[u8]| !is_wanted(consumers, Seq(seq), subject);
-    messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+    let all = (messages.first, messages.last);
+    release((RetentionPolicy::Interest, level), consumers, (None, all), (messages, reads, removals))
+}
+
+/// Like [`remove_unneeded`], but leaves a long run to a sweep.
+fn release(
+    rules: (RetentionPolicy, FeatureLevel),
+    consumers: &Consumers,
+    (before, run): (Option<&Ledger>, (u64, u64)),
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    if messages.exceeds_step(run) && messages.sweeps.begin(Rule::Unneeded(before.cloned().map(Box::new)), run)
+    {
+        return Ok(());
+    }
+    remove_unneeded(rules, consumers, (before, run), (messages, reads, removals))
+}
+
+/// Removes the messages of an inclusive run that no consumer needs, and that `before` did need, if it is given. A work queue
+/// keeps those that match no worker.
+fn remove_unneeded(
+    (policy, level): (RetentionPolicy, FeatureLevel),
+    consumers: &Consumers,
+    (before, run): (Option<&Ledger>, (u64, u64)),
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    let workers: Option<Vec<&Ledger>> = (policy != RetentionPolicy::Interest)
+        .then(|| consumers.values().filter(|ledger| !only_copies(&ledger.config, level)).collect());
+    let mut unwanted = |seq, subject: &[u8]| {
+        before.is_none_or(|before| before.needs(Seq(seq), subject))
+            && !is_wanted(consumers, Seq(seq), subject)
+            && workers.as_ref().is_none_or(|workers| workers.iter().any(|worker| worker.wants(subject)))
+    };
+    messages.remove_run(run, &mut unwanted, reads, removals)
 }

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use levee_protocol::api::{ApiError, PurgeRequest, StorageType, StreamConfig};
 use levee_protocol::subject::Filter;
 
+use super::sweep::Rule;
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
@@ -13,6 +14,9 @@ use crate::stream::view::{MessageView, ReadFailed};
 
 /// The highest sequence that may be assigned. No request may skip beyond it.
 pub(crate) const SEQ_MAX: u64 = u64::MAX / 2;
+
+/// Finding a message through subject spans is taken to cost as much as removing this many neighbors.
+const SCATTERED_COST: u64 = 64;
 
 /// A validated purge request.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,12 +86,54 @@ impl Purge {
         Ok(())
     }
 
+    /// Leaves a large purge to a sweep. Returns whether it did.
+    fn defer(&self, messages: &mut Messages) -> bool {
+        if self.keep >= messages.count {
+            return false;
+        }
+        let end = if self.below > 0 { self.below } else { messages.last + 1 };
+        let rule = |keep| Rule::Purge { filter: self.filter.clone(), keep };
+        if self.filter != Filter::everything() {
+            let range = self.long_range(messages, end.min(messages.last + 1));
+            return range.is_some_and(|range| messages.sweeps.begin(rule(self.keep), range));
+        }
+        let last = match self.keep {
+            0 => end - 1,
+            keep => messages.deleted.previous_outside(messages.start_of_newest(keep, messages.last) - 1),
+        };
+        let is_deferred =
+            messages.is_slow_below(last + 1) && messages.sweeps.begin(rule(0), (messages.first, last));
+        if is_deferred {
+            messages.skip_to(last);
+        }
+        is_deferred
+    }
+
+    /// The inclusive range with the matches below `end`, unless one command can remove them.
+    fn long_range(&self, messages: &Messages, end: u64) -> Option<(u64, u64)> {
+        let (step, subjects_max) = (messages.sweeps.step, messages.sweeps.subjects_max());
+        let matching = messages.subjects.some_matching_below(&self.filter, end, subjects_max + 1);
+        if matching.len() > subjects_max {
+            return Some((messages.first, end - 1));
+        }
+        let first = matching.iter().map(|entry| entry.first).min()?;
+        let last = matching.iter().map(|entry| entry.last).max()?.min(end - 1);
+        let count: u64 = matching.iter().map(|entry| entry.count).sum();
+        let is_short = count <= self.keep.max(step / SCATTERED_COST)
+            || (count <= step && matching.iter().all(|entry| entry.known_messages().is_some()))
+            || !messages.exceeds_step((first, last));
+        (!is_short).then_some((first, last))
+    }
+
     fn remove_all(
         &self,
         messages: &mut Messages,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        if messages.sweeps.is_enabled && self.defer(messages) {
+            return Ok(());
+        }
         if self.filter != Filter::everything() {
             let below = if self.below > 0 { self.below } else { u64::MAX };
             return messages.remove_matching(&self.filter, below, self.keep, reads, removals);
@@ -115,7 +161,7 @@ impl Purge {
 
 /// A long-running purge by subject. A command blocks all later ones, so the leader proposes the purge in
 /// chunks, oldest messages first. Each chunk is a purge up to some sequence. Messages published in the
-/// meantime are kept.
+/// meantime are kept. From feature level 6 on, a sweep does this instead.
 #[derive(Debug)]
 pub struct ChunkedPurge {
     filter: Filter,
@@ -132,11 +178,11 @@ pub struct ChunkedPurge {
 }
 
 impl StreamMachine {
-    /// Splits a purge into chunks. `None` if it is short enough for one command, or will be rejected.
+    /// Splits a purge into chunks. `None` if it is short enough for one command, is left to a sweep, or will be rejected.
     #[must_use]
     pub fn chunked_purge(&self, request: &PurgeRequest) -> Option<ChunkedPurge> {
         let Purge { filter, below, keep } = Purge::check(self.config()?, &self.messages, request).ok()?;
-        if filter == Filter::everything() {
+        if filter == Filter::everything() || self.messages.sweeps.is_enabled {
             return None;
         }
         let messages = &self.messages;
@@ -222,7 +268,7 @@ impl ChunkedPurge {
 const PURGE_CHUNK: u64 = if cfg!(test) { 8 } else { 16 << 10 };
 
 /// The sequence after the next `count` live messages, starting at `from`.
-fn seq_after(messages: &Messages, from: u64, count: u64) -> u64 {
+pub(super) fn seq_after(messages: &Messages, from: u64, count: u64) -> u64 {
     let mut left = count;
     for (first, last) in messages.deleted.gaps(from.max(messages.first), messages.last) {
         if last - first >= left {
@@ -243,18 +289,7 @@ pub(crate) fn remove_all_but_newest(
     if keep >= messages.count {
         return Ok(());
     }
-    let mut target = messages.last + 1;
-    let mut left = keep;
-    let live: Vec<(u64, u64)> = messages.deleted.gaps(messages.first, messages.last).collect();
-    for (first, last) in live.into_iter().rev() {
-        let count = last - first + 1;
-        if count >= left {
-            target = last + 1 - left;
-            break;
-        }
-        left -= count;
-    }
-    messages.remove_below(target, reads, removals)
+    messages.remove_below(messages.start_of_newest(keep, messages.last), reads, removals)
 }
 
 /// Checks that a single message may be deleted.

@@ -65,6 +65,8 @@ impl StreamMachine {
             deleted: _,
             // The open ones are sent with each cut (`transactions.rs`). The ended ones only refuse this site's late batches.
             transactions: _,
+            // Each step is sent as removals. A fence completes them, and a promotion enforces its configuration anew.
+            sweeps: _,
             // Derived from the live messages.
             count: _,
             bytes: _,

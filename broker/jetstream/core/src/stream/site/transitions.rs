@@ -13,6 +13,7 @@ use super::SiteState;
 use super::role::{FencedBy, RoleState, Standby, UnreachedCut};
 use crate::meta::recovery::REVISION_GAP;
 use crate::mirror::pushed::delivers_to_reader;
+use crate::stream::reads::Reads;
 use crate::stream::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 /// How a history continues the one before.
@@ -92,9 +93,11 @@ impl StreamMachine {
         if self.role() == Role::Standby || fence.identity != lineage.identity || !is_newer || is_known {
             return Ok(Outcome::reply(Reply::None));
         }
+        let swept = self.finish_sweeps(&Reads::stored_only(view))?;
         let deleted = self.park_consumers();
         self.site.enter(RoleState::Fenced(FencedBy { site: fence.site.clone(), epoch: fence.epoch }));
         let mut outcome = self.reconfigure(log_index, view)?;
+        outcome.remove(swept);
         outcome.events.extend(deleted);
         Ok(outcome)
     }

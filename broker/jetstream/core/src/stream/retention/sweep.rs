@@ -1,0 +1,257 @@
+//! Sweeps: removals that are too large for one command (broker/design/streams.md). Feature level 6.
+//!
+//! The command only queues a range and a rule, which are replicated state. Each tick then takes the first sweep one step
+//! further, oldest messages first. A step is measured in live messages, so all replicas end it at the same sequence.
+
+mod rows;
+mod step;
+
+use std::collections::VecDeque;
+
+use levee_protocol::subject::Filter;
+
+pub(crate) use self::rows::StoredSweep;
+use crate::consumer::Ledger;
+use crate::stream::StreamMachine;
+use crate::stream::messages::{Messages, Removals};
+use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
+use crate::stream::view::ReadFailed;
+
+/// The most messages that one step removes. Like all sizes here, it is part of the apply rules.
+const STEP: u64 = 16 << 10;
+/// With this many sweeps waiting, a further removal is carried out by its own command.
+const QUEUED_MAX: usize = 64;
+/// The results of this many purges are kept for their proposers.
+const RESULTS_MAX: usize = 4 * QUEUED_MAX;
+
+/// Which messages of its range a sweep removes.
+#[derive(Debug)]
+pub(crate) enum Rule {
+    /// Those that match, but for the newest `keep`.
+    Purge { filter: Filter, keep: u64 },
+    /// Those of a subject.
+    Rollup(Box<[u8]>),
+    /// Those that no consumer needs; with a ledger, only those that it did need.
+    Unneeded(Option<Box<Ledger>>),
+    /// Those beyond the limit per subject. It lists the others, or drops their lists. Its range grows with the stream.
+    SubjectLimit,
+}
+
+#[derive(Debug)]
+struct Sweep {
+    rule: Rule,
+    /// The inclusive range that is left.
+    next: u64,
+    last: u64,
+    /// The log index of the command that began it.
+    entry: u64,
+    removed: u64,
+}
+
+/// The unfinished sweeps of a stream.
+#[derive(Debug)]
+pub(crate) struct Sweeps {
+    /// In the order of their commands, except that `SubjectLimit` is last: it must count only the messages that stay.
+    queue: VecDeque<Sweep>,
+    pub(crate) is_enabled: bool,
+    /// [`STEP`], except in tests.
+    pub(crate) step: u64,
+    /// The log index of the current command.
+    pub(crate) entry: u64,
+    /// The log indexes of recent purges, and how many messages their sweeps removed. Not persisted.
+    results: VecDeque<(u64, u64)>,
+}
+
+impl Default for Sweeps {
+    fn default() -> Self {
+        Self { queue: VecDeque::new(), is_enabled: false, step: STEP, entry: 0, results: VecDeque::new() }
+    }
+}
+
+impl Sweeps {
+    /// The most messages that one command handles where a sweep would be much slower, or would follow the reply.
+    pub(crate) fn whole_max(&self) -> u64 {
+        4 * self.step
+    }
+
+    /// The most subjects for which a purge consults the index.
+    pub(crate) fn subjects_max(&self) -> usize {
+        usize::try_from(self.step).unwrap_or(usize::MAX)
+    }
+
+    /// Queues a sweep of an inclusive range. If this returns false, the caller must remove the messages itself.
+    pub(crate) fn begin(&mut self, rule: Rule, (next, last): (u64, u64)) -> bool {
+        if !self.is_enabled || self.queue.len() >= QUEUED_MAX {
+            return false;
+        }
+        let at = self.queue.len() - usize::from(self.has_subject_limit());
+        self.queue.insert(at, Sweep { rule, next, last, entry: self.entry, removed: 0 });
+        true
+    }
+
+    /// Whether subjects may still exceed their limit, or lack a part of their list.
+    pub(crate) fn has_subject_limit(&self) -> bool {
+        self.queue.back().is_some_and(|sweep| matches!(sweep.rule, Rule::SubjectLimit))
+    }
+
+    /// Whether a configuration has yet to take its full effect.
+    pub(crate) fn is_adopting(&self) -> bool {
+        self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::SubjectLimit | Rule::Unneeded(None)))
+    }
+
+    fn has_rollup(&self) -> bool {
+        self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::Rollup(_)))
+    }
+
+    /// Whether `max_msgs` and `max_bytes` must wait, lest they evict messages for room that is about to be free.
+    #[inline]
+    pub(crate) fn suspend_size_limits(&self) -> bool {
+        !self.queue.is_empty() && (self.is_adopting() || self.has_rollup())
+    }
+
+    /// Ends the sweeps that a new configuration calls off. The messages that they have not reached stay.
+    pub(in crate::stream) fn call_off(&mut self, before: &Settings, after: &Settings) {
+        if after.is_frozen {
+            self.queue.clear();
+        } else if before.config.retention != after.config.retention {
+            self.queue.retain(|sweep| !matches!(sweep.rule, Rule::Unneeded(_)));
+        }
+    }
+
+    fn end_subject_limit(&mut self) {
+        self.queue.retain(|sweep| !matches!(sweep.rule, Rule::SubjectLimit));
+    }
+}
+
+impl Messages {
+    /// Applies the rules of feature level 6 from now on.
+    pub(crate) fn enable_sweeps(&mut self) {
+        self.sweeps.is_enabled = true;
+        self.subjects.omits_single_lists = true;
+    }
+
+    /// Whether an inclusive range has too many messages for one command.
+    pub(crate) fn exceeds_step(&self, (first, last): (u64, u64)) -> bool {
+        self.sweeps.is_enabled && self.live_within(first, last) > self.sweeps.step
+    }
+
+    /// Whether `remove_below` would take long. It reads either the messages that go or those that stay, and lists every run.
+    pub(crate) fn is_slow_below(&self, target: u64) -> bool {
+        let (last, max) = (self.last.min(target.saturating_sub(1)), self.sweeps.whole_max());
+        self.exceeds_step((self.first, last))
+            && (self.count_from(target) > max
+                || self.deleted.gaps(self.first, last).zip(0..).any(|(_, earlier)| earlier == max))
+    }
+
+    /// Leaves the messages of a subject up to `last` to a sweep, if they are many. Returns whether it did.
+    pub(crate) fn defer_rollup(&mut self, subject: u32, last: u64) -> bool {
+        let entry = self.subjects.at(subject);
+        let is_same = |rule: &Rule| matches!(rule, Rule::Rollup(other) if **other == *entry.subject());
+        if let Some(sweep) = self.sweeps.queue.iter_mut().find(|sweep| is_same(&sweep.rule)) {
+            sweep.last = last;
+            return true;
+        }
+        entry.count > self.sweeps.whole_max()
+            && self.sweeps.begin(Rule::Rollup(entry.subject().into()), (entry.first, last))
+    }
+}
+
+impl StreamMachine {
+    /// Whether ticks have a sweep to continue.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_sweeping(&self) -> bool {
+        !self.messages.sweeps.queue.is_empty() && !self.restoring
+    }
+
+    /// Whether a sweep is still putting the configuration into effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_adopting(&self) -> bool {
+        self.is_sweeping() && self.messages.sweeps.is_adopting()
+    }
+
+    /// Whether messages are left that a rollup has replaced.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_rolling_up(&self) -> bool {
+        self.messages.sweeps.has_rollup()
+    }
+
+    /// `None` while the command at this log index has a sweep. Afterwards, how many messages that has purged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn swept_by(&self, entry: u64) -> Option<u64> {
+        let Sweeps { queue, results, .. } = &self.messages.sweeps;
+        let purged = results.iter().find(|(of, _)| *of == entry).map_or(0, |(_, removed)| *removed);
+        queue.iter().all(|sweep| sweep.entry != entry).then_some(purged)
+    }
+
+    /// Brings the subjects within their limit, which was `before`, and their lists in line with it.
+    pub(in crate::stream) fn adopt_subject_limit(
+        &mut self,
+        (before, settings): (Option<u64>, &Settings),
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let (messages, keep_history) = (&mut self.messages, settings.limits.keep_history());
+        if !messages.sweeps.is_enabled {
+            settings.limits.enforce_all_subjects(messages, reads, removals)?;
+            // Build the history only now, because there may have been far more messages than the limit keeps.
+            if keep_history && !messages.keep_history {
+                messages.keep_history = true;
+                messages.rebuild_index(messages.count, reads)?;
+            }
+            return Ok(());
+        }
+        let changes_lists = std::mem::replace(&mut messages.keep_history, keep_history) != keep_history;
+        // No subject has more messages than this.
+        let longest = messages.count + 1 - messages.subjects.len() as u64;
+        let may_exceed =
+            settings.limits.per_subject.is_some_and(|limit| limit < longest.min(before.unwrap_or(u64::MAX)));
+        if settings.is_frozen || !(may_exceed || (changes_lists && longest > 1)) {
+            return Ok(());
+        }
+        let sweeps = &mut messages.sweeps;
+        sweeps.end_subject_limit();
+        let (next, entry) = (messages.first, sweeps.entry);
+        sweeps.queue.push_back(Sweep { rule: Rule::SubjectLimit, next, last: u64::MAX, entry, removed: 0 });
+        self.advance_sweep(settings, u64::MAX, reads, removals)
+    }
+
+    /// Takes the first sweep one step further, or by at most `count` messages.
+    pub(in crate::stream) fn advance_sweep(
+        &mut self,
+        settings: &Settings,
+        count: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some(mut sweep) = self.messages.sweeps.queue.pop_front() else { return Ok(()) };
+        let (count, before) = (count.clamp(1, self.messages.sweeps.step), removals.count);
+        self.step((&mut sweep, count), settings, reads, removals)?;
+        self.messages.resolve_bounds(reads)?;
+        sweep.removed += removals.count - before;
+        let Sweeps { queue, results, .. } = &mut self.messages.sweeps;
+        if sweep.next <= sweep.last.min(self.messages.last) {
+            queue.push_front(sweep);
+        } else if matches!(sweep.rule, Rule::Purge { .. }) {
+            results.truncate(RESULTS_MAX - 1);
+            results.push_front((sweep.entry, sweep.removed));
+        }
+        Ok(())
+    }
+
+    /// Completes the sweeps before a fence, which refuses publishes anyway: the other site would not continue them. Its
+    /// promotion does enforce the limit per subject.
+    pub(in crate::stream) fn finish_sweeps(&mut self, reads: &Reads<'_>) -> Result<Removals, ReadFailed> {
+        let mut removals = Removals::default();
+        let Some(settings) = self.settings.clone() else { return Ok(removals) };
+        self.messages.sweeps.end_subject_limit();
+        while self.is_sweeping() {
+            self.advance_sweep(&settings, u64::MAX, reads, &mut removals)?;
+        }
+        Ok(removals)
+    }
+}

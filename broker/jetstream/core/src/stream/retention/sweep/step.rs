@@ -1,0 +1,145 @@
+//! One step of a sweep. Subject spans and token indexes differ between replicas, so they may only save reads.
+
+use std::ops::ControlFlow;
+
+use levee_protocol::subject::Filter;
+
+use super::{Rule, Sweep};
+use crate::stream::index::subjects::IndexedMessage;
+use crate::stream::messages::{Messages, Removals, indexed_bytes};
+use crate::stream::reads::Reads;
+use crate::stream::retention::purge::seq_after;
+use crate::stream::state::Settings;
+use crate::stream::subject_spans::Sought;
+use crate::stream::view::ReadFailed;
+use crate::stream::{StreamMachine, retention};
+
+/// A search by subject passes up to this many messages for each one that its step may remove.
+const SEARCHED_PER_REMOVED: u64 = 8;
+
+/// Messages in ascending order, each with the position of its subject's entry.
+type Found = Vec<(u32, IndexedMessage)>;
+
+impl StreamMachine {
+    /// Removes at most `count` messages, and narrows the sweep's range.
+    pub(super) fn step(
+        &mut self,
+        (sweep, count): (&mut Sweep, u64),
+        settings: &Settings,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let messages = &mut self.messages;
+        let (first, last) = (messages.next_live(sweep.next).unwrap_or(messages.last + 1), sweep.last);
+        let searched = count * SEARCHED_PER_REMOVED;
+        let ahead = |messages: &Messages, count| (first, last.min(seq_after(messages, first, count) - 1));
+        let run = ahead(messages, count);
+        let reached = match &mut sweep.rule {
+            Rule::Purge { filter, .. } if *filter == Filter::everything() => {
+                messages.remove_run(run, &mut |_, _| true, reads, removals)?;
+                messages.log_start.truncate_below(run.1 + 1);
+                run.1
+            }
+            Rule::Purge { filter, keep: 0 } => {
+                let (sought, run) = (messages.sought_by(filter), ahead(messages, searched));
+                let found = messages.find(&sought, |subject| filter.matches(subject), run, count, reads)?;
+                messages.remove_found(&found, count, removals).unwrap_or(run.1)
+            }
+            // The range first shrinks from its end, until the messages to keep are outside.
+            Rule::Purge { filter, keep } => {
+                let (sought, from) =
+                    (messages.sought_by(filter), messages.start_of_newest(searched / 2, last));
+                let run = (from.max(first), last);
+                let found =
+                    messages.find(&sought, |subject| filter.matches(subject), run, u64::MAX, reads)?;
+                let oldest_kept = found.iter().rev().zip(1_u64..).find(|(_, kept)| *kept == *keep);
+                sweep.last = oldest_kept.map_or(run.0, |((_, held), _)| held.seq) - 1;
+                *keep = keep.saturating_sub(found.len() as u64);
+                first - 1
+            }
+            Rule::Rollup(own) => {
+                let own: &[u8] = own;
+                let (sought, run) = (messages.sought(std::iter::once(own)), ahead(messages, searched));
+                let found = messages.find(&sought, |subject| subject == own, run, count, reads)?;
+                messages.remove_found(&found, count, removals).unwrap_or(run.1)
+            }
+            Rule::Unneeded(before) => {
+                let rules = (settings.config.retention, self.level);
+                let store = (messages, reads, removals);
+                retention::remove_unneeded(rules, &self.consumers, (before.as_deref(), run), store)?;
+                run.1
+            }
+            Rule::SubjectLimit => {
+                let limit = settings.limits.per_subject.unwrap_or(u64::MAX);
+                let found = messages.find(&Sought::default(), |_| true, run, count, reads)?;
+                if found.len() as u64 != messages.live_within(run.0, run.1) {
+                    return Err(ReadFailed::Other(format!(
+                        "messages between {} and {} should be stored and are not",
+                        run.0, run.1
+                    )));
+                }
+                for (subject, held) in found {
+                    // A subject over its limit has no earlier message: `Limits::enforce_subject` sees to that.
+                    if messages.subjects.at(subject).count > limit {
+                        messages.remove_indexed(subject, held, removals);
+                    } else {
+                        messages.subjects.relist(subject, held, messages.keep_history);
+                    }
+                }
+                run.1
+            }
+        };
+        sweep.next = reached + 1;
+        Ok(())
+    }
+}
+
+impl Messages {
+    /// The subjects that match, if they are quick to list.
+    fn sought_by(&self, filter: &Filter) -> Sought {
+        if self.subjects.candidates(std::slice::from_ref(filter)) > self.sweeps.subjects_max() {
+            return Sought::default();
+        }
+        self.sought(self.subjects.matching_below(filter, u64::MAX).iter().map(|entry| entry.subject()))
+    }
+
+    /// The oldest `count` live messages of an inclusive range whose subjects match.
+    fn find(
+        &self,
+        sought: &Sought,
+        matches: impl Fn(&[u8]) -> bool,
+        run: (u64, u64),
+        count: u64,
+        reads: &Reads<'_>,
+    ) -> Result<Found, ReadFailed> {
+        let mut found = Found::new();
+        if run.0 > run.1 {
+            return Ok(found);
+        }
+        self.scan_for_subjects(sought, run, reads, &mut |seq, record| {
+            if seq >= run.0
+                && matches(record.subject)
+                && self.is_live(seq)
+                && let Some(subject) = self.subjects.position(record.subject)
+            {
+                let bytes = indexed_bytes(record.stored_bytes(self.storage));
+                found.push((subject, IndexedMessage { seq, bytes }));
+            }
+            if found.len() as u64 == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(found)
+    }
+
+    /// Removes the result of a search for `count` messages. Returns where that stopped, if it found so many.
+    fn remove_found(
+        &mut self,
+        found: &[(u32, IndexedMessage)],
+        count: u64,
+        removals: &mut Removals,
+    ) -> Option<u64> {
+        for (subject, held) in found {
+            self.remove_indexed(*subject, *held, removals);
+        }
+        found.last().filter(|_| found.len() as u64 == count).map(|(_, held)| held.seq)
+    }
+}

@@ -1,0 +1,228 @@
+//! Sweeps take bounded steps, survive reloads, and end where one command at feature level 5 does.
+
+use levee_protocol::command::site::{Fence, SiteCommand};
+
+use super::*;
+
+const NOW: Timestamp = Timestamp(1);
+const TICK: StreamCommand = StreamCommand::Tick { now: NOW };
+const STEP: u64 = 4;
+
+fn configure(config: StreamConfig) -> StreamCommand {
+    StreamCommand::Configure { now: NOW, created: NOW, revision: 1, config: Box::new(config) }
+}
+
+fn limit(max_msgs_per_subject: i64) -> StreamCommand {
+    configure(StreamConfig { max_msgs_per_subject, ..started() })
+}
+
+fn interest() -> StreamCommand {
+    configure(StreamConfig { retention: RetentionPolicy::Interest, ..started() })
+}
+
+fn purge(filter: &str, seq: u64, keep: u64) -> StreamCommand {
+    StreamCommand::Purge { now: NOW, request: PurgeRequest { filter: filter.into(), seq, keep } }
+}
+
+fn publish(keys: impl IntoIterator<Item = u64>, header: &[u8]) -> StreamCommand {
+    let mut block = BlockBuilder::default();
+    keys.into_iter().for_each(|key| block.push(format!("s.{key}.x").as_bytes(), header, b"x"));
+    StreamCommand::Publish(block.finish(NOW))
+}
+
+fn rollup(key: u64) -> StreamCommand {
+    publish([key], b"NATS/1.0\r\nNats-Rollup: sub\r\n\r\n")
+}
+
+fn consumer(name: &str, filter: &str) -> StreamCommand {
+    let config = Box::new(ConsumerConfig {
+        durable_name: name.into(),
+        filter_subject: filter.into(),
+        ack_policy: AckPolicy::Explicit,
+        ..ConsumerConfig::default()
+    });
+    let (name, action) = (ConsumerName::parse(name).unwrap(), ConsumerCreateAction::CreateOrUpdate);
+    StreamCommand::CreateConsumer { now: NOW, name, config, action, default_max: 0 }
+}
+
+fn stream(level: FeatureLevel, commands: &[StreamCommand]) -> Bench {
+    let mut bench = Bench::default();
+    bench.machine.messages.sweeps.step = STEP;
+    for command in [StreamCommand::RaiseLevel { level }, limit(-1)].iter().chain(commands) {
+        bench.apply(command);
+    }
+    bench
+}
+
+/// 400 messages on 8 subjects.
+fn fill() -> StreamCommand {
+    publish((0..400).map(|number| number % 8), b"")
+}
+
+fn reload(bench: &mut Bench) {
+    bench.checkpoint();
+    bench.machine = bench.loaded();
+    bench.machine.messages.sweeps.step = STEP;
+}
+
+fn finish(bench: &mut Bench) {
+    while bench.machine.is_sweeping() || bench.machine.is_shrinking() {
+        bench.apply(&TICK);
+    }
+}
+
+fn live(bench: &Bench) -> Vec<Seq> {
+    bench.view.records().map(|record| record.seq).filter(|seq| bench.machine.is_live(*seq)).collect()
+}
+
+#[test]
+fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
+    let consumers = || vec![interest(), consumer("all", ""), consumer("one", "s.1.x")];
+    let name = ConsumerName::parse("all").unwrap();
+    let cases = [
+        (vec![], limit(1)),
+        (vec![], limit(3)),
+        (vec![], limit(100)),
+        (vec![limit(60)], limit(-1)),
+        (vec![], configure(StreamConfig { max_msgs_per_subject: 2, max_msgs: 16, ..started() })),
+        (vec![], purge("", 200, 0)),
+        (vec![], purge("", 0, 100)),
+        (vec![], purge("s.1.x", 0, 0)),
+        (vec![], purge("s.1.x", 0, 7)),
+        (vec![], purge("s.*.x", 300, 0)),
+        (vec![], purge("s.*.x", 0, 33)),
+        (vec![], rollup(1)),
+        (vec![consumer("one", "s.1.x")], interest()),
+        (consumers(), consumer("all", "s.2.x")),
+        (consumers(), StreamCommand::DeleteConsumer { now: NOW, name, incarnation: None }),
+    ];
+    for (mut setup, removal) in cases {
+        setup.push(fill());
+        let [mut whole, mut stepped] =
+            [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &setup));
+        let (meanwhile, mut replies) = ([publish([1], b""), TICK], Vec::new());
+        for command in std::iter::once(&removal).chain(meanwhile.iter().cycle()) {
+            reload(&mut stepped);
+            let before = stepped.machine.state().messages;
+            stepped.view.reads.set(0);
+            stepped.apply(command);
+            replies.push(whole.apply(command).reply);
+
+            assert!(stepped.view.reads.get() <= 10 * STEP, "{removal:?}");
+            assert!(stepped.machine.state().messages + STEP >= before, "{removal:?}");
+            if !stepped.machine.is_sweeping() {
+                break;
+            }
+            assert_eq!(stepped.machine.next_tick(), Some(Timestamp::ZERO));
+        }
+
+        assert!(replies.len() > 10, "{removal:?}");
+        assert_eq!(live(&stepped), live(&whole), "{removal:?}");
+        assert_eq!(stepped.machine.log_start(), whole.machine.log_start(), "{removal:?}");
+        if let Reply::Purged(count) = replies[0] {
+            assert_eq!(stepped.machine.swept_by(setup.len() as u64 + 3), Some(count));
+        }
+        check_against_messages(&stepped);
+    }
+}
+
+#[test]
+fn raising_the_history_of_a_bucket_reads_and_rewrites_nothing() {
+    let mut bench = stream(FeatureLevel::V6, &[limit(1), publish(0..100, b"")]);
+    bench.checkpoint();
+    bench.view.reads.set(0);
+
+    bench.apply(&limit(5));
+
+    assert_eq!((bench.machine.unwritten_rows(), bench.machine.is_sweeping()), (0, false));
+    bench.apply(&publish([7; 9], b""));
+    bench.apply(&limit(10));
+    assert_eq!((bench.view.reads.get(), bench.machine.state().messages), (0, 104));
+    assert_eq!(bench.machine.messages.subjects.iter().filter(|entry| entry.history.is_some()).count(), 1);
+}
+
+#[test]
+fn a_fence_completes_a_purge() {
+    let mut bench = stream(FeatureLevel::V6, &[fill(), purge("s.1.x", 0, 0)]);
+    let fence =
+        Fence { site: "west".into(), identity: bench.machine.lineage().identity, epoch: 1, planned: true };
+
+    bench.apply(&StreamCommand::Site { now: NOW, command: SiteCommand::Fence(fence) });
+
+    assert_eq!((bench.view.records().count(), bench.machine.swept_by(4)), (350, Some(50)));
+}
+
+#[test]
+fn a_return_to_limits_retention_keeps_what_is_left() {
+    let mut bench = stream(FeatureLevel::V6, &[fill(), interest(), TICK, limit(-1)]);
+
+    finish(&mut bench);
+
+    assert_eq!(bench.machine.state().messages, 400 - STEP);
+}
+
+#[test]
+fn a_purge_that_finds_the_queue_full_is_carried_out_at_once() {
+    let mut bench = stream(FeatureLevel::V6, &[fill()]);
+
+    let queued = (0..100).position(|_| bench.apply(&purge("s.1.x", 0, 0)).reply == Reply::Purged(50));
+
+    assert_eq!(queued, Some(64));
+    finish(&mut bench);
+    assert_eq!(bench.machine.state().messages, 350);
+}
+
+/// Commands whose results do not depend on how far an earlier sweep has come.
+fn overlapping() -> impl Strategy<Value = StreamCommand> {
+    let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);
+    prop_oneof![
+        4 => prop::collection::vec(0..6_u64, 1..9).prop_map(|keys| publish(keys, b"")),
+        4 => Just(TICK),
+        1 => (0..6_u64).prop_map(rollup),
+        1 => (filter, 0..400_u64).prop_map(|(filter, seq)| purge(filter, seq, 0)),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
+
+    #[test]
+    fn overlapping_sweeps_end_where_whole_commands_do(
+        keys in prop::collection::vec(prop_oneof![4 => Just(1), 1 => 0..6_u64], 1..400),
+        rounds in prop::collection::vec(prop::option::of(prop::collection::vec(overlapping(), 0..15)), 4),
+    ) {
+        let setup = [publish(keys, b"")];
+        let [mut whole, mut stepped] = [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &setup));
+        for (commands, per_subject) in rounds.into_iter().zip([257, 30, 3, 1]) {
+            let Some(commands) = commands else { continue };
+            for command in std::iter::once(limit(per_subject)).chain(commands) {
+                whole.apply(&command);
+                stepped.apply(&command);
+            }
+        }
+
+        finish(&mut stepped);
+
+        prop_assert_eq!(live(&stepped), live(&whole));
+        check_against_messages(&stepped);
+    }
+
+    #[test]
+    fn replicas_agree_whatever_interrupts_a_sweep(steps in prop::collection::vec(step(), 1..60)) {
+        let setup = [publish((0..60).map(|number| number % 3), b"")];
+        let [mut straight, mut reloaded] = [FeatureLevel::V6; 2].map(|level| stream(level, &setup));
+        reloaded.view.keeps_removed = true;
+        let (mut config, mut now) = (started(), NOW);
+        for step in &steps {
+            let command = command(&straight.machine, &mut config, &mut now, step);
+            prop_assert_eq!(reloaded.apply(&command), straight.apply(&command));
+            check_against_messages(&straight);
+            reload(&mut reloaded);
+        }
+
+        prop_assert_eq!(reloaded.machine.all_rows(), straight.machine.all_rows());
+        finish(&mut straight);
+        let limits = straight.machine.settings.as_ref().unwrap().limits;
+        prop_assert!(limits.surplus(&straight.machine.messages).is_empty());
+    }
+}
