@@ -38,6 +38,7 @@ mod reload;
 mod restoring;
 mod server_down;
 mod spanning_pulls;
+mod sweeps;
 mod telemetry;
 mod tls;
 mod upgrade;

@@ -1,0 +1,64 @@
+//! Removals that take several log entries: whoever gets the response sees the finished result.
+
+use anyhow::{Result, ensure};
+use async_nats::{Client, HeaderMap, Request};
+use bytes::Bytes;
+use levee_tests::cluster::Cluster;
+use levee_tests::wait::PATIENCE;
+use serde_json::{Value, json};
+
+async fn send(client: &Client, subject: String, request: Request) -> Result<Value> {
+    let response = client.send_request(subject, request.timeout(Some(PATIENCE))).await?;
+    let response: Value = serde_json::from_slice(&response.payload)?;
+    ensure!(response["error"].is_null(), "{response}");
+    Ok(response)
+}
+
+async fn api(client: &Client, endpoint: &str, body: &Value) -> Result<Value> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    send(client, format!("$JS.API.{endpoint}"), Request::new().payload(body.into())).await
+}
+
+async fn fill(client: &Client, subject: &'static str, thousands: u64) -> Result<()> {
+    for _ in 0..thousands {
+        for _ in 1..1000 {
+            client.publish(subject, Bytes::new()).await?;
+        }
+        send(client, subject.into(), Request::new()).await?;
+    }
+    Ok(())
+}
+
+async fn messages(client: &Client) -> Result<Value> {
+    Ok(api(client, "STREAM.INFO.S", &Value::Null).await?["state"]["messages"].take())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_removal_has_ended_for_the_client_that_got_its_response() -> Result<()> {
+    let cluster = Cluster::three_steady().await?;
+    let client = cluster.any_client().await?;
+    let mut config = json!({
+        "name": "S", "subjects": ["s.*"], "num_replicas": 3, "retention": "interest", "allow_rollup_hdrs": true,
+    });
+    api(&client, "STREAM.CREATE.S", &config).await?;
+    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
+    api(&client, "CONSUMER.CREATE.S.C", &consumer).await?;
+    for (subject, thousands) in [("s.rolled", 70), ("s.purged", 20), ("s.limited", 60)] {
+        fill(&client, subject, thousands).await?;
+    }
+
+    let mut rollup = HeaderMap::new();
+    rollup.insert("Nats-Rollup", "sub");
+    send(&client, "s.rolled".into(), Request::new().headers(rollup)).await?;
+    assert_eq!(messages(&client).await?, 80_001);
+
+    let purged = api(&client, "STREAM.PURGE.S", &json!({ "filter": "s.purged", "keep": 10 })).await?;
+    assert_eq!(purged["purged"], 19_990);
+
+    config["max_msgs_per_subject"] = json!(20_000);
+    assert_eq!(api(&client, "STREAM.UPDATE.S", &config).await?["state"]["messages"], 20_011);
+
+    api(&client, "CONSUMER.DELETE.S.C", &Value::Null).await?;
+    assert_eq!(messages(&client).await?, 0);
+    Ok(())
+}
