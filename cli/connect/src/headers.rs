@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 pub(crate) use levee_kafka_wire::encoding::{NULL, decode_value, encode_value};
+use levee_protocol::api::publish::EXPECTED_IN_WINDOW;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 /// Unlike values, names are not encoded as on the Kafka port: consumers rely on what released connectors write.
@@ -48,10 +49,11 @@ impl Headers {
 
     /// The header block of a publish. Its size counts toward `max_payload`.
     pub(crate) fn for_publish(&self, id: &str, previous_id: Option<&str>) -> Vec<u8> {
-        let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 64));
+        let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 96));
         lines.0.extend(["NATS/1.0\r\nNats-Msg-Id: ", id, &self.0]);
         if let Some(previous_id) = previous_id {
             lines.append("Nats-Expected-Last-Msg-Id", previous_id);
+            lines.append(EXPECTED_IN_WINDOW, "1");
         }
         lines.0.push_str("\r\n\r\n");
         lines.0.into_bytes()

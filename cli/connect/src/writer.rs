@@ -5,8 +5,8 @@
 //! `Nats-Expected-Last-Msg-Id`. The head of a chain has no condition, and is sent only when all before it are acknowledged.
 //! Whatever is lost, delayed or repeated, and by whichever instance, the stream then has a prefix of each partition.
 //!
-//! Another publisher's message also breaks a chain. That costs a round trip, and the rest is sent as a new chain
-//! (broker/design/connectors.md).
+//! Below feature level 6, another publisher's message also breaks a chain. That costs a round trip, and the rest is sent as a new
+//! chain (broker/design/connectors.md).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;

@@ -14,7 +14,7 @@ pub(crate) mod schedules;
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::publish::{Rollup, Ttl};
+use levee_protocol::api::publish::{EXPECTED_IN_WINDOW, Rollup, Ttl};
 use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
@@ -197,7 +197,7 @@ impl StreamMachine {
             if intent.expected_last_msg_id.is_some() && ahead.is_some() {
                 return refuse(ApiError::atomic_unsupported_header("Nats-Expected-Last-Msg-Id"));
             }
-            if intent.expected_last_msg_id.is_some_and(|id| id != self.last_msg_id) {
+            if intent.expected_last_msg_id.is_some_and(|id| !self.may_follow(id, record)) {
                 return refuse(ApiError::wrong_last_msg_id(&self.last_msg_id));
             }
             match intent.rollup {
@@ -301,6 +301,14 @@ impl StreamMachine {
                 .then(|| PublishReply::Rejected(ApiError::atomic_duplicate_msg_id())),
             None => Some(PublishReply::Duplicate { seq: seq? }),
         }
+    }
+
+    /// Whether a message's `Nats-Expected-Last-Msg-Id` holds.
+    fn may_follow(&self, id: &str, record: &RecordRef<'_>) -> bool {
+        id == self.last_msg_id
+            || (self.level >= FeatureLevel::V6
+                && HeaderBlock(record.header).get(EXPECTED_IN_WINDOW).is_some()
+                && self.window.find(MsgId::of(id)).is_some())
     }
 
     fn check_sequences(
