@@ -1,7 +1,10 @@
 """Chains of publishes beside other publishers, and into partitions."""
 
+from itertools import chain
+
 import nats.js.errors
 import pytest
+from support.harness import until
 
 
 async def test_a_chain_continues_after_another_publisher_and_not_after_a_loss(postgres, streams, connect):
@@ -18,3 +21,50 @@ async def test_a_chain_continues_after_another_publisher_and_not_after_a_loss(po
     ack = await streams.js.publish("in.a", b"", headers=link | {"Nats-Expected-Last-Msg-Id": "c:2"})
 
     assert ack.seq == 4
+
+
+async def test_each_partition_gets_long_chains_in_order_also_after_growth(postgres, streams, connect):
+    await streams.add(metadata={"levee.partitions": "3", "levee.key": "token:2"})
+    table = postgres.outbox("key int, payload text")
+    connect(postgres_outbox={"url": postgres.url, "table": table}, subject="in.{key}.row")
+
+    for partitions, total in ((3, 600), (5, 1200)):
+        await streams.update(metadata={"levee.partitions": str(partitions), "levee.key": "token:2"})
+        postgres.execute(
+            f"INSERT INTO {table} (key, payload) SELECT n % 50, n FROM generate_series({total - 600}, {total - 1}) n"
+        )
+        stored = await read_partitions(streams, partitions, total)
+
+        numbers = [[int(message.data) for message in partition] for partition in stored]
+        keys = [[n for n in partition if n % 50 == key] for partition in numbers for key in range(50)]
+        assert all(of_key == sorted(of_key) for of_key in keys)
+        assert sorted(chain(*numbers)) == list(range(total))
+    # The head of each chain has cost a round trip. A single chain would break at most rows.
+    assert sum("Nats-Expected-Last-Msg-Id" not in message.headers for message in chain(*stored)) < 400
+
+
+async def test_a_full_partition_holds_the_position_back(postgres, streams, connect):
+    await streams.add(metadata={"levee.partitions": "3"}, max_msgs=20, discard="new")
+    table = postgres.outbox("key int, payload text")
+    postgres.execute(
+        f"INSERT INTO {table} (key, payload) SELECT greatest(n, 40), n FROM generate_series(0, 199) n"
+    )
+    connect(postgres_outbox={"url": postgres.url, "table": table}, subject="in.{key}")
+
+    async def is_saved():
+        return (await streams.position())["poll"]["first_id"] == 21
+
+    await read_partitions(streams, 3, 60)
+    await until(is_saved)
+    await streams.update(max_msgs=-1)
+
+    stored = await read_partitions(streams, 3, 200)
+    assert sorted(int(message.data) for message in chain(*stored)) == list(range(200))
+
+
+async def read_partitions(streams, partitions, total):
+    async def has_all():
+        return await streams.count() >= total
+
+    await until(has_all)
+    return [await streams.read(0, f"IN~{index}") for index in range(partitions)]

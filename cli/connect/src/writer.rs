@@ -8,6 +8,8 @@
 //! Below feature level 6, another publisher's message also breaks a chain. That costs a round trip, and the rest is sent as a new
 //! chain (broker/design/connectors.md).
 
+mod layout;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,6 +23,7 @@ use levee_protocol::api::code;
 use levee_protocol::ids::Seq;
 use tokio::time::{sleep, timeout};
 
+use self::layout::Layout;
 use crate::backoff::Backoff;
 use crate::context::Context;
 use crate::dead_letters;
@@ -29,6 +32,8 @@ use crate::mapping::Message;
 /// A batch is full at either limit.
 pub(crate) const BATCH_MESSAGES_MAX: usize = 4096;
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
+/// The first chain is short, because it is sent in vain if the stream turns out to have partitions.
+const FIRST_CHAIN_LEN: usize = 64;
 /// Longer than a server holds a publish during a leader change.
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,11 +41,14 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The JetStream errors for a message, and for its headers, that are too large.
 const TOO_LARGE: [u16; 2] = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM];
 
-type Partition = VecDeque<Message>;
+/// Messages that are stored in order: those of one partition of the source, and for one partition of a partitioned stream.
+type Lane = VecDeque<Message>;
 
 /// The messages of a batch that are not stored yet.
 pub(crate) struct Batch {
-    partitions: Vec<Partition>,
+    lanes: Vec<Lane>,
+    /// Whether the lanes follow the writer's current layout.
+    is_arranged: bool,
     /// The number of messages after the source's saved position.
     unsaved: usize,
     has_failed: bool,
@@ -49,12 +57,31 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn new(messages: Vec<Message>) -> Self {
-        let (unsaved, mut partitions) = (messages.len(), BTreeMap::<u64, Partition>::new());
-        for message in messages {
-            partitions.entry(message.partition).or_default().push_back(message);
+        let unsaved = messages.len();
+        let lanes = if messages.is_empty() { Vec::new() } else { vec![messages.into()] };
+        Self { lanes, is_arranged: false, unsaved, has_failed: false, backoff: Backoff::default() }
+    }
+
+    fn arrange(&mut self, layout: &Layout) {
+        let mut lanes = BTreeMap::<_, Lane>::new();
+        for message in self.lanes.drain(..).flatten() {
+            lanes.entry((message.partition, layout.destination(&message))).or_default().push_back(message);
         }
-        let partitions = partitions.into_values().collect();
-        Self { partitions, unsaved, has_failed: false, backoff: Backoff::default() }
+        for mut lane in lanes.into_values() {
+            lane.make_contiguous().sort_by_key(|message| message.offset);
+            self.lanes.push(lane);
+        }
+        self.is_arranged = true;
+    }
+
+    /// The first offset that is not stored, for each partition of the source that has one.
+    fn next_offsets(&self) -> Vec<(u64, i64)> {
+        let mut next = BTreeMap::<u64, i64>::new();
+        for head in self.lanes.iter().filter_map(VecDeque::front) {
+            let offset = next.entry(head.partition).or_insert(head.offset);
+            *offset = head.offset.min(*offset);
+        }
+        next.into_iter().collect()
     }
 }
 
@@ -67,6 +94,7 @@ pub(crate) struct Writer<'a> {
     sent: usize,
     /// Shrinks when chains break, which limits the publishes that are sent in vain.
     chain_len_max: usize,
+    layout: Layout,
 }
 
 impl<'a> Writer<'a> {
@@ -74,7 +102,15 @@ impl<'a> Writer<'a> {
         let client = cx.client.nats().clone();
         let inbox = client.new_inbox();
         let replies = client.subscribe(format!("{inbox}.*")).await.context("subscribe to PubAcks")?;
-        Ok(Self { cx, client, inbox, replies, sent: 0, chain_len_max: BATCH_MESSAGES_MAX })
+        Ok(Self {
+            cx,
+            client,
+            inbox,
+            replies,
+            sent: 0,
+            chain_len_max: FIRST_CHAIN_LEN,
+            layout: Layout::default(),
+        })
     }
 
     /// Returns `None` once every message of the batch is in its stream or is a dead letter.
@@ -83,59 +119,68 @@ impl<'a> Writer<'a> {
     /// batch, this returns the partition and offset of each partition's next message. The caller saves that position, and calls
     /// again.
     pub(crate) async fn store(&mut self, batch: &mut Batch) -> anyhow::Result<Option<Vec<(u64, i64)>>> {
-        while !batch.partitions.is_empty() {
-            let heads = || batch.partitions.iter().filter_map(VecDeque::front);
-            let may_wait = batch.has_failed || heads().any(|head| head.defect.is_some());
-            let remaining = batch.partitions.iter().map(VecDeque::len).sum();
+        while !batch.lanes.is_empty() {
+            if !batch.is_arranged {
+                batch.arrange(&self.layout);
+            }
+            let mut heads = batch.lanes.iter().filter_map(VecDeque::front);
+            let may_wait = batch.has_failed || heads.any(|head| head.defect.is_some());
+            let remaining = batch.lanes.iter().map(VecDeque::len).sum();
             if may_wait && remaining < batch.unsaved {
-                let next = heads().map(|head| (head.partition, head.offset)).collect();
                 batch.unsaved = remaining;
-                return Ok(Some(next));
+                return Ok(Some(batch.next_offsets()));
             }
             if batch.has_failed {
                 sleep(batch.backoff.next_delay()).await;
             }
             self.cx.ensure_lease()?;
-            let failure = self.round(&mut batch.partitions).await?;
+            let failure = self.round(batch).await?;
             batch.has_failed = failure.is_some();
             if let Some(failure) = failure {
                 self.cx.status.fail(&failure);
             }
-            batch.partitions.retain(|partition| !partition.is_empty());
+            batch.lanes.retain(|lane| !lane.is_empty());
         }
         Ok(None)
     }
 
-    /// Sends one chain of each partition, and removes the messages that are settled. Returns why a head was not stored.
-    async fn round(&mut self, partitions: &mut [Partition]) -> anyhow::Result<Option<anyhow::Error>> {
-        for partition in partitions.iter_mut() {
-            while let Some(message) = partition.front()
+    /// Sends one chain of each lane, and removes the messages that are settled. Returns why a head was not stored.
+    async fn round(&mut self, batch: &mut Batch) -> anyhow::Result<Option<anyhow::Error>> {
+        let lanes = &mut batch.lanes;
+        for lane in lanes.iter_mut() {
+            while let Some(message) = lane.front()
                 && let Some(defect) = &message.defect
             {
                 dead_letters::store(self.cx, message, &message.id, defect).await?;
-                partition.pop_front();
+                lane.pop_front();
             }
         }
         let connects = self.connects();
-        let (first, mut chain_lens) = (self.sent, Vec::with_capacity(partitions.len()));
-        for partition in partitions.iter_mut() {
-            let sent = timeout(SEND_TIMEOUT, self.send_chain(partition)).await;
+        let (first, mut chain_lens) = (self.sent, Vec::with_capacity(lanes.len()));
+        let mut heads = Vec::with_capacity(lanes.len());
+        for lane in lanes.iter_mut() {
+            heads.push(self.sent);
+            let sent = timeout(SEND_TIMEOUT, self.send_chain(lane)).await;
             chain_lens.push(sent.ok().context("the NATS server has stopped reading from the connection")??);
         }
-        let mut outcomes = self.receive(first, connects).await?.into_iter();
+        let mut streams: BTreeMap<usize, String> = heads.iter().map(|head| (*head, String::new())).collect();
+        let mut outcomes = self.receive(first, connects, &mut streams).await?.into_iter();
         let (mut failure, mut longest_broken) = (None, None);
-        for (partition, chain_len) in partitions.iter_mut().zip(chain_lens) {
+        for ((lane, chain_len), head) in lanes.iter_mut().zip(chain_lens).zip(heads) {
             let chain: Vec<Outcome> = outcomes.by_ref().take(chain_len).collect();
             let stored = chain.iter().take_while(|outcome| outcome.is_stored()).count();
             let duplicates = chain[..stored].iter().filter(|outcome| **outcome == Outcome::Duplicate).count();
             self.cx.status.records.increment((stored - duplicates) as u64);
             self.cx.status.duplicates.increment(duplicates as u64);
-            partition.drain(..stored);
+            if stored > 0 && self.layout.observe(self.cx, &lane[0], &streams[&head]).await {
+                batch.is_arranged = false;
+            }
+            lane.drain(..stored);
             if stored < chain_len {
                 longest_broken = longest_broken.max(Some(stored));
             }
             // Only a head is rejected for its own sake. Any other message is the head of the next chain.
-            match (chain.into_iter().next(), partition.front_mut()) {
+            match (chain.into_iter().next(), lane.front_mut()) {
                 (Some(Outcome::TooLarge(reason)), Some(head)) => head.defect = Some(reason),
                 (Some(Outcome::Failed(reason)), Some(head)) => {
                     let subject = head.subject.as_deref().unwrap_or_default();
@@ -149,10 +194,10 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the length of the chain, which ends before a message that can not be sent.
-    async fn send_chain(&mut self, partition: &mut Partition) -> anyhow::Result<usize> {
+    async fn send_chain(&mut self, lane: &mut Lane) -> anyhow::Result<usize> {
         let (max_payload, first) = (self.client.max_payload(), self.sent);
         let mut previous: Option<&str> = None;
-        for message in partition.iter_mut().take(self.chain_len_max) {
+        for message in lane.iter_mut().take(self.chain_len_max) {
             let (Some(subject), None) = (&message.subject, &message.defect) else { break };
             let header = message.headers.for_publish(&message.id, previous);
             let bytes = header.len() + message.payload.len();
@@ -180,7 +225,13 @@ impl<'a> Writer<'a> {
     }
 
     /// The outcomes of the publishes from number `first` on. Their replies are lost if the client has reconnected.
-    async fn receive(&mut self, first: usize, connects: u64) -> anyhow::Result<Vec<Outcome>> {
+    /// For the numbers in `streams`, it fills in the stream that the PubAck names.
+    async fn receive(
+        &mut self,
+        first: usize,
+        connects: u64,
+        streams: &mut BTreeMap<usize, String>,
+    ) -> anyhow::Result<Vec<Outcome>> {
         let mut outcomes = vec![None; self.sent - first];
         let (mut missing, mut waited) = (outcomes.len(), Duration::ZERO);
         while missing > 0 && waited < ACK_TIMEOUT {
@@ -194,7 +245,13 @@ impl<'a> Writer<'a> {
             if let Some(outcome @ None) =
                 number.and_then(|number| outcomes.get_mut(number.checked_sub(first)?))
             {
-                *outcome = Some(Outcome::of(pub_ack(&reply)));
+                let response = pub_ack(&reply);
+                if let (Ok(ack), Some(stream)) =
+                    (&response, number.and_then(|number| streams.get_mut(&number)))
+                {
+                    stream.push_str(&ack.stream);
+                }
+                *outcome = Some(Outcome::of(response));
                 missing -= 1;
             }
         }

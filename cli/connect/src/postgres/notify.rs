@@ -84,6 +84,7 @@ pub(crate) async fn run(cx: &Context<'_>, spec: &Spec, mapping: &Mapping) -> any
             count += 1;
             let mut record = Record {
                 id: format!("{run_id:016x}:{count}"),
+                offset: messages.len() as i64,
                 payload: Bytes::copy_from_slice(notification.payload().as_bytes()),
                 ..Record::default()
             };
