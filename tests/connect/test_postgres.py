@@ -56,6 +56,7 @@ async def test_other_ids_are_read_in_pages_in_the_order_of_their_transactions(po
     numbers = [int(payload) for payload in await streams.payloads(4202)]
     assert (numbers[0], sorted(numbers), numbers[-1]) == (0, list(range(4202)), 4201)
     assert await instance.metric("duplicates_total") == 0
+    assert "not stored in the order of their insertion" in instance.log.read_text()
 
 
 async def test_any_text_is_an_id_and_may_be_used_again(postgres, streams, connect):
@@ -104,6 +105,38 @@ async def test_columns_become_attributes_and_headers(postgres, streams, connect)
     assert paid.headers.items() >= expected.items() and "ce-time" in paid.headers
     no_type, no_object = [m.headers["Levee-Dead-Reason"] for m in await streams.read(2, "CONNECT_DEAD")]
     assert "type" in no_type and "not a JSON object" in no_object
+
+
+async def test_a_column_that_is_never_a_time_is_refused_before_any_row(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox("at timestamp, payload text")
+    postgres.execute(f"INSERT INTO {table} (at) VALUES ('2026-01-02 03:04:05')")
+    source = {"postgres_outbox": outbox(postgres, table), "subject": "in.a"}
+    times = {"local": "{at}", "number": "{id}", "unknown": "{typo}", "utc": "{at}Z"}
+
+    instance = connect(
+        {"connectors": {name: {**source, "cloudevents": {"time": time}} for name, time in times.items()}}
+    )
+
+    for name, error in (("local", 'write "{at}Z"'), ("number", "type bigint"), ("unknown", "typo")):
+        await instance.reaches("failing", error, name)
+    assert [m.headers["ce-time"] for m in await streams.read(1)] == ["2026-01-02T03:04:05Z"]
+    assert await streams.count("CONNECT_DEAD") == 0
+
+
+async def test_a_dead_letter_has_its_row_and_can_be_redriven(postgres, streams, connect, nodes):
+    await streams.add()
+    table = postgres.outbox("at text, r json, payload text")
+    for unmapped in ("[1,\r\n2]", json.dumps("x" * 65400), json.dumps("x" * 70000)):
+        postgres.execute(f"INSERT INTO {table} (at, r, payload) VALUES ('soon', %s, 'data')", [unmapped])
+    connect(postgres_outbox=outbox(postgres, table), subject="in.a", cloudevents={"time": "{at}"})
+
+    row = json.loads((await streams.read(3, "CONNECT_DEAD"))[0].headers["Levee-Dead-Row"])
+    await nodes[0].levee("redrive", "CONNECT_DEAD", "--yes")
+
+    assert (row["id"], row["at"], row["r"]) == (1, "soon", [1, 2])
+    events = [(m.headers["ce-id"], m.headers.get("ce-time"), m.data) for m in await streams.read(3)]
+    assert events == [(id, None, b"data") for id in "123"]
 
 
 async def test_a_table_or_position_that_could_skip_rows_is_refused(postgres, streams, connect):

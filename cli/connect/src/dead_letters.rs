@@ -22,6 +22,7 @@ const REASON_CHARS_MAX: usize = 512;
 /// How much of the record a dead letter has.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Extent {
+    WholeWithRow,
     Whole,
     HeadersAndExcerpt,
     IdOnly,
@@ -38,7 +39,8 @@ pub(crate) async fn store(
     let subject = cx.connector.dead_letter.clone().unwrap_or_else(|| format!("{DEFAULT_PREFIX}.{name}"));
     let reason: String = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
     let id = format!("dead:{unique_id}");
-    let (mut extent, mut backoff) = (Extent::Whole, Backoff::default());
+    let mut extent = if message.row.is_some() { Extent::WholeWithRow } else { Extent::Whole };
+    let mut backoff = Backoff::default();
     let mut may_create_stream = cx.connector.dead_letter.is_none();
     loop {
         cx.ensure_lease()?;
@@ -52,6 +54,7 @@ pub(crate) async fn store(
                 return Ok(());
             }
             (Outcome::Duplicate, _) => return Ok(()),
+            (Outcome::TooLarge(_), Extent::WholeWithRow) => extent = Extent::Whole,
             (Outcome::TooLarge(_), Extent::Whole) => extent = Extent::HeadersAndExcerpt,
             (Outcome::TooLarge(_), Extent::HeadersAndExcerpt) => extent = Extent::IdOnly,
             (Outcome::Failed(_), _) if may_create_stream => {
@@ -79,13 +82,16 @@ fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (
     letter.append("Levee-Dead-Connector", connector);
     letter.append("Levee-Dead-Record", message.id.as_str());
     letter.append("Levee-Dead-Reason", reason);
+    if let (Some(row), Extent::WholeWithRow) = (&message.row, extent) {
+        letter.append("Levee-Dead-Row", row);
+    }
     let payload_len = match extent {
-        Extent::Whole => message.payload.len(),
+        Extent::WholeWithRow | Extent::Whole => message.payload.len(),
         Extent::HeadersAndExcerpt => message.payload.len().min(EXCERPT_BYTES),
         Extent::IdOnly => 0,
     };
     // `levee redrive` publishes to this subject, so a truncated record does not name it.
-    if extent != Extent::Whole {
+    if matches!(extent, Extent::HeadersAndExcerpt | Extent::IdOnly) {
         letter.append("Levee-Dead-Truncated", &message.payload.len().to_string());
     } else if let Some(subject) = &message.subject {
         letter.append("Levee-Dead-Subject", subject.as_str());

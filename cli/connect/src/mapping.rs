@@ -3,9 +3,9 @@
 use anyhow::bail;
 use async_nats::Subject;
 use bytes::Bytes;
-use levee_events::Event;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
+use levee_events::{Event, Invalid};
 use levee_protocol::time::Timestamp;
 
 use crate::headers::{self, Headers};
@@ -41,6 +41,8 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
     /// Why it is a dead letter. Without a defect it has a subject.
     pub(crate) defect: Option<String>,
+    /// The other columns of a row that could not be mapped, as one line of JSON.
+    pub(crate) row: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,12 +70,21 @@ impl Mapping {
         }
     }
 
+    /// The field that is the whole value of an attribute.
+    pub(crate) fn field_of(&self, attribute: &str) -> Option<&str> {
+        let Format::Events { attributes, .. } = &self.format else { return None };
+        attributes.iter().find(|(name, _)| name == attribute)?.1.sole_field()
+    }
+
     pub(crate) fn message(&self, mut record: Record, fields: &Fields<'_>) -> Message {
+        let mut omitted = None;
         let subject = match (record.defect.take(), &self.format) {
             (Some(defect), _) => Err(defect),
             (None, Format::Plain { subject }) => Ok(subject.subject(fields)),
             (None, Format::Events { subject, attributes }) => match self.event(&record, attributes, fields) {
-                Ok(event) => {
+                Ok((event, invalid)) => {
+                    omitted = invalid
+                        .map(|error| format!("not a valid CloudEvent: {error}; a redrive leaves that out"));
                     (record.headers, record.payload) =
                         (event_headers(&event, &record.headers), event.data.clone());
                     Ok(subject.subject(&event))
@@ -82,26 +93,27 @@ impl Mapping {
             },
         };
         let (subject, defect) = match subject {
-            Ok(subject) if subject.len() <= SUBJECT_BYTES_MAX => (Some(subject.into()), None),
+            Ok(subject) if subject.len() <= SUBJECT_BYTES_MAX => (Some(subject.into()), omitted),
             Ok(_) => (None, Some(format!("the subject is longer than {SUBJECT_BYTES_MAX} bytes"))),
             Err(defect) => (None, Some(defect)),
         };
         let id = [self.connector.as_str(), &record.id].join(":");
         let Record { partition, offset, headers, payload, .. } = record;
-        Message { id, partition, offset, subject, headers, payload, defect }
+        Message { id, partition, offset, subject, headers, payload, defect, row: None }
     }
 
-    /// The event that the record is already, or else one that wraps it.
+    /// The event that the record is already, or else one that wraps it. An optional attribute that is invalid is left out and
+    /// reported, so that the dead letter can be redriven.
     fn event(
         &self,
         record: &Record,
         attributes: &[(String, Template)],
         fields: &Fields<'_>,
-    ) -> anyhow::Result<Event> {
+    ) -> anyhow::Result<(Event, Option<Invalid>)> {
         let content_type = record.headers.find("content-type");
         let pairs = record.headers.pairs().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         match codec::decode(content_type, pairs, &record.payload)? {
-            Decoded::One(event) => return Ok(event),
+            Decoded::One(event) => return Ok((event, None)),
             Decoded::Batch(_) => bail!("it is a batch"),
             Decoded::Raw => {}
         }
@@ -117,12 +129,14 @@ impl Mapping {
             ("time", record.time.map(|time| time.to_string()).unwrap_or_default()),
             (CONTENT_TYPE, content_type.unwrap_or_default().to_owned()),
         ];
+        let mut invalid = None;
         for (name, value) in configured.chain(defaults) {
             if !value.is_empty() && event.get(name).is_none() {
-                event.add(name, &value)?;
+                let error = event.add(name, &value).err();
+                invalid = invalid.or(error);
             }
         }
-        Ok(event)
+        Ok((event, invalid))
     }
 }
 

@@ -52,6 +52,18 @@ impl Template {
         })
     }
 
+    /// Its field, if it has nothing else.
+    pub(crate) fn sole_field(&self) -> Option<&str> {
+        match &self.0[..] {
+            [Part::Text(before), Part::Field(name), Part::Text(after)]
+                if before.is_empty() && after.is_empty() =>
+            {
+                Some(name.as_str())
+            }
+            _ => None,
+        }
+    }
+
     /// The text, in which a missing field is empty.
     pub(crate) fn text(&self, fields: &Fields<'_>) -> String {
         self.render(fields, |value, text| text.push_str(value))

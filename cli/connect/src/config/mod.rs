@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::delivery::parse_duration;
 use levee_protocol::subject::is_valid_literal;
+use levee_protocol::time::Timestamp;
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
@@ -204,6 +205,10 @@ impl ConnectorSpec {
             let template = check(template, |text| {
                 levee_events::event::check_name(attribute)?;
                 ensure!(!text.is_empty(), "attribute {attribute} is empty");
+                ensure!(
+                    attribute != "time" || text.contains('{') || Timestamp::parse(text).is_ok(),
+                    "{text:?} is not an RFC 3339 time; write a field in braces"
+                );
                 with_known_fields(Template::parse(text)?)
             })?;
             attributes.push((attribute.clone(), template));

@@ -176,6 +176,7 @@ async fn dead_letter(
         headers: all,
         payload: message.payload.clone(),
         defect: None,
+        row: None,
     };
     // Another history of the stream has the same sequences.
     let unique_id = format!("{}@{}", letter.id, message.time.0);

@@ -89,6 +89,14 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let session = spec.database().connect().await?;
     let table = Table::prepare(&session.client, spec, mapping).await?;
+    if table.id_type != IdType::Integer {
+        tracing::warn!(
+            "connector {}: column {} is not an integer, so the rows of one transaction are not stored in the order of their \
+             insertion; if that matters, name an identity column in columns.id",
+            cx.connector.name,
+            spec.columns.id
+        );
+    }
     let saved = key.read().await?;
     let position = saved.unwrap_or_else(|| Position::new(&spec.table, History::without_position(key)));
     ensure!(

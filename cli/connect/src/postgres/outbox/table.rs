@@ -16,8 +16,24 @@ use crate::mapping::{Mapping, Message, Record};
 use crate::postgres::{quoted, within_timeout};
 use crate::writer::BATCH_MESSAGES_MAX;
 
-/// A page has the two parts of the cursor, the payload and the headers, and then the fields of the templates.
-const FIRST_FIELD: usize = 4;
+/// A page has the two parts of the cursor, the payload, the headers, the other columns as JSON, and then the fields of the templates.
+const FIRST_FIELD: usize = 5;
+/// No header can be this long.
+const ROW_BYTES_MAX: usize = 64 << 10;
+/// The types whose values are never RFC 3339 times.
+const NOT_TIMES: [&str; 11] = [
+    "date",
+    "time without time zone",
+    "time with time zone",
+    "interval",
+    "smallint",
+    "integer",
+    "bigint",
+    "numeric",
+    "double precision",
+    "boolean",
+    "uuid",
+];
 /// A longer id is replaced by its SHA-256, in the position and in the message id.
 const ID_BYTES_MAX: usize = 256;
 const NOT_IN_IDS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
@@ -142,7 +158,9 @@ impl<'a> Table<'a> {
         mapping: &'a Mapping,
     ) -> anyhow::Result<Self> {
         let table = spec.table.split('.').map(quoted).collect::<Vec<_>>().join(".");
-        let (id_type, payload_type) = check_table(client, &table, &spec.columns).await?;
+        let columns = read_columns(client, &table).await?;
+        let (id_type, payload_type) = check_table(&table, &columns, &spec.columns)?;
+        check_mapping(&columns, mapping)?;
         // A generic plan does not know that few rows are new, and may scan the whole table.
         within_timeout(client.batch_execute("SET plan_cache_mode = force_custom_plan")).await?;
         let query = format!("SELECT {}, has_table_privilege($1::text, 'SELECT')", Sql::identity(1));
@@ -163,8 +181,11 @@ impl<'a> Table<'a> {
         // As JSON, a time has the format of RFC 3339.
         let selected: String =
             fields.iter().map(|name| format!(", to_json({}) #>> '{{}}'", column(name))).collect();
+        let others = columns.iter().filter(|other| other.is_readable && other.name != spec.columns.payload);
+        let others = others.map(|other| column(&other.name)).collect::<Vec<_>>().join(", ");
+        let others = format!("(SELECT left(to_json(r.*)::text, {ROW_BYTES_MAX}) FROM (SELECT {others}) r)");
         let sql = Sql { table, id, txid, digest };
-        let page = sql.page(id_type, &format!("{payload}, {headers}::text{selected}"));
+        let page = sql.page(id_type, &format!("{payload}, {headers}::text, {others}{selected}"));
         Ok(Self {
             client,
             mapping,
@@ -294,21 +315,63 @@ impl<'a> Table<'a> {
         if self.has_json && record.headers.find("content-type").is_none() {
             record.headers.append("Content-Type", "application/json");
         }
-        Ok(self.mapping.message(record, &|field| {
+        let mut message = self.mapping.message(record, &|field| {
             let index = FIRST_FIELD + self.fields.iter().position(|name| *name == field)?;
             row.try_get::<_, Option<&str>>(index).ok()?.map(Cow::Borrowed)
-        }))
+        });
+        if message.defect.is_some() {
+            let others: &str = row.try_get(4)?;
+            // A json column keeps the line breaks between its tokens.
+            message.row = (others.len() < ROW_BYTES_MAX).then(|| others.replace(['\r', '\n'], " "));
+        }
+        Ok(message)
     }
 }
 
+struct Column {
+    name: String,
+    kind: String,
+    is_required: bool,
+    is_readable: bool,
+}
+
+async fn read_columns(client: &Client, table: &str) -> anyhow::Result<Vec<Column>> {
+    let query = "SELECT attname::text, atttypid::regtype::text, attnotnull, has_column_privilege(attrelid, attnum, 'SELECT') \
+                 FROM pg_attribute WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+    let column = |row: &Row| -> anyhow::Result<Column> {
+        Ok(Column {
+            name: row.try_get(0)?,
+            kind: row.try_get(1)?,
+            is_required: row.try_get(2)?,
+            is_readable: row.try_get(3)?,
+        })
+    };
+    within_timeout(client.query(query, &[&table])).await?.iter().map(column).collect()
+}
+
+/// Refuses a mapping that would make every row a dead letter. Postgres itself refuses one with an unknown column.
+fn check_mapping(columns: &[Column], mapping: &Mapping) -> anyhow::Result<()> {
+    let time = mapping.field_of("time");
+    let Some(Column { name, kind, .. }) = columns.iter().find(|column| Some(column.name.as_str()) == time)
+    else {
+        return Ok(());
+    };
+    ensure!(
+        kind != "timestamp without time zone",
+        "cloudevents.time: column {name} has no time zone; make it a timestamptz, or write \"{{{name}}}Z\" if it is in UTC"
+    );
+    ensure!(
+        !NOT_TIMES.contains(&kind.as_str()),
+        "cloudevents.time: column {name} has the type {kind}, and not timestamptz"
+    );
+    Ok(())
+}
+
 /// Refuses a table whose rows could be skipped. Returns the types of its id and its payload.
-async fn check_table(client: &Client, table: &str, columns: &Columns) -> anyhow::Result<(IdType, String)> {
-    let query = "SELECT attname::text, atttypid::regtype::text, attnotnull FROM pg_attribute \
-                 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped";
-    let rows = within_timeout(client.query(query, &[&table])).await?;
+fn check_table(table: &str, found: &[Column], columns: &Columns) -> anyhow::Result<(IdType, String)> {
     let find = |name: &str| {
-        let row = rows.iter().find(|row| row.get::<_, &str>(0) == name)?;
-        Some((row.get::<_, &str>(1), row.get::<_, bool>(2)))
+        let column = found.iter().find(|column| column.name == name)?;
+        Some((column.kind.as_str(), column.is_required))
     };
     let Columns { id, txid, payload, .. } = columns;
     let id_type = match find(id) {
