@@ -1,5 +1,7 @@
 //! The JSON Schemas of event types, and whether one may replace another.
 
+mod added;
+
 use jsonschema::canonical::{self, Containment};
 use jsonschema::{Draft, Validator};
 use serde_json::Value;
@@ -51,40 +53,24 @@ impl Schema {
 /// Checks that `new` accepts all data that `old` accepted. A property that only `new` describes counts as unused so far,
 /// so an optional one may be added.
 pub fn check_compatible(old: &Value, new: &Value) -> Result<(), Invalid> {
-    let mut new = new.clone();
-    drop_new_properties(old, &mut new);
+    let (whole, new) = (new, added::without_added_properties(old, new));
     if *old == new {
         return Ok(());
     }
     let canonical =
         |schema| canonical::options().with_draft(Draft::Draft202012).offline().canonicalize(schema);
-    let covers = canonical(&new).and_then(|new| new.covers(&canonical(old)?));
-    if matches!(covers, Ok(Containment::Yes)) {
+    let compare = |new| canonical(new).and_then(|new| new.covers(&canonical(old)?)).ok();
+    let covers = compare(&new);
+    // An added property may be what tells two alternatives apart.
+    if matches!(covers, Some(Containment::Yes))
+        || (*whole != new && matches!(compare(whole), Some(Containment::Yes)))
+    {
         return Ok(());
     }
     Err(explain(old, &new).unwrap_or_else(|| match covers {
-        Ok(Containment::No) => Invalid::new("the new schema rejects data that the old one accepts"),
+        Some(Containment::No) => Invalid::new("the new schema rejects data that the old one accepts"),
         _ => Invalid::new("the new schema can not be shown to accept all data that the old one accepts"),
     }))
-}
-
-fn drop_new_properties(old: &Value, new: &mut Value) {
-    let is_described_otherwise =
-        old["additionalProperties"].is_object() || !old["patternProperties"].is_null();
-    for keyword in ["properties", "$defs"] {
-        let Some(Value::Object(schemas)) = new.get_mut(keyword) else { continue };
-        if keyword == "properties" && !is_described_otherwise {
-            schemas.retain(|name, _| old[keyword].get(name).is_some());
-        }
-        for (name, schema) in schemas {
-            if let Some(old) = old[keyword].get(name) {
-                drop_new_properties(old, schema);
-            }
-        }
-    }
-    if let (Some(old), Some(new)) = (old.get("items"), new.get_mut("items")) {
-        drop_new_properties(old, new);
-    }
 }
 
 /// Names the most common kinds of breaking change.
