@@ -24,6 +24,8 @@ pub(crate) struct Gateway {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) jetstream: Arc<JetStream>,
     pub(crate) gate: AcceptGate,
+    /// Refuses new connections and requests. It follows the gate, so that load balancers have time to notice.
+    pub(crate) refusing: Stop,
     /// Ends connections and open streams.
     pub(crate) closing: Stop,
     pub(crate) catalog: Arc<Catalog>,
@@ -60,6 +62,7 @@ impl Gateway {
             sessions,
             jetstream,
             gate,
+            refusing: Stop::new(),
             closing: Stop::new(),
             catalog,
             shares,

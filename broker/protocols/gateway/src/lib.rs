@@ -29,6 +29,7 @@ pub mod bus_streams;
 mod catalog;
 mod filters;
 mod gateway;
+mod health;
 mod ingest;
 mod manage;
 mod metrics;
@@ -107,14 +108,17 @@ impl Frontend for GatewayFrontend {
     /// HTTP clients hold no state here, and readers resume on another server, so they are all released after the grace.
     async fn drain(&self, grace: Duration, _spread: Duration) {
         tokio::time::sleep(grace).await;
+        self.gateway.refusing.stop();
         self.gateway.closing.stop();
     }
 
     async fn save(&self) {
+        self.gateway.refusing.stop();
         self.gateway.triggers.finish().await;
     }
 
     async fn stop(&self, timeout: Duration) {
+        self.gateway.refusing.stop();
         self.gateway.triggers.abort();
         self.gateway.closing.stop();
         let _ = tokio::time::timeout(timeout, self.server.idle()).await;

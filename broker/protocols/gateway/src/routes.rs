@@ -53,6 +53,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .routes(routes!(read::messages::list))
         .routes(routes!(read::messages::get))
         .routes(routes!(describe))
+        .routes(routes!(crate::health::check))
         .split_for_parts();
     LEVEE_VERSION.clone_into(&mut document.info.version);
     let components = document.components.get_or_insert_default();
@@ -83,7 +84,7 @@ async fn surround(State(gateway): State<Arc<Gateway>>, request: Request, next: N
     let has_token = token::presented(request.method(), request.uri(), headers).is_some();
     let mut response = if request.method() == Method::OPTIONS && origin.is_some() {
         preflight(headers)
-    } else if gateway.gate.is_open() {
+    } else if !gateway.refusing.is_stopped() {
         as_problem(next.run(request).await).await
     } else {
         ([(header::CONNECTION, "close")], Problem::unavailable("this server is not accepting requests"))

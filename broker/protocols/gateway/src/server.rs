@@ -112,7 +112,7 @@ impl Server {
         self.open.closed().await;
     }
 
-    /// Accepts connections until the node stops accepting clients.
+    /// Accepts connections until the gateway refuses requests.
     pub(crate) async fn accept(self: Arc<Self>, port: GatewayPort) {
         let GatewayPort { listener, keyring } = port;
         let mut listener =
@@ -122,7 +122,7 @@ impl Server {
             // The connection's own task has the deadlines. Cancelling drops at most a connection that came too late.
             let (stream, remote) = tokio::select! {
                 accepted = listener.accept(Duration::MAX) => accepted,
-                () = self.gateway.gate.closed() => return,
+                () = self.gateway.refusing.stopped() => return,
             };
             let Some(descriptor) = self.gateway.sessions.descriptor() else {
                 if logged_at.is_none_or(|at| clock::since(at) >= LOG_INTERVAL) {
