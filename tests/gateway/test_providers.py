@@ -7,7 +7,7 @@ import json
 import urllib.parse
 
 import standardwebhooks
-from support.harness import basic, event, take
+from support.harness import basic, event, take, until
 
 SECRET = "whsec_c2VjcmV0c2VjcmV0c2VjcmV0"
 
@@ -120,3 +120,15 @@ async def test_a_transform_masks_json_that_was_sent_as_base64(node):
     await node.send(event(1, datacontenttype="application/json", data_base64=data), bus="safe")
 
     assert [message["data"] for message in await node.messages("BUS_safe")] == ['{"total":1}']
+
+
+async def test_a_wrong_signature_is_counted_and_logged(node):
+    await node.create("/v1/hooks/h", {"bus": "orders", "dialect": "bearer", "secrets": ["right"]})
+
+    for _ in range(3):
+        await node.request("POST", "/v1/hooks/h", b"x", {"authorization": "Bearer wrong"}, expect=401)
+
+    assert (
+        'levee_bus_refused_requests_total{account="$G",bus="orders",status="401"} 3' in await node.metrics()
+    )
+    await until(lambda: "hook '$G > h' refused a request: the signature" in node.log.read_text())

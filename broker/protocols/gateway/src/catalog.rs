@@ -55,6 +55,8 @@ pub(crate) struct Entry<T> {
     pub(crate) revision: u64,
     pub(crate) document: Document,
     pub(crate) value: T,
+    /// When a hook's wrong signature was last logged, in the clock's ticks.
+    pub(crate) warned_at: AtomicU64,
     /// Its transform or its schema.
     pub(crate) program: Option<Arc<Program>>,
     /// The limit that a trigger from an earlier release exceeds. Such a trigger does not run, and its events wait.
@@ -238,7 +240,7 @@ fn compile(
     body: &str,
 ) -> Result<Compiled, Invalid> {
     fn entry<T>(revision: u64, value: T, document: Document) -> Entry<T> {
-        Entry { revision, document, value, program: None, excess: None }
+        Entry { revision, document, value, warned_at: AtomicU64::new(0), program: None, excess: None }
     }
     if path
         .first()

@@ -1,6 +1,8 @@
 //! The route of inbound webhooks. The signature authenticates the request, and so selects the account.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
@@ -8,6 +10,7 @@ use http::StatusCode;
 use levee_events::hook::Delivery;
 use levee_events::resource::HookSpec;
 use levee_protocol::ids::AccountName;
+use levee_runtime::clock;
 
 use super::store::{Carried, Stored};
 use super::{fresh_id, publish_one};
@@ -15,6 +18,8 @@ use crate::catalog::{self, Entry, Snapshot};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::{body, shares};
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Receive a provider's webhook.
 ///
@@ -44,10 +49,8 @@ pub(crate) async fn receive(
                 hook.dialect.verifies(secret, &Delivery { header: &header, body: &body.bytes, now })
             })
         };
-        let (account, hook) =
-            hooks.into_iter().find(|(_, hook)| is_signed(&hook.value)).ok_or_else(|| {
-                Problem::new(StatusCode::UNAUTHORIZED, "the signature is missing, wrong or expired")
-            })?;
+        let signed = hooks.iter().find(|(_, hook)| is_signed(&hook.value)).cloned();
+        let (account, hook) = signed.ok_or_else(|| refuse_unsigned(&gateway, &name, &hooks))?;
         shares::request::authenticated(&gateway.shares, &head.extensions, &account)?;
         let body = body.verified(&gateway.shares, &account)?.decoded(&head.headers, limit)?;
         let event = hook.value.dialect.event(
@@ -61,6 +64,23 @@ pub(crate) async fn receive(
     let bus = catalog::bus(&gateway, &account, &hook.value.bus).await?;
     let response = publish_one(&gateway, &client, &bus, event, &Carried::of_request(&head.headers)?).await;
     response.inspect_err(|problem| bus.bus.value.metrics.count_refusal(problem.status))
+}
+
+/// Counts and logs a wrong signature. Only a right one selects an account, so this concerns every hook of the name.
+fn refuse_unsigned(gateway: &Gateway, name: &str, hooks: &[(AccountName, Arc<Entry<HookSpec>>)]) -> Problem {
+    let problem = Problem::new(StatusCode::UNAUTHORIZED, "the signature is missing, wrong or expired");
+    let catalog = gateway.catalog.snapshot();
+    for (account, hook) in hooks {
+        if let Some(node) = catalog.find_bus(account, &hook.value.bus) {
+            node.bus.value.metrics.count_refusal(problem.status);
+        }
+        let last = hook.warned_at.load(Ordering::Relaxed);
+        if last == 0 || clock::since(last) >= WARNING_INTERVAL {
+            hook.warned_at.store(clock::ticks().max(1), Ordering::Relaxed);
+            tracing::warn!("hook '{account} > {name}' refused a request: {}", problem.detail);
+        }
+    }
+    problem
 }
 
 /// The hooks of this name, in any account; at least one.
