@@ -128,7 +128,11 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
     for (target, Described { mut spec, origin }) in targets {
         validate(&target, &mut spec)
             .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
-        if let Some(earlier) = wanted.get(&target).filter(|earlier| earlier.spec != spec) {
+        if target.is_only_named(&spec) && wanted.contains_key(&target) {
+            continue;
+        }
+        let earlier = wanted.get(&target).filter(|earlier| !target.is_only_named(&earlier.spec));
+        if let Some(earlier) = earlier.filter(|earlier| earlier.spec != spec) {
             bail!("{origin}: {target} is described twice, differently; also at {}", earlier.origin);
         }
         wanted.insert(target, Described { spec, origin });

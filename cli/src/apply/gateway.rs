@@ -27,6 +27,11 @@ pub(super) async fn may_exist(client: &Client, path: &str) -> anyhow::Result<boo
     Ok(!matches!(send(client, "GET", path, &Value::Null).await?, Some(Response { status: 404, .. })))
 }
 
+/// Whether a resource exists that the user may not read.
+pub(super) async fn is_forbidden(client: &Client, path: &str) -> anyhow::Result<bool> {
+    Ok(matches!(send(client, "GET", path, &Value::Null).await?, Some(Response { status: 403, .. })))
+}
+
 /// The bus that another resource belongs to.
 pub(super) async fn bus(client: &Client, name: &str) -> anyhow::Result<Bus> {
     let spec = get(client, &format!("/v1/buses/{name}")).await?.context("its bus does not exist")?;

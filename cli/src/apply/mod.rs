@@ -1,5 +1,6 @@
 //! `levee apply` and `levee export`: streams, consumers, buckets and the event gateway's resources as one file.
 
+mod dropped;
 mod export;
 mod file;
 pub(crate) mod gateway;
@@ -12,6 +13,7 @@ mod secret;
 mod spelling;
 mod units;
 
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -20,11 +22,13 @@ use levee_events::resource::secrets;
 use serde_json::Value;
 use similar::algorithms::{Capture, Compact, Replace, myers};
 
+use self::dropped::Dropped;
 pub(crate) use self::export::Export;
 use self::file::Described;
 use self::plan::{Plan, Step};
 use self::schedule::Schedule;
 use crate::connection::Connection;
+use crate::progress::confirm;
 use crate::table::{print, printable};
 
 /// The unchanged lines that a difference shows around a change.
@@ -42,6 +46,9 @@ pub(crate) struct Apply {
     /// Replace the schemas of event types even if they reject events that were valid.
     #[arg(long)]
     force: bool,
+    /// Do not ask at a terminal before a transform or a schema is removed.
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -79,6 +86,20 @@ impl std::fmt::Display for Target {
 }
 
 impl Target {
+    /// Whether this is a bus without settings, as a file needs it for its triggers. That creates a bus, and changes none.
+    fn is_only_named(&self, spec: &Value) -> bool {
+        matches!(self, Self::Bus(_)) && spec.as_object().is_some_and(serde_json::Map::is_empty)
+    }
+
+    /// The settings that a step removes. Streams and consumers keep those that a file leaves out.
+    fn dropped<'a>(&self, step: &'a Step) -> Vec<Dropped<'a>> {
+        match (self, &step.before) {
+            (Self::Stream(_) | Self::Bucket(_) | Self::ObjectStore(_) | Self::Consumer { .. }, _)
+            | (_, None) => Vec::new(),
+            (_, Some(before)) => Dropped::between(before, &step.after),
+        }
+    }
+
     /// Its route, if it is a resource of the gateway.
     fn path(&self) -> Option<String> {
         Some(match self {
@@ -104,46 +125,75 @@ impl Apply {
         let wanted = file::read(&self.files)?;
         let client = self.connection.client("levee apply").await?;
         // Everything is planned before anything is changed.
-        let (mut plan, mut reports) = (Plan::new(&client, &self).await, Vec::new());
+        let (mut plan, mut steps) = (Plan::new(&client, &self).await, Vec::new());
         for (target, Described { spec, origin }) in &wanted {
             let step = plan.add(target, spec).await.map_err(|error| origin.explain(target, error))?;
-            let report = self.report(target, spec, step)?;
-            if self.dry_run { print(&report) } else { reports.push(report) }
+            let report = self.report(target, spec, &step)?;
+            if self.dry_run { print(&report) } else { steps.push((target, origin, step, report)) }
         }
-        for ((target, Described { spec, origin }), report) in wanted.iter().zip(reports) {
-            self.write(&client, target, spec).await.map_err(|error| origin.explain(target, error))?;
+        self.confirm_removals(steps.iter().map(|(target, _, step, _)| (*target, step)))?;
+        for (target, origin, step, report) in steps {
+            self.write(&client, target, &step).await.map_err(|error| origin.explain(target, error))?;
             print(&report);
         }
         Ok(())
     }
 
+    /// Scripts have no terminal, and are not asked.
+    fn confirm_removals<'a>(
+        &self,
+        steps: impl Iterator<Item = (&'a Target, &'a Step)>,
+    ) -> anyhow::Result<()> {
+        let mut lines = String::new();
+        for (target, step) in steps {
+            let safeguards = target.dropped(step).into_iter().filter(Dropped::is_safeguard);
+            lines.extend(
+                safeguards
+                    .map(|setting| format!("{target} would lose {}\n", printable(&setting.to_string()))),
+            );
+        }
+        confirm(&format!("{lines}Continue?"), self.yes || lines.is_empty() || !std::io::stdin().is_terminal())
+    }
+
     /// The lines that are printed for a target.
-    fn report(&self, target: &Target, spec: &Value, step: Step) -> anyhow::Result<String> {
-        let Step { before, after, notes } = step;
-        let outcome = match (&before, self.dry_run) {
-            (Some(before), _) if *before == after && secrets::redacted(spec) != *spec => {
+    fn report(&self, target: &Target, spec: &Value, step: &Step) -> anyhow::Result<String> {
+        let Step { before, after, notes, .. } = step;
+        let outcome = match (before, self.dry_run) {
+            (Some(before), _) if before == after && secrets::redacted(spec) != *spec => {
                 "unchanged, unless its secrets differ"
             }
-            (Some(before), _) if *before == after => "unchanged",
+            (Some(before), _) if before == after => "unchanged",
             (Some(_), true) => "would be updated",
             (Some(_), false) => "updated",
             (None, true) => "would be created",
             (None, false) => "created",
         };
         let mut report = format!("{target}: {outcome}\n");
-        if self.dry_run && before.as_ref() != Some(&after) {
-            report += &difference(before, after)?;
+        if self.dry_run && before.as_ref() != Some(after) {
+            report += &difference(before.clone(), after.clone())?;
         }
-        report.extend(notes.iter().map(|note| format!("  ! {}\n", printable(note))));
+        let verb = if self.dry_run { "would remove" } else { "removes" };
+        let dropped = target.dropped(step).into_iter().map(|setting| format!("this {verb} {setting}"));
+        report.extend(dropped.chain(notes.iter().cloned()).map(|note| format!("  ! {}\n", printable(&note))));
         Ok(report)
     }
 
-    async fn write(&self, client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
+    async fn write(&self, client: &Client, target: &Target, step: &Step) -> anyhow::Result<()> {
+        let Some(spec) = &step.request else { return Ok(()) };
         if let Target::Schedule { bus, name } = target {
             return schedule::write(client, (bus, name), &Schedule::parse(spec)?).await;
         }
         let Some(path) = target.path() else { return jetstream::write(client, target, spec).await };
-        let query = if self.force && matches!(target, Target::Type { .. }) { "?force=true" } else { "" };
+        // Another file may have created the bus since the plan was made.
+        if step.before.is_none() && target.is_only_named(spec) && gateway::get(client, &path).await?.is_some()
+        {
+            return Ok(());
+        }
+        let query = match target {
+            Target::Type { .. } if self.force => "?force=true",
+            Target::Trigger { .. } if step.before.as_ref() == Some(&step.after) => "?keep_paused=true",
+            _ => "",
+        };
         gateway::put(client, &format!("{path}{query}"), spec).await
     }
 }

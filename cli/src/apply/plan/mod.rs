@@ -3,6 +3,7 @@
 //!
 //! Targets are planned in the order in which they are applied, and each sees the planned effects of those before it.
 
+mod existing;
 mod removals;
 mod resources;
 mod streams;
@@ -29,6 +30,8 @@ pub(super) struct Plan<'a> {
     buses: BTreeMap<String, Bus>,
     /// The notes of the target that is being planned.
     notes: Vec<String>,
+    /// Its [`Step::request`].
+    request: Option<Value>,
 }
 
 /// What applying one target does.
@@ -38,16 +41,27 @@ pub(super) struct Step {
     pub(super) after: Value,
     /// Other effects, such as removed messages.
     pub(super) notes: Vec<String>,
+    /// The settings to write, with secrets. `None` if it is left alone.
+    pub(super) request: Option<Value>,
 }
 
 impl<'a> Plan<'a> {
     pub(super) async fn new(client: &'a Client, options: &'a Apply) -> Self {
         let survey = if options.dry_run { Survey::take(client).await } else { Survey::default() };
-        Self { client, options, survey, streams: BTreeMap::new(), buses: BTreeMap::new(), notes: Vec::new() }
+        Self {
+            client,
+            options,
+            survey,
+            streams: BTreeMap::new(),
+            buses: BTreeMap::new(),
+            notes: Vec::new(),
+            request: None,
+        }
     }
 
     /// Plans the next target.
     pub(super) async fn add(&mut self, target: &Target, spec: &Value) -> anyhow::Result<Step> {
+        self.request = Some(spec.clone());
         let (before, after) = match target {
             Target::Stream(_) | Target::Bucket(_) | Target::ObjectStore(_) => {
                 self.stream(target, spec).await?
@@ -58,6 +72,6 @@ impl<'a> Plan<'a> {
                 self.resource(target, spec).await?
             }
         };
-        Ok(Step { before, after, notes: std::mem::take(&mut self.notes) })
+        Ok(Step { before, after, notes: std::mem::take(&mut self.notes), request: self.request.take() })
     }
 }

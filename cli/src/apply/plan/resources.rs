@@ -22,8 +22,17 @@ impl Plan<'_> {
         target: &Target,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
+        if let Target::Bus(name) = target
+            && target.is_only_named(spec)
+            && let Some(kept) = self.named_bus(name).await?
+        {
+            return Ok((Some(kept.clone()), kept));
+        }
         let mut before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
+        if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
+            self.existing_trigger((bus, name), (before, spec), status);
+        }
         if let Some(status) = status.filter(|status| status["state"] == "suspended") {
             let tense = if self.options.dry_run { "is" } else { "was" };
             self.notes
@@ -68,7 +77,7 @@ impl Plan<'_> {
         Ok(())
     }
 
-    async fn stream_of_bus(
+    pub(super) async fn stream_of_bus(
         &mut self,
         (name, bus): (&str, &Bus),
         old: Option<&Bus>,

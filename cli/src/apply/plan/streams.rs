@@ -229,9 +229,12 @@ impl Plan<'_> {
 
 /// A file's metadata replaces all keys, also those with which an operator has turned on a feature such as zero-loss mode.
 fn dropped_features(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
-    let dropped = old.iter().filter(|(key, _)| key.starts_with("levee.") && !new.contains_key(*key));
+    let dropped = old.iter().filter(|(key, _)| !key.starts_with('_') && !new.contains_key(*key));
     dropped
-        .map(|(key, value)| format!("this turns off {key}={value}, which the file's metadata lacks"))
+        .map(|(key, value)| {
+            let verb = if key.starts_with("levee.") { "turns off" } else { "removes" };
+            format!("this {verb} {key}={value}, which the file's metadata lacks")
+        })
         .collect()
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
@@ -28,6 +28,15 @@ struct TriggerWithStatus {
     #[serde(flatten)]
     spec: TriggerSpec,
     status: Status,
+}
+
+/// The query of a `PUT`.
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PutQuery {
+    /// Do not resume a paused trigger.
+    #[serde(default)]
+    keep_paused: bool,
 }
 
 /// List the triggers of a bus that the user may manage, by name.
@@ -67,7 +76,7 @@ pub(crate) async fn get(
 
 /// Create or replace a trigger. The user becomes its author, and a paused or suspended one resumes.
 #[utoipa::path(put, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "put_trigger", request_body = TriggerSpec,
-    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header), PutQuery), responses(
     (status = 201, description = "Created", body = TriggerSpec),
     (status = 200, description = "Replaced", body = TriggerSpec),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
@@ -76,6 +85,7 @@ pub(crate) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Caller(client): Caller,
     Path((bus, name)): Path<(String, String)>,
+    Query(query): Query<PutQuery>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
@@ -114,7 +124,7 @@ pub(crate) async fn put(
     if let Some(revision) = existing.and(written) {
         status::wait_for_revision(&gateway, client.account(), &node.bus.value, &name, revision).await;
     }
-    if is_paused {
+    if is_paused && !query.keep_paused {
         consumer::resume(&own, &node.bus.value, &name).await?;
     }
     Ok(response)

@@ -1,0 +1,89 @@
+"""`levee apply` with resources that other files and people manage too."""
+
+import json
+import os
+import subprocess
+
+from support.harness import LEVEE, TIMEOUT, basic, event, until
+
+BUS = {"max_age": "7d", "schema_mode": "enforce", "transform": "del(.data.card)"}
+TEAM = {"triggers": {"t": {"sink": "subject:out"}}}
+
+
+def files(node, *buses):
+    """The arguments for one file with each of these entries for the bus `orders`."""
+    arguments = ["apply"]
+    for number, bus in enumerate(buses):
+        file = node.config.with_name(f"{number}.json")
+        file.write_text(json.dumps({"buses": {"orders": bus}}))
+        arguments += ["-f", file]
+    return arguments
+
+
+async def test_an_entry_without_settings_leaves_its_bus_alone(start):
+    node = await start()
+
+    for entries in ([TEAM, BUS], [BUS, TEAM], [TEAM], [{}]):
+        await node.levee(*files(node, *entries))
+        assert await node.get("/v1/buses/orders") == BUS
+    assert "described twice" in await node.levee(*files(node, BUS, TEAM, {"max_age": "1d"}), expect=1)
+
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    await streams.delete_stream("BUS_orders")
+    assert "created again" in await node.levee(*files(node, TEAM))
+    assert (await streams.stream_info("BUS_orders")).config.max_age == 7 * 86400
+
+
+async def test_a_trigger_needs_no_permission_for_its_bus(start):
+    team = "{user: team, password: pw, permissions: {publish: {deny: ['$JS.API.STREAM.*.BUS_orders']}}}"
+    node = await start(top=f"authorization {{ users: [{{user: admin, password: pw}}, {team}] }}")
+    await node.create("/v1/buses/orders", BUS, basic("admin", "pw"))
+
+    output = await node.levee(*files(node, TEAM), "--user", "team", "--password", "pw")
+
+    assert output == "bus orders: unchanged\ntrigger orders/t: created\n"
+
+
+async def test_removed_settings_are_printed_and_a_terminal_is_asked(node):
+    def at_terminal(answer, *flags):
+        keyboard, terminal = os.openpty()
+        with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+            keys.write(answer)
+            command = [LEVEE, *files(node, {"replicas": 1}), "-s", node.nats_url, *flags]
+            return subprocess.run(
+                command, stdin=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False
+            )
+
+    for answer, flags in ((b"y\n", []), (b"n\n", ["--yes"])):
+        await node.request("PUT", "/v1/buses/orders", BUS, expect=200)
+        refused = at_terminal(b"\n")
+        assert refused.returncode == 1 and "bus orders would lose transform" in refused.stderr
+        assert await node.get("/v1/buses/orders") == BUS
+
+        output = at_terminal(answer, *flags).stdout
+        assert all(f'this removes {key}: "{value}"' in output for key, value in BUS.items())
+        assert await node.get("/v1/buses/orders") == {"replicas": 1}
+
+
+async def test_only_a_change_resumes_a_trigger_and_none_moves_it(node, sink):
+    async def apply(secret, **more):
+        return await node.levee(
+            *files(node, {"triggers": {"t": {"sink": sink.url, "auth": {"bearer": secret}, **more}}})
+        )
+
+    async def is_paused():
+        return (await node.status("t"))["state"] == "paused"
+
+    await apply("old")
+    pause = b'{"pause_until": "2100-01-01T00:00:00Z"}'
+    await (await node.nats()).request("$JS.API.CONSUMER.PAUSE.BUS_orders.trigger:orders:t", pause, TIMEOUT)
+    await until(is_paused)
+    await node.send(event(1))
+
+    for secret in ("[redacted]", "new"):
+        assert "nats consumer resume BUS_orders trigger:orders:t" in await apply(secret)
+        assert await is_paused()
+    output = await apply("[redacted]", **{"from": "all"})
+
+    assert "the change resumes it" in output and "keeps its position" in output
+    assert "Bearer new" in (await sink.wait(1))[0].headers.values()
