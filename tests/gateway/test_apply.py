@@ -29,7 +29,7 @@ hooks:
 KNATIVE = """
 apiVersion: eventing.knative.dev/v1
 kind: Trigger
-metadata: {name: display}
+metadata: {name: display, annotations: {kafka.eventing.knative.dev/delivery.order: ordered}}
 spec:
   broker: default
   filter: {attributes: {type: dev.knative.sources.ping}}
@@ -94,7 +94,8 @@ async def test_knative_manifests_make_pings_with_ids_of_their_own(start, sink, t
     first, second = (await sink.wait(2))[:2]
     assert first.id != second.id and json.loads(first.body) == {"hello": "world"}
     assert first.headers["ce-source"] == "/apis/v1/namespaces/default/pingsources/beat"
-    assert (await node.get("/v1/buses/default/triggers/display"))["delivery"]["retry"] == 5
+    trigger = await node.get("/v1/buses/default/triggers/display")
+    assert (trigger["delivery"]["retry"], trigger["order"]) == (5, "key")
 
 
 async def apply(node, text, *flags, expect=0):

@@ -10,6 +10,8 @@ use super::file::Described;
 
 /// The bus of the `PingSource`s whose sink is a URI.
 const PINGS: &str = "pings";
+/// With `ordered`, Knative's Kafka broker delivers the events of a `partitionkey` one at a time.
+const ORDER_ANNOTATION: &str = "kafka.eventing.knative.dev/delivery.order";
 
 pub(super) fn translate(manifests: Vec<Described>) -> anyhow::Result<Vec<(Target, Described)>> {
     let items = |manifest: Described| match manifest.spec["items"].as_array() {
@@ -33,7 +35,7 @@ pub(super) fn translate(manifests: Vec<Described>) -> anyhow::Result<Vec<(Target
         let (kind, name) = (text(&manifest["kind"]), text(&manifest["metadata"]["name"]).to_owned());
         let translated = match kind {
             "Broker" => Ok(vec![(Target::Bus(name.clone()), json!({}))]),
-            "Trigger" => trigger(name.clone(), &manifest["spec"], &deliveries).map(|trigger| vec![trigger]),
+            "Trigger" => trigger(name.clone(), manifest, &deliveries).map(|trigger| vec![trigger]),
             "PingSource" => ping(name.clone(), manifest),
             _ => bail!("{origin}: {kind} {name:?}: the supported kinds are Broker, Trigger and PingSource"),
         };
@@ -55,11 +57,17 @@ fn text(value: &Value) -> &str {
 /// A trigger without a `delivery` has that of its broker.
 fn trigger(
     name: String,
-    spec: &Value,
+    manifest: &Value,
     deliveries: &BTreeMap<&str, &Value>,
 ) -> anyhow::Result<(Target, Value)> {
+    let spec = &manifest["spec"];
     let bus = spec["broker"].as_str().unwrap_or("default");
     let mut trigger = json!({"sink": sink(&spec["subscriber"]).context("spec.subscriber")?});
+    match text(&manifest["metadata"]["annotations"][ORDER_ANNOTATION]).to_ascii_lowercase().as_str() {
+        "ordered" => trigger["order"] = "key".into(),
+        "" | "unordered" => {}
+        other => bail!("the annotation {ORDER_ANNOTATION} is ordered or unordered, not {other:?}"),
+    }
     for key in ["filter", "filters"].into_iter().filter(|key| !spec[key].is_null()) {
         trigger[key] = spec[key].clone();
     }
