@@ -265,7 +265,7 @@ def test_an_http_reader_finds_the_last_message_before_a_gap(two_sites):
         assert len(json.load(response)["messages"]) == 1
 
 
-def test_a_file_with_a_persist_mode_applies_in_the_new_site(two_sites, tmp_path):
+def test_a_file_with_a_persist_mode_or_more_replicas_applies_in_the_new_site(two_sites, tmp_path):
     east, west = two_sites
     file = tmp_path / "streams.yaml"
     file.write_text("streams: {clicks: {persist_mode: async}}")
@@ -277,6 +277,12 @@ def test_a_file_with_a_persist_mode_applies_in_the_new_site(two_sites, tmp_path)
     assert "keeps its storage and persist_mode" in west.levee("apply", "-f", file)
 
     assert west.info("clicks")["config"]["max_msgs"] == 5
+
+    file.write_text("streams: {orders: {replicas: 3, consumers: {c: {replicas: 3}}}}")
+    west.levee("apply", "-f", file)
+    for flags in (["--dry-run"], []):
+        output = west.levee("apply", "-f", file, *flags)
+        assert output.count(": unchanged") == 2 and "keeps its replicas" in output
 
 
 def test_the_plan_names_what_stays_and_the_status_counts_who_stays(two_sites):

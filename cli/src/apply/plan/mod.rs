@@ -4,6 +4,7 @@
 //! Targets are planned in the order in which they are applied, and each sees the planned effects of those before it.
 
 mod existing;
+mod moved;
 mod removals;
 mod resources;
 mod streams;

@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, bail, ensure};
 use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
 use levee_client::Error;
-use levee_failover::copies::has_moved;
 use levee_protocol::api::leader_tags::LeaderTags;
-use levee_protocol::api::site::{InfoRequest, StatusRequest};
 use levee_protocol::api::stream_metadata::check_new_keys;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{
@@ -19,7 +17,7 @@ use levee_protocol::topic;
 use serde_json::{Value, json};
 
 use super::survey::or_warn;
-use super::{Plan, removals};
+use super::{Plan, moved, removals};
 use crate::apply::Target;
 use crate::apply::jetstream::{merged, shown, stream_of};
 use crate::table::count;
@@ -87,22 +85,6 @@ impl Plan<'_> {
         Ok(partitions)
     }
 
-    /// Whether the server fits a declaration to this stream. A migration promotes a stream too, but needs no link.
-    async fn is_taken_over(&self, stream: &StreamConfig) -> bool {
-        let without_streams = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
-        let Ok(status) = self.client.call(call::site_status(&without_streams)).await else {
-            return false;
-        };
-        if status.links.is_empty() || stream.standby_of().is_some() {
-            return false;
-        }
-        let first = if stream.is_partitioned() { stream.of_partition(0).name } else { stream.name.clone() };
-        self.client
-            .call(call::site_info(&first, &InfoRequest::default()))
-            .await
-            .is_ok_and(|state| has_moved(&state))
-    }
-
     /// Plans a create or an update, and returns the configuration that the server would store.
     pub(super) async fn request_stream(
         &mut self,
@@ -112,13 +94,8 @@ impl Plan<'_> {
         let old = self.config_of(name).await?;
         let StreamConfigRequest { config: mut new, pedantic } =
             parse_request(request.to_string().as_bytes(), Strictness::Strict)?;
-        if let Some(old) = &old
-            && (old.storage, old.persist_mode) != (new.storage, new.persist_mode)
-            && self.is_taken_over(old).await
-        {
-            (new.storage, new.persist_mode) = (old.storage, old.persist_mode);
-            self.notes
-                .push("it has come from another site, and keeps its storage and persist_mode".to_owned());
+        if let Some(old) = &old {
+            self.fit_stream(old, &mut new).await;
         }
         if old.as_ref() == Some(&new) {
             return Ok(new);
@@ -175,6 +152,7 @@ impl Plan<'_> {
         let request = json!({"config": merged(target, spec, old.map(|old| json!(old)))?});
         let ConsumerCreateRequest { config: mut requested, .. } =
             parse_request(request.to_string().as_bytes(), Strictness::Strict)?;
+        self.notes.extend(moved::fit_consumer(self.client, &stream.config, &mut requested).await);
         if old == Some(&requested) {
             return Ok((before, shown(target, &json!(requested))));
         }
