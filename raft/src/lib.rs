@@ -41,6 +41,8 @@ pub use logging::is_debug_only_target;
 pub use machine::{CommittedEntry, ReplicatedMachine, Reply};
 pub use rebuild::{RebuildError, Remembered};
 pub use repair::{RepairEvent, RepairOutcome};
+#[doc(hidden)]
+pub use runtime::local::release as release_local_tasks;
 pub use snapshot::SnapshotProgress;
 pub use store::state_machine::APPLIED_ROW_KIND;
 pub use transport::{AddressBook, GrpcTransport, LocalNetwork, LocalTransport, RaftService, Transport};

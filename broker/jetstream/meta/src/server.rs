@@ -75,6 +75,7 @@ impl Server {
 
     /// The Raft groups exist once the node belongs to a cluster.
     pub fn attach_groups(&self, groups: Arc<Groups>) {
+        levee_runtime::blocking::set_release(levee_raft::release_local_tasks);
         assert!(self.groups.set(groups).is_ok(), "groups are attached once");
         self.groups().set_snapshot_rate(self.snapshot_rate.load(Ordering::SeqCst));
     }
