@@ -245,6 +245,8 @@ async fn lost_servers_show_as_elections_lag_and_a_quorum_at_risk_and_then_lost()
     assert!(scrape.sum("levee_stream_replica_lag_entries", &of_lost) >= Some(5.0));
     assert!(scrape.sum("levee_replica_lag_max_entries", &of_lost) >= Some(5.0));
     assert!(scrape.sum("levee_raft_commit_seconds_bucket", &[("le", "+Inf")]) >= Some(5.0));
+    assert!(scrape.sum("levee_apply_lock_seconds_bucket", &[("le", "+Inf")]) >= Some(5.0));
+    assert!(scrape.sum("levee_read_lock_seconds_bucket", &[("le", "+Inf")]) >= Some(1.0));
     assert!(scrape.sum("levee_storage_fsync_seconds_bucket", &[("le", "+Inf")]) >= Some(5.0));
     let scrape = Scrape::until(cluster.node(witness), "levee_member_connected", &of_lost, 0).await?;
     assert!(scrape.sum("levee_raft_elections_total", &[]) > elections);

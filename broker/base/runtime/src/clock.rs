@@ -298,6 +298,14 @@ pub fn uptime() -> u64 {
     (uptime.tv_sec * 1_000_000_000 + uptime.tv_nsec).cast_unsigned()
 }
 
+/// Monotonic nanoseconds as of the kernel's last timer tick, which is at most 10 ms old. It is cheaper than [`ticks`].
+#[doc(hidden)]
+#[must_use]
+pub fn coarse() -> u64 {
+    let time = clock_gettime(ClockId::MonotonicCoarse);
+    (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
+}
+
 /// The uncorrected system time. Only for times that are compared with those of other machines.
 #[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
 pub fn wall() -> Timestamp {

@@ -18,12 +18,12 @@ use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
-use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 use levee_storage::{Batch, Error, MessageStore, Storage};
-use parking_lot::RwLockWriteGuard;
 
 use crate::consumer::ScanPermits;
+use crate::stream::lock::Holder;
 use crate::stream::repair_wait::RepairedMessages;
 use crate::stream::subject_spans::SpanBuilder;
 use crate::stream::{RELOADING, Replica};
@@ -162,20 +162,13 @@ impl MessageView for BlockingScanView<'_> {
     }
 }
 
-/// A reader may hold the lock while it waits for a repair, which needs this thread's other tasks to run.
-fn write_lock(replica: &Replica) -> RwLockWriteGuard<'_, StreamMachine> {
-    let machine = &replica.machine;
-    let short_wait = || machine.try_write_for(SHORT_WAIT);
-    machine.try_write().or_else(short_wait).unwrap_or_else(|| run_blocking(|| machine.write()))
-}
-
 /// Applies a command to the state machine, then to the message store. Also returns whether it erased messages.
 fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Reply, bool), Error> {
     let log_index = id.index;
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
     }
-    let mut machine = write_lock(replica);
+    let mut machine = replica.write_lock(Holder::Command(command));
     let outcome =
         machine.apply_entry(id, command, &BlockingScanView(&RepairedMessages(replica))).map_err(|error| {
             if let ReadFailed::Lost(..) | ReadFailed::Repairing(..) = error {
@@ -326,7 +319,7 @@ impl ReplicatedMachine for Machine {
 
     fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error> {
         self.routine_since_bytes = Some(self.bytes());
-        let rows = write_lock(&self.replica).dirty_rows();
+        let rows = self.replica.write_lock(Holder::Checkpoint).dirty_rows();
         write_rows(batch, self.replica.group_id, rows);
         self.replica.messages.checkpoint(batch);
         Ok(())
@@ -365,7 +358,7 @@ impl ReplicatedMachine for Machine {
         // This takes seconds with millions of subjects. Readers see the old state meanwhile.
         let loaded = load(&replica.storage, replica.group_id)?;
         require_store_format(&replica.storage, loaded.level())?;
-        let mut machine = replica.machine.write();
+        let mut machine = replica.write_lock(Holder::Snapshot);
         // Abort the archives that began since.
         give_up_readings();
         replica.update_cached(&loaded);

@@ -14,6 +14,8 @@ pub mod forwarder;
 mod host;
 pub mod ingest;
 pub mod leader;
+#[doc(hidden)]
+pub mod lock;
 pub mod machine;
 pub mod members;
 #[doc(hidden)]
@@ -49,7 +51,6 @@ use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, Record, RecordRef};
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
-use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
 use levee_runtime::clock::Clock;
 use levee_storage::{MessageStore, Storage};
 use parking_lot::{Mutex, RwLock};
@@ -258,9 +259,9 @@ impl Replica {
     }
 
     /// Runs `look` on a consistent view of the state machine and the stored messages.
+    #[track_caller]
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
-        let machine =
-            self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| self.machine.read()));
+        let machine = self.read_lock();
         let local = read_failures::MonitoredMessages(self);
         if machine.tier().last() == Seq::NONE {
             return look(&machine, &local);

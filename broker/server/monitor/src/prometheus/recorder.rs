@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use levee_cluster::PeerView;
 use levee_frontend::nats::Totals;
+use levee_replica::stream::lock;
 use levee_reports::histogram::Histogram;
 use levee_runtime::metric_names::{
     CERTIFICATE_EXPIRY, CONNECTIONS, CONNECTIONS_TOTAL, COPIES_DROPPED, CORRUPTION_FOUND,
@@ -219,6 +220,17 @@ pub fn render() -> String {
     let Some(recorder) = installed() else { return String::new() };
     let mut out = Exposition::after(recorder.others.render());
     recorder.commits.write(&mut out);
+    for (name, help, times) in [
+        (
+            "levee_apply_lock_seconds",
+            "Time for which an entry or a checkpoint locked its stream",
+            &lock::WRITES,
+        ),
+        ("levee_read_lock_seconds", "Time for which a reader locked its stream", &lock::READS),
+    ] {
+        let (buckets, count) = times.counts();
+        out.histogram(name, help, &Histogram { count, sum_seconds: times.sum().as_secs_f64(), buckets });
+    }
     out.into_text()
 }
 

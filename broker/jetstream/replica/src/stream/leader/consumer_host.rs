@@ -167,6 +167,7 @@ impl StreamReplica for Replica {
         Self::now(self, clock)
     }
 
+    #[track_caller]
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         Self::read(self, look)
     }
