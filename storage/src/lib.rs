@@ -29,6 +29,8 @@ mod write;
 
 pub use blocks::buffer_pool::BufferPool;
 pub use blocks::messages::MessageStore;
+#[doc(hidden)]
+pub use blocks::scan::cached::Uncached;
 pub use blocks::subject_spans::{SpanOrigin, StoredSpan};
 pub use encryption::{Cipher, Encryption, KeyMatch, match_key};
 pub use engine::keys::Table;

@@ -3,6 +3,8 @@
 //! Blocks come from memory or are read one at a time, with the next ones prefetched. If a block is moved or
 //! dropped concurrently, the lookup is retried.
 
+pub(crate) mod cached;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
