@@ -263,6 +263,16 @@ impl RecordSummary<'_> {
         stored_text_bytes(storage, self.text_bytes, has_header)
     }
 
+    /// A copy that borrows only this subject, so that it can outlive its block.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_subject<'b>(&self, subject: &'b [u8]) -> RecordSummary<'b> {
+        let is_empty =
+            matches!(self.header, HeaderSummary::Text([]) | HeaderSummary::Known { is_empty: true, .. });
+        let header = HeaderSummary::Known { is_empty, is_marker: self.is_delete_marker() };
+        RecordSummary { timestamp: self.timestamp, subject, text_bytes: self.text_bytes, header }
+    }
+
     /// Whether it is a delete marker.
     #[must_use]
     pub fn is_delete_marker(&self) -> bool {

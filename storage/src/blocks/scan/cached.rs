@@ -48,7 +48,12 @@ impl MessageStore {
     pub fn scan_cached(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Uncached> {
         let (mut visited, mut visited_blocks) = (0, 0);
         self.each_row(from.0, |space, row, from, behind| {
-            let block = self.cached_block(space, row, from)?;
+            let block = self.cached_block(space, row, from).inspect_err(|_| {
+                // The reader may load only this block, and would then wait for each of the next ones.
+                if visited >= READ_AHEAD_FROM {
+                    self.read_ahead(space, row, behind, visited_blocks);
+                }
+            })?;
             visited_blocks += 1;
             for (seq, position) in row.live_from(from) {
                 visited += 1;

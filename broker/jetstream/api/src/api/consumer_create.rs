@@ -285,7 +285,7 @@ async fn wait_for_info(
 /// The info of a consumer whose driver is still counting.
 fn info_from_ledger(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
     let now = led.replica.now(cx.jetstream.server.clock());
-    led.replica.read(|machine, view| {
+    led.replica.read_messages(|machine, view| {
         Dispatch::taking_over(machine.consumer(name)?, machine, now).info_at_once(machine, view, now).ok()
     })
 }

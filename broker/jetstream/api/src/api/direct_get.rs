@@ -455,7 +455,7 @@ impl GetResponder<'_> {
         collected: &Collected,
     ) -> Result<Batch, Refused> {
         let is_now = up_to == UpTo::Now;
-        let (mut up_to, mut search) = replica.read(|machine, view| -> Result<_, Refused> {
+        let (mut up_to, mut search) = replica.try_read_messages(|machine, view| -> Result<_, Refused> {
             let up_to = match up_to {
                 UpTo::Now => machine.last_seq(),
                 UpTo::Seq(seq) => machine.last_seq().min(seq),
@@ -466,7 +466,7 @@ impl GetResponder<'_> {
             Ok((up_to, search.ok_or(DirectStatus::TooManyResults)?))
         })?;
         while !search.is_complete() {
-            replica.read(|machine, view| search.scan_step(machine, view))?;
+            replica.try_read_messages(|machine, view| search.scan_step(machine, view))?;
         }
         let mut seqs = search.into_found();
         if seqs.is_empty() {
@@ -493,12 +493,15 @@ impl GetResponder<'_> {
                 if is_now {
                     (up_to, seqs) = (machine.stable_seq(), machine.last_stable_per_subject(filters, view)?);
                 }
-                seqs = replace_expired(machine, view, &seqs, now)?;
-                if seqs.is_empty() {
+                let mut unexpired = replace_expired(machine, view, &seqs, now)?;
+                if unexpired.is_empty() {
                     return Err(DirectStatus::NoResults.into());
                 }
-                seqs.retain(|seq| *seq >= from);
-                Ok(bounds.read(&seqs, |seq| find(machine, view, &MessageSelector::Seq(seq)))?)
+                unexpired.retain(|seq| *seq >= from);
+                let records =
+                    bounds.read(&unexpired, |seq| find(machine, view, &MessageSelector::Seq(seq)))?;
+                seqs = unexpired;
+                Ok(records)
             })?;
         }
         let unread = seqs.len() - records.len();
@@ -563,15 +566,12 @@ pub(super) fn look_up(
     let ticked = replica.ticked();
     let mut lookup = Lookup::new(*selector, ticked);
     run_in_steps(permits, || {
-        replica.read(|machine, view| {
+        replica.try_read_messages(|machine, view| {
             let found = |record: Record| Found {
                 is_expired: ticked < now && machine.is_expired(record.seq, &record.borrowed(), now),
                 record,
             };
-            match lookup.step(machine, view) {
-                Ok(step) => step.map_break(|record| Ok(record.map(found))),
-                Err(error) => ControlFlow::Break(Err(error)),
-            }
+            Ok(lookup.step(machine, view)?.map_break(|record| record.map(found)))
         })
     })
 }
@@ -585,35 +585,34 @@ fn count(
 ) -> Result<(u64, Seq), ReadFailed> {
     let mut survey: Option<PendingScan> = None;
     run_in_steps(permits, || {
-        replica.read(|machine, view| {
-            match survey.as_mut().map_or(Ok(true), |survey| survey.advance(machine, view)) {
-                Ok(true) => {}
-                Ok(false) => return ControlFlow::Continue(()),
-                Err(error) => return ControlFlow::Break(Err(error)),
+        replica.try_read_messages(|machine, view| {
+            if !survey.as_mut().map_or(Ok(true), |survey| survey.advance(machine, view))? {
+                return Ok(ControlFlow::Continue(()));
             }
-            let counted = machine.count_or_scan(filters, from, survey.as_ref(), view);
-            match counted {
-                Ok(Ok(count)) => ControlFlow::Break(Ok((count, machine.last_seq()))),
-                Ok(Err(unread)) => {
+            Ok(match machine.count_or_scan(filters, from, survey.as_ref(), view)? {
+                Ok(count) => ControlFlow::Break((count, machine.last_seq())),
+                Err(unread) => {
                     survey = Some(unread);
                     ControlFlow::Continue(())
                 }
-                Err(error) => ControlFlow::Break(Err(error)),
-            }
+            })
         })
     })
 }
 
 /// Runs `portion` until it is done. If one step is not enough, this thread's other tasks move to another
 /// thread.
-fn run_in_steps<T>(permits: &Semaphore, mut portion: impl FnMut() -> ControlFlow<T>) -> T {
-    if let ControlFlow::Break(done) = portion() {
-        return done;
+fn run_in_steps<T, E>(
+    permits: &Semaphore,
+    mut portion: impl FnMut() -> Result<ControlFlow<T>, E>,
+) -> Result<T, E> {
+    if let ControlFlow::Break(done) = portion()? {
+        return Ok(done);
     }
-    let mut rest = || {
+    let mut rest = || -> Result<T, E> {
         loop {
-            if let ControlFlow::Break(done) = portion() {
-                return done;
+            if let ControlFlow::Break(done) = portion()? {
+                return Ok(done);
             }
         }
     };
@@ -667,9 +666,11 @@ impl Batch {
 
     /// The next messages; empty at the end of the batch.
     fn read(&mut self, permits: &Semaphore, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
-        run_in_steps(permits, || match replica.read(|machine, view| self.read_step(machine, view)) {
-            Ok(records) if records.is_empty() && self.next.is_some() => ControlFlow::Continue(()),
-            read => ControlFlow::Break(read),
+        run_in_steps(permits, || {
+            match replica.try_read_messages(|machine, view| self.read_step(machine, view)) {
+                Ok(records) if records.is_empty() && self.next.is_some() => Ok(ControlFlow::Continue(())),
+                read => read.map(ControlFlow::Break),
+            }
         })
     }
 
@@ -695,6 +696,10 @@ impl Batch {
                 Err(ReadFailed::Tiered(seq)) => {
                     self.next = Some(seq);
                     return if records.is_empty() { Err(ReadFailed::Tiered(seq)) } else { Ok(records) };
+                }
+                Err(error) if error.is_uncached() => {
+                    self.next = Some(from);
+                    return if records.is_empty() { Err(error) } else { Ok(records) };
                 }
                 found => found?,
             };

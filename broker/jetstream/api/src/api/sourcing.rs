@@ -100,7 +100,7 @@ async fn rewind(
     name: &ConsumerName,
     from: u64,
 ) -> Result<(), ApiError> {
-    let lacking = led.replica.read(|machine, view| -> Result<Option<Seq>, ReadFailed> {
+    let lacking = led.replica.read_messages(|machine, view| -> Result<Option<Seq>, ReadFailed> {
         let is_interest =
             machine.config().is_some_and(|stream| stream.retention == RetentionPolicy::Interest);
         let own = machine.consumer(name).filter(|ledger| {
@@ -167,7 +167,7 @@ pub(super) fn adapt(
     config.metadata.insert(PUSHED_KEY.to_owned(), "true".to_owned());
     if let Some(time) = config.metadata.remove(witness::KEY).and_then(|time| time.parse().ok()) {
         let from = config.opt_start_seq;
-        let start = led.replica.read(|machine, view| witness::start(machine, view, from, time));
+        let start = led.replica.read_messages(|machine, view| witness::start(machine, view, from, time));
         config.opt_start_seq = start.map_err(ApiError::stream_general)?;
     }
     let Some(name) = given else { return Ok(None) };

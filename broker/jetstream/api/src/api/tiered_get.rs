@@ -74,22 +74,23 @@ pub(super) struct Collected {
 }
 
 impl Collected {
-    /// Like [`Replica::read`], with a view that uses and extends the copies.
-    pub(super) fn read<T>(
+    /// Like [`Replica::try_read_messages`], with a view that uses and extends the copies.
+    pub(super) fn read<T, E>(
         &self,
         replica: &Replica,
-        look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T,
-    ) -> T {
-        replica.read(|machine, view| {
+        mut look: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, E>,
+    ) -> Result<T, E> {
+        replica.try_read_messages(|machine, view| {
             look(machine, &CollectingView { collected: self, view, last_tiered: machine.tier().last() })
         })
     }
 
     /// Starts the fetches of the first of these messages that are not cached.
-    pub(super) fn prefetch(&self, replica: &Replica, seqs: impl Iterator<Item = Seq>) {
-        self.read(replica, |machine, view| {
-            let tiered = seqs.take_while(|seq| *seq <= machine.tier().last());
+    pub(super) fn prefetch(&self, replica: &Replica, mut seqs: impl Iterator<Item = Seq>) {
+        let Ok(()) = self.read(replica, |machine, view| -> Result<(), std::convert::Infallible> {
+            let tiered = seqs.by_ref().take_while(|seq| *seq <= machine.tier().last());
             tiered.filter(|seq| view.record(*seq).is_err()).take(PREFETCH_MAX).for_each(drop);
+            Ok(())
         });
     }
 }

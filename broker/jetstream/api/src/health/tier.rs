@@ -51,7 +51,7 @@ pub(super) fn add_stream(
     found: &mut Vec<Problem>,
 ) {
     let now = replica.now(host.server.clock());
-    let Some(info) = replica.read(|machine, view| machine.tier_info(now, view)) else { return };
+    let Some(info) = replica.read_messages(|machine, view| machine.tier_info(now, view)) else { return };
     if host.server.tier().is_none() && replica.has_tiered_messages() {
         let cause = "its leader has no levee.tiering, and cannot read its tiered messages";
         return found.push(kinds::TIER_UNREACHABLE.of(stream.clone(), cause));

@@ -105,12 +105,13 @@ impl ArchiveCursor {
 
     /// Adds the next slice of messages to the archive. True if there are more.
     pub(crate) fn slice(&self, replica: &Replica, writer: &mut dyn MessageSink) -> Result<bool, Aborted> {
-        replica.read(|machine, view| {
+        let mut slice = Slice { writer, bytes: 0, next: None };
+        replica.try_read_messages(|machine, view| {
             let mut state = self.0.lock();
             let mut tiered = std::mem::take(&mut state.tiered);
             let next_wanted = |from| tiered.next_wanted(machine, from);
             let view = replica.tier_reader.messages(tiered.objects(), view, &next_wanted);
-            let more = state.slice(&|seq| machine.is_live(seq) || tiered.was_removed(seq), &view, writer);
+            let more = state.slice(&|seq| machine.is_live(seq) || tiered.was_removed(seq), &view, &mut slice);
             tiered.advance(state.next);
             state.tiered = tiered;
             more
@@ -144,22 +145,23 @@ impl CursorState {
         &mut self,
         is_wanted: &dyn Fn(Seq) -> bool,
         view: &dyn MessageView,
-        writer: &mut dyn MessageSink,
+        slice: &mut Slice<'_>,
     ) -> Result<bool, Aborted> {
         if let Some(why) = &self.aborted {
             return Err(why.clone());
         }
         let (last, end) = (self.last, self.last.next());
-        let mut slice = Slice { writer, bytes: 0, next: None };
         let read = view.scan(self.next, &mut |seq, record| {
             if seq > last {
                 return ControlFlow::Break(());
             }
-            self.add_copies(seq, &mut slice)?;
+            self.add_copies(seq, slice)?;
             slice.make_room(seq, record)?;
             if is_wanted(seq) {
                 slice.add(seq, record);
             }
+            // A repeated read continues here.
+            self.next = seq.next();
             ControlFlow::Continue(())
         });
         self.missed = None;
@@ -168,7 +170,7 @@ impl CursorState {
             Err(ReadFailed::Tiered(seq)) => (self.missed, slice.next) = (Some(seq), Some(seq)),
             read => read?,
         }
-        let is_last = slice.next.is_none() && self.add_copies(end, &mut slice).is_continue();
+        let is_last = slice.next.is_none() && self.add_copies(end, slice).is_continue();
         debug_assert!(
             !is_last || (self.copies.is_empty() && self.copied_bytes == 0),
             "a complete archive has every message that was removed meanwhile"

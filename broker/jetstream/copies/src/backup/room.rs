@@ -36,8 +36,9 @@ impl UploadWait {
 
     /// Waits until it is worth asking for room again.
     pub(crate) async fn pause(&mut self, replica: &Replica, now: Timestamp) -> Result<(), NoRoom> {
-        let tier = replica
-            .read(|machine, view| machine.local_retention().and_then(|_| machine.tier_info(now, view)));
+        let tier = replica.read_messages(|machine, view| {
+            machine.local_retention().and_then(|_| machine.tier_info(now, view))
+        });
         let tier = tier.ok_or(NoRoom::NothingToUpload)?;
         if self.tiered_through.replace(tier.last_seq) != Some(tier.last_seq) {
             self.progressed_at = clock::monotonic();

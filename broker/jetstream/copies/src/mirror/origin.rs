@@ -72,21 +72,21 @@ pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> Fet
         // Registered before the read, so that a change in between is not missed.
         moved.as_mut().enable();
         let now = replica.now(host.server.clock());
-        let mut answer = match replica.read(|machine, view| server::respond_at(machine, view, &request, now))
-        {
-            Ok(answer) => answer,
-            Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
-                Ok(fetch) => {
-                    _fetch = fetch;
-                    continue;
+        let mut answer =
+            match replica.read_messages(|machine, view| server::respond_at(machine, view, &request, now)) {
+                Ok(answer) => answer,
+                Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
+                    Ok(fetch) => {
+                        _fetch = fetch;
+                        continue;
+                    }
+                    Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
+                },
+                Err(error) => {
+                    tracing::error!("stream '{}' can't be read: {error}", request.stream);
+                    return FetchAnswer::refused(&ApiError::stream_general(error));
                 }
-                Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
-            },
-            Err(error) => {
-                tracing::error!("stream '{}' can't be read: {error}", request.stream);
-                return FetchAnswer::refused(&ApiError::stream_general(error));
-            }
-        };
+            };
         let (identity, from) = began.get_or_insert_with(|| (answer.identity.clone(), answer.from));
         if *identity != answer.identity {
             // The stream was recreated meanwhile, so the saved start sequence does not apply.
@@ -129,7 +129,7 @@ async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest
         Reply::Rejected(error) => return Some(FetchAnswer::refused(&error)),
         _ => return None,
     };
-    let attached = replica.read(|machine, view| {
+    let attached = replica.read_messages(|machine, view| {
         let lineage = request.follows_epochs.then(|| machine.lineage());
         server::attached(machine, view, &name, from).map(|answer| FetchAnswer { lineage, ..answer })
     });
@@ -169,8 +169,11 @@ pub(crate) async fn accept_reader(
         }
     }
     if request.witness != 0 {
-        let applied = replica.read(|machine, view| witness::apply(machine, view, request));
-        applied.map_err(ApiError::stream_general)?;
+        let applied = replica.read_messages(|machine, view| {
+            let mut request = request.clone();
+            witness::apply(machine, view, &mut request).map(|()| request)
+        });
+        *request = applied.map_err(ApiError::stream_general)?;
     }
     track_reader(server, replica, request).await
 }
@@ -184,7 +187,8 @@ pub(crate) async fn track_reader(
     // At most four commands: delete a previous stream's consumer, create, settle and reset.
     for _ in 0..4 {
         let now = replica.now(server.clock());
-        let noted = replica.read(|machine, view| readers::tracking_entry(machine, view, request, now));
+        let noted =
+            replica.read_messages(|machine, view| readers::tracking_entry(machine, view, request, now));
         let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
         match replica.commit(&command).await {
             Ok(Reply::Rejected(error)) => return Err(error),

@@ -44,14 +44,14 @@ pub(super) async fn check_history(
             "this standby has diverged from its origin, because the origin has lost messages; run `{REJOIN}`"
         )));
     }
-    let rolled_back = replica.read(|machine, view| {
+    let rolled_back = replica.read_messages(|machine, view| {
         (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| {
             (machine.level(), machine.lineage().epoch(), standby::shared_seq(machine, view, standby))
         })
     });
     if rolled_back.is_none()
         && let Some(why) =
-            replica.read(|machine, view| standby::doubt(machine, view, (standby, last_term), remote))
+            replica.read_messages(|machine, view| standby::doubt(machine, view, (standby, last_term), remote))
     {
         return Err(ApiError::replication_refused(format_args!(
             "this standby may have diverged from its origin, which {why}; run `{REJOIN}`"

@@ -181,7 +181,7 @@ impl Follower {
 
 /// What the standby has and what its seed can give, and its [last term](standby::last_term). `None` once it is promoted.
 fn position(replicas: &Replicas, replica: &Replica) -> Option<(StandbyPosition, i64)> {
-    let (position, term) = replica.read(|machine, view| {
+    let (position, term) = replica.read_messages(|machine, view| {
         standby::confirmed_seq(machine)?;
         let newest = standby::newest(machine, view);
         let position = StandbyPosition { newest, ..standby::position(machine, Runs::default()) };

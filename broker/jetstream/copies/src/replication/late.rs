@@ -111,7 +111,8 @@ impl Mover<'_> {
         // Keeps a fetched message cached until it is read.
         let mut _fetch;
         while stored < self.late.last_seq {
-            let read = || self.replica.read(|machine, view| machine.read_late(&self.late, stored, view));
+            let read =
+                || self.replica.read_messages(|machine, view| machine.read_late(&self.late, stored, view));
             let answer = match run_blocking(read) {
                 Ok(answer) => answer,
                 Err(ReadFailed::Tiered(seq)) => {

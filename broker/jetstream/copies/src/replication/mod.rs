@@ -118,8 +118,9 @@ pub fn describe(
     LeaderHandle { replica, leader }: &LeaderHandle,
     request: &InfoRequest,
 ) -> Replication {
-    let (mut replication, standbys) = replica
-        .read(|machine, view| (machine.replication(request), leader.ingest.standbys.lags(machine, view)));
+    let (mut replication, standbys) = replica.read_messages(|machine, view| {
+        (machine.replication(request), leader.ingest.standbys.lags(machine, view))
+    });
     if let Some(set_aside) = replication.set_aside.as_mut().filter(|set_aside| !set_aside.is_stored) {
         set_aside.error = leader.duty::<RoleTasks>().late_failure();
     }

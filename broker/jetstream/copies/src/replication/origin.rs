@@ -294,7 +294,7 @@ async fn send_updates(
             sender.lock().on_progress(&progress.borrow_and_update());
         }
         let (now, has_credit) = (led.replica.now(server.clock()), sender.lock().has_credit());
-        match led.replica.read(|machine, view| sender.lock().poll(machine, view, now)) {
+        match led.replica.try_read_messages(|machine, view| sender.lock().poll(machine, view, now)) {
             // A standby must not take the configuration that comes with another name.
             Ok(Next::Send(update)) if update.changes.is_some() && is_renamed(led, name) => {
                 return Ended::NotLeader;

@@ -88,8 +88,8 @@ pub(super) async fn store(
         && last < update.answer.through
     {
         let from = update.answer.from.max(last + 1);
-        let part =
-            seed.read(|machine, view| seed::resolve(&update, messages.as_ref(), from, (machine, view)));
+        let part = seed
+            .read_messages(|machine, view| seed::resolve(&update, messages.as_ref(), from, (machine, view)));
         if let Err(ReadFailed::Tiered(seq)) = part {
             _fetch = seed.fetch_tiered(seq).await.map_err(|error| unreadable(&error))?;
             continue;

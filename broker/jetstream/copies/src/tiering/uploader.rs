@@ -118,7 +118,8 @@ impl Uploader {
             return Ok(Some(self.paused_until));
         }
         let now = self.replica.now(self.host.server.clock());
-        let plan = run_blocking(|| self.replica.read(|machine, view| machine.upload_plan(now, view)));
+        let plan =
+            run_blocking(|| self.replica.read_messages(|machine, view| machine.upload_plan(now, view)));
         match plan? {
             UploadPlan::Wait(due) => {
                 Ok(due.map(|due| Instant::now() + due.since(now).to_std().min(IDLE_MAX)))

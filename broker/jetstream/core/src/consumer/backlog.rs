@@ -207,6 +207,11 @@ impl Backlog {
         self.pending_scan = Some(survey);
     }
 
+    /// Takes back a completed scan that no `sync` has used.
+    pub(crate) fn take_pending_scan(&mut self) -> Option<PendingScan> {
+        self.pending_scan.take()
+    }
+
     /// The number of undelivered messages.
     pub(crate) fn undelivered(&self) -> u64 {
         if self.has_skipped && self.stamp.is_some_and(|stamp| stamp.last <= self.read_to) {
@@ -425,12 +430,16 @@ impl Backlog {
         let Some(chosen) = &marks.selection else { return Ok(()) };
         let start = chosen.seqs.partition_point(|seq| *seq <= self.read_to);
         let mut bytes = 0;
-        for seq in chosen.seqs.range(start..) {
+        for (at, seq) in (start..).zip(chosen.seqs.range(start..)) {
             if self.ahead.len() == appetite || bytes >= READ_BYTES_MAX {
                 return Ok(());
             }
             if reading.stream.is_live(*seq) && !marks.settled_early.contains(seq) {
-                let record = reading.view.record(*seq)?.ok_or_else(|| ReadFailed::missing(*seq))?;
+                let record = reading.view.record(*seq).inspect_err(|error| {
+                    let following = chosen.seqs.range(at + 1..).take(appetite - self.ahead.len() - 1);
+                    reading.view.load_also(error, following.copied());
+                });
+                let record = record?.ok_or_else(|| ReadFailed::missing(*seq))?;
                 bytes += record.header.len() + record.payload.len();
                 self.ahead.push_back(record);
             }
@@ -450,7 +459,10 @@ impl Backlog {
         let from = self.read_to.next();
         let portion = view.budgeted(self.examined);
         let first = stream.next_match(filters, from, &portion);
-        self.examined = portion.spent();
+        // A search that is repeated needs the same budget to get further.
+        if first.is_ok() {
+            self.examined = portion.spent();
+        }
         if let Some(next) = portion.resume_at() {
             self.read_to = self.read_to.max(next.previous());
             (self.examined, self.is_interrupted) = (0, true);

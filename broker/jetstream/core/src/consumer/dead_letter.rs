@@ -99,6 +99,12 @@ impl DeadLetterSchedule {
         self.failures.remove(&seq);
     }
 
+    /// Undoes `take_due`.
+    pub(crate) fn put_back(&mut self, seq: Seq) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.add(seq, Timestamp::ZERO);
+    }
+
     pub(crate) fn failed(&mut self, seq: Seq, now: Timestamp) {
         self.in_flight = self.in_flight.saturating_sub(1);
         let tries = self.failures.entry(seq).or_default();

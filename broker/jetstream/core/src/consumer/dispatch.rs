@@ -472,6 +472,12 @@ impl Dispatch {
         self.backlog.set_pending_scan(survey);
     }
 
+    /// Takes back a completed scan after a failed read, for the next attempt.
+    #[doc(hidden)]
+    pub fn take_pending_scan(&mut self) -> Option<PendingScan> {
+        self.backlog.take_pending_scan()
+    }
+
     /// The current number of matching messages that are not delivered yet.
     pub fn num_pending(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
         let reading = ReadContext { stream, view, filters: &self.filters };

@@ -39,6 +39,8 @@ pub struct PendingScan {
     /// The start of the next portion.
     next: Seq,
     portions: Vec<ScannedPortion>,
+    /// The start of the next portion, if a read has failed within it.
+    unfinished: Option<ScannedPortion>,
 }
 
 /// The result of scanning one portion.
@@ -78,6 +80,7 @@ impl PendingScan {
             unmatched: (!is_before && newest < last).then(|| Run { first: newest.next(), last }),
             next: if is_before { first } else { from },
             portions: Vec::new(),
+            unfinished: None,
         }
     }
 
@@ -137,7 +140,7 @@ impl PendingScan {
 
     /// Reads one portion of a run. The portion extends to just before the next message, however long the gap.
     fn read(
-        &self,
+        &mut self,
         mut run: Run,
         stream: &StreamMachine,
         view: &dyn MessageView,
@@ -151,13 +154,19 @@ impl PendingScan {
                 stream,
             ));
         }
-        let (mut live, mut matching, mut bits): (u64, u64, Vec<u64>) = (0, 0, Vec::new());
+        let begun =
+            self.unfinished.take().filter(|begun| begun.run.first == run.first && begun.run.last <= run.last);
+        let (mut next, mut live, mut matching, mut bits) = match begun {
+            Some(begun) => (begun.run.last.next(), begun.live, begun.matching, begun.bits),
+            None => (run.first, 0, 0, Vec::new()),
+        };
         let len = portion_len(view);
-        view.outlines(run.first, &mut |seq, record| {
+        let scanned = view.outlines(next, &mut |seq, record| {
             if seq > run.last || seq.0 - run.first.0 >= len {
                 run.last = run.last.min(seq.previous());
                 return ControlFlow::Break(());
             }
+            next = seq.next();
             if stream.is_live(seq) {
                 live += 1;
                 if self.filters.matches(record.subject) {
@@ -168,7 +177,14 @@ impl PendingScan {
                 }
             }
             ControlFlow::Continue(())
-        })?;
+        });
+        if let Err(error) = scanned {
+            if next > run.first {
+                run.last = next.previous();
+                self.unfinished = Some(ScannedPortion { run, live, matching, bits });
+            }
+            return Err(error);
+        }
         Ok(ScannedPortion { run, live, matching, bits })
     }
 }

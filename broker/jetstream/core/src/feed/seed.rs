@@ -83,7 +83,14 @@ impl Seeded {
                         answer.through = seq - 1;
                         break;
                     }
-                    record => record?.ok_or_else(|| ReadFailed::missing(Seq(seq)))?,
+                    Err(error) => {
+                        let rest =
+                            machine.live_runs(seq + 1, answer.through).flat_map(|(first, last)| first..=last);
+                        let unseeded = rest.take(LISTED_MAX - count).filter(|seq| !self.contains(*seq));
+                        view.load_also(&error, unseeded.take(MESSAGES_MAX - answer.seqs.len()).map(Seq));
+                        return Err(error);
+                    }
+                    Ok(record) => record.ok_or_else(|| ReadFailed::missing(Seq(seq)))?,
                 };
                 push(&mut answer, &mut block, seq, &record.borrowed());
             }

@@ -3,7 +3,7 @@
 //! Results come from the subject index where possible. The store is read only for the part that the index
 //! cannot answer.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use levee_protocol::api::{ApiError, RetentionPolicy, StreamConfig, StreamState};
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -203,7 +203,8 @@ impl StreamMachine {
     /// All replicas must get the same result, so the binary search reads only live messages. Stores differ in
     /// which removed messages they still hold.
     pub fn first_since(&self, at: Timestamp, view: &dyn MessageView) -> Result<Seq, ReadFailed> {
-        self.first_since_from(Seq(self.messages.first), at, view)
+        let first = view.first_bounds().map_or(Seq(self.messages.first), |(first, _)| first);
+        self.first_since_from(first, at, view)
     }
 
     /// Like `first_since`, among the messages from `from` on.
@@ -215,16 +216,31 @@ impl StreamMachine {
     ) -> Result<Seq, ReadFailed> {
         let reads = Reads::stored_only(view);
         let next = self.messages.last + 1;
-        let (mut low, mut high, mut found) = (from.0, next, next);
+        // A repeated search probes the messages that were loaded for it, although the stream has grown.
+        let known_next = view.first_bounds().map_or(next, |(_, last)| next.min(last.0 + 1));
+        let found = match self.bisect_by_time(from.0..known_next, at, &reads)? {
+            None => self.bisect_by_time(from.0.max(known_next)..next, at, &reads)?,
+            found => found,
+        };
+        Ok(Seq(found.unwrap_or(next)))
+    }
+
+    fn bisect_by_time(
+        &self,
+        seqs: Range<u64>,
+        at: Timestamp,
+        reads: &Reads<'_>,
+    ) -> Result<Option<u64>, ReadFailed> {
+        let (mut low, mut high, mut found) = (seqs.start, seqs.end, None);
         while low < high {
             let middle = low + (high - low) / 2;
             match self.messages.next_live(middle) {
                 None => high = middle,
-                Some(seq) if self.messages.time_and_bytes(seq, &reads)?.0 < at => low = seq + 1,
-                Some(seq) => (found, high) = (seq, middle),
+                Some(seq) if self.messages.time_and_bytes(seq, reads)?.0 < at => low = seq + 1,
+                Some(seq) => (found, high) = (Some(seq), middle),
             }
         }
-        Ok(Seq(found))
+        Ok(found)
     }
 
     /// The first [readable](Self::is_readable) message at or after `from` that matches one of `filters`; no filters match

@@ -52,6 +52,22 @@ pub trait MessageView {
     fn scan_budget(&self) -> u64 {
         SCAN_BUDGET
     }
+
+    /// If this read is being repeated, the stream's first and last sequence at its first attempt.
+    #[doc(hidden)]
+    fn first_bounds(&self) -> Option<(Seq, Seq)> {
+        None
+    }
+}
+
+impl dyn MessageView + '_ {
+    /// If `error` is that of an uncached message, has these stored messages loaded with it, which saves attempts.
+    #[doc(hidden)]
+    pub fn load_also(&self, error: &ReadFailed, seqs: impl Iterator<Item = Seq>) {
+        if error.is_uncached() {
+            seqs.for_each(|seq| drop(self.record(seq)));
+        }
+    }
 }
 
 /// The disk failed or expected data is missing. Never a rejection: the group stops and reports the error.
@@ -75,6 +91,17 @@ pub enum ReadFailed {
 }
 
 impl ReadFailed {
+    /// The message is not in memory. The reader releases the stream's lock, loads it, and repeats the read.
+    #[doc(hidden)]
+    pub const UNCACHED: Self = Self::Other(String::new());
+
+    /// Whether this is [`Self::UNCACHED`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_uncached(&self) -> bool {
+        matches!(self, Self::Other(cause) if cause.is_empty())
+    }
+
     /// The error for a live message that is missing from the store.
     #[must_use]
     pub fn missing(seq: Seq) -> Self {

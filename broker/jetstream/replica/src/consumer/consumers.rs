@@ -396,7 +396,10 @@ impl<H: Host> Consumers<H> {
             // The stream keeps running during the scan, and the consumer's requests are buffered.
             Ok(Built::NeedsScan(scan)) => {
                 let scanned = self.complete_scan(replica, name.clone(), scan);
-                self.build_after("count pending messages", name, reason, scanned);
+                self.build_after("count pending messages", name, StartReason::Deferred, scanned);
+            }
+            Ok(Built::NeedsDisk) => {
+                self.build_after("count pending messages", name, StartReason::Deferred, async { Ok(None) });
             }
             Err(error) => {
                 let stream = replica.stream_name();

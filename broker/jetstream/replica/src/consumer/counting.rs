@@ -54,7 +54,7 @@ fn read(
             if !is_wanted() {
                 return Ok(false);
             }
-            if replica.read(|machine, view| survey.advance(machine, view))? {
+            if replica.try_read_messages(|machine, view| survey.advance(machine, view))? {
                 return Ok(true);
             }
         }

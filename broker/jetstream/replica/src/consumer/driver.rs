@@ -109,8 +109,10 @@ pub struct Driver<H: Host> {
 /// The event that causes a driver to be built.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum StartReason {
-    /// The consumer was just created.
+    /// The consumer was just created. The caller is the task that applies entries.
     Created,
+    /// The consumer is new, and a task of its own builds the driver.
+    Deferred,
     /// This node became the leader.
     TakenOver,
 }
@@ -123,6 +125,8 @@ pub(crate) enum Built<H: Host> {
     Gone,
     /// Counting the pending messages needs this scan. Complete it and build again.
     NeedsScan(PendingScan),
+    /// Counting them has to wait for the disk. Build again on another task.
+    NeedsDisk,
 }
 
 #[derive(Default)]
@@ -195,10 +199,10 @@ impl<H: Host> Driver<H> {
         replica: &H::Replica,
         name: &ConsumerName,
         beginning: StartReason,
-        known: Option<PendingScan>,
+        mut known: Option<PendingScan>,
     ) -> Result<Built<H>, ReadFailed> {
         let cx = &consumers.cx;
-        let begun = replica.read(|machine, view| -> Result<_, ReadFailed> {
+        let begun = replica.try_read_messages(|machine, view| -> Result<_, ReadFailed> {
             let Some(ledger) = machine.consumer(name) else { return Ok(Err(Built::Gone)) };
             let now = cx.clock.now();
             let mut dispatch = cx.host.take_over(ledger, machine, now);
@@ -209,10 +213,16 @@ impl<H: Host> Driver<H> {
             let interest = interest(cx, &dispatch);
             dispatch.bind(&interest, now);
             let info = match beginning {
-                StartReason::Created => match info_or_scan(&mut dispatch, known, (machine, view), now)? {
-                    Ok(info) => Some(Box::new(info)),
-                    Err(unread) => return Ok(Err(Built::NeedsScan(unread))),
-                },
+                StartReason::Created | StartReason::Deferred => {
+                    match info_or_scan(&mut dispatch, &mut known, (machine, view), now) {
+                        Ok(Ok(info)) => Some(Box::new(info)),
+                        Ok(Err(unread)) => return Ok(Err(Built::NeedsScan(unread))),
+                        Err(error) if error.is_uncached() && beginning == StartReason::Created => {
+                            return Ok(Err(Built::NeedsDisk));
+                        }
+                        Err(error) => return Err(error),
+                    }
+                }
                 // Pending messages are counted on demand.
                 StartReason::TakenOver => None,
             };
@@ -613,7 +623,8 @@ impl<H: Host> Driver<H> {
         dispatch.set_throttled(is_held_back);
         dispatch.set_suspended(self.consumers.upgrade().is_some_and(|consumers| consumers.is_suspended()));
         let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
-        let turn = replica.read(|machine, view| {
+        let (mut steps, mut bytes) = (0, 0);
+        let turn = replica.try_read_messages(|machine, view| {
             if is_counting {
                 return Ok(Turn::NeedsScan(None));
             }
@@ -622,8 +633,7 @@ impl<H: Host> Driver<H> {
             if let Some(unread) = dispatch.required_scan(machine, view, now)? {
                 return Ok(Turn::NeedsScan(Some(unread)));
             }
-            let mut bytes = 0;
-            for _ in 0..STEPS_PER_FLUSH {
+            while steps < STEPS_PER_FLUSH {
                 self.flush_if_full(&mut dispatch, route);
                 match dispatch.poll(machine, view, &has_interest, now)? {
                     Step::Deliver(delivery) => {
@@ -642,6 +652,7 @@ impl<H: Host> Driver<H> {
                         return Ok(if is_held_back { Turn::Throttled(until) } else { Turn::Sleep(until) });
                     }
                 }
+                steps += 1;
             }
             Ok(Turn::More)
         });

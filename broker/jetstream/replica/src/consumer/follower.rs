@@ -20,17 +20,19 @@ pub fn num_pending(
 ) -> Option<u64> {
     let mut completed = None;
     loop {
-        let counted = replica.read(|machine, view| {
-            let mut dispatch = Dispatch::taking_over(machine.consumer(name)?, machine, now);
+        let counted = replica.try_read_messages(|machine, view| {
+            let Some(ledger) = machine.consumer(name) else { return Ok(None) };
+            let mut dispatch = Dispatch::taking_over(ledger, machine, now);
             if let Some(scan) = completed.take() {
                 dispatch.set_pending_scan(scan);
             }
-            Some(match dispatch.required_scan(machine, view, now).ok()? {
+            let scan = dispatch.required_scan(machine, view, now);
+            Ok(Some(match scan.inspect_err(|_| completed = dispatch.take_pending_scan())? {
                 Some(scan) => Err(scan),
-                None => Ok(dispatch.num_pending(machine, view).ok()?),
-            })
-        })?;
-        let scan = match counted {
+                None => Ok(dispatch.num_pending(machine, view)?),
+            }))
+        });
+        let scan = match counted.ok()?? {
             Ok(count) => return Some(count),
             Err(scan) => scan,
         };

@@ -98,6 +98,15 @@ pub trait StreamReplica: Send + Sync + 'static {
     /// Runs `look` on the state machine and the stored messages. No entry is applied meanwhile.
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T;
 
+    /// Like `read`, but may let `look` fail at an uncached message, load that while entries are applied, and call `look` again.
+    #[doc(hidden)]
+    fn try_read_messages<T>(
+        &self,
+        look: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, ReadFailed>,
+    ) -> Result<T, ReadFailed> {
+        self.read(look)
+    }
+
     /// Resolves when a read that failed with [`ReadFailed::Tiered`] is worth repeating, and never if the fetch fails. The
     /// message stays cached while the result is held. Cancel safe.
     fn fetched(&self, _seq: Seq) -> impl Future<Output = Option<Fetch>> + Send {

@@ -1,4 +1,4 @@
-//! Hot path: reads of a log. Each holds the stream's lock once, and never while it waits for the object store.
+//! Hot path: reads of a log. None holds the stream's lock while it waits for the disk or the object store.
 
 use std::ops::ControlFlow;
 
@@ -65,9 +65,10 @@ impl Log {
         mut visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
         let now = self.replica.now(self.host.server.clock());
+        let (mut next, mut bytes) = (from, 0);
         let page = |machine: &StreamMachine, view: &dyn MessageView| {
-            let (end, mut next, mut bytes) = (end(machine), from, 0);
-            let scanned = machine.scan_live((from, end), view, &mut |seq, record| {
+            let end = end(machine);
+            let scanned = machine.scan_live((next, end), view, &mut |seq, record| {
                 bytes += record.framed_bytes();
                 if bytes > bytes_max && next > from {
                     return ControlFlow::Break(());
@@ -79,7 +80,7 @@ impl Log {
                 ControlFlow::Continue(())
             });
             // The next read meets the same error.
-            scanned.or_else(|error| if next > from { Ok(()) } else { Err(error) })?;
+            scanned.or_else(|error| if next > from && !error.is_uncached() { Ok(()) } else { Err(error) })?;
             let through = machine.next_kept(next).map_or(end, |unread| end.min(unread.previous()));
             Ok(Page { through, last: machine.last_seq(), stable: machine.stable_seq() })
         };
@@ -102,7 +103,7 @@ impl Log {
     }
 }
 
-/// Repeats a read until the tiered messages that it needs are cached.
+/// Repeats a read until the messages that it needs, local or tiered, are in memory.
 pub(crate) async fn with_tier<T>(
     replica: &Replica,
     mut read: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, ReadFailed>,
@@ -110,7 +111,7 @@ pub(crate) async fn with_tier<T>(
     // Keeps a fetched message cached until it is read.
     let mut _fetch;
     loop {
-        match replica.read(&mut read) {
+        match replica.try_read_messages(&mut read) {
             Err(ReadFailed::Tiered(seq)) => {
                 _fetch = replica.fetch_tiered(seq).await.map_err(ApiError::stream_general)?
             }

@@ -233,7 +233,9 @@ fn registrations(server: &Server, replica: &Replica) -> Option<Vec<StreamCommand
     });
     let now = replica.now(server.clock());
     let commands = requests.iter().filter_map(|request| {
-        replica.read(|machine, view| readers::preregister_entry(machine, view, request, now)).transpose()
+        replica
+            .read_messages(|machine, view| readers::preregister_entry(machine, view, request, now))
+            .transpose()
     });
     commands
         .collect::<Result<_, _>>()

@@ -7,6 +7,7 @@
 pub mod adoption;
 pub mod announce;
 mod announcements;
+mod cold_reads;
 mod compression;
 pub mod duty;
 pub mod forward;
@@ -258,16 +259,25 @@ impl Replica {
         readings.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Runs `look` on a consistent view of the state machine and the stored messages.
+    /// Runs `look` on a consistent view of the state machine and the stored messages. Publishers wait for its disk reads, so
+    /// readers of messages use `try_read_messages`.
     #[track_caller]
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
-        let machine = self.read_lock();
-        let local = read_failures::MonitoredMessages(self);
+        self.with_tiered(&self.read_lock(), &read_failures::MonitoredMessages(self), look)
+    }
+
+    /// Runs `look` on the tiered messages, if there are any, followed by the `local` ones.
+    fn with_tiered<T>(
+        &self,
+        machine: &StreamMachine,
+        local: &dyn MessageView,
+        look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T,
+    ) -> T {
         if machine.tier().last() == Seq::NONE {
-            return look(&machine, &local);
+            return look(machine, local);
         }
         let next_wanted = |from| machine.next_stored(from);
-        look(&machine, &self.tier_reader.messages(Objects::of(&machine), &local, &next_wanted))
+        look(machine, &self.tier_reader.messages(Objects::of(machine), local, &next_wanted))
     }
 }
 

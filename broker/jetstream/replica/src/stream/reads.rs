@@ -53,8 +53,17 @@ impl<'a> Lookup<'a> {
         Self { selector, now, before: None }
     }
 
-    /// Takes the next step. Breaks with the result.
+    /// Takes the next step. Breaks with the result. A step that fails can be repeated.
     pub fn step(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+    ) -> Result<ControlFlow<Option<Record>>, LookupFailed> {
+        let before = self.before;
+        self.advance(machine, view).inspect_err(|_| self.before = before)
+    }
+
+    fn advance(
         &mut self,
         machine: &StreamMachine,
         view: &dyn MessageView,
@@ -83,7 +92,7 @@ impl<'a> Lookup<'a> {
         if let MessageSelector::Last(_) = self.selector {
             // Within this step: a write in between could remove the message before the expired one.
             self.before = Some(expired);
-            return self.step(machine, view);
+            return self.advance(machine, view);
         }
         Ok(if self.continue_from(expired.next()) {
             ControlFlow::Continue(())
@@ -112,8 +121,12 @@ pub fn replace_expired(
     now: Timestamp,
 ) -> Result<Vec<Seq>, LookupFailed> {
     let mut unexpired = Vec::with_capacity(last_of_subjects.len());
-    for seq in last_of_subjects.iter().copied() {
-        let Some(record) = find(machine, view, &MessageSelector::Seq(seq))? else { continue };
+    for (at, seq) in last_of_subjects.iter().copied().enumerate() {
+        let found = find(machine, view, &MessageSelector::Seq(seq));
+        if let Err(LookupFailed::Read(error)) = &found {
+            view.load_also(error, last_of_subjects[at + 1..].iter().copied());
+        }
+        let Some(record) = found? else { continue };
         if !machine.is_expired(seq, &record.borrowed(), now) {
             unexpired.push(seq);
             continue;

@@ -48,7 +48,7 @@ const DELETED: u64 = u64::MAX;
 pub fn of(server: &Server, replica: &Replica) -> StreamInfo {
     let assignment = replica.assignment();
     let now = replica.now(server.clock());
-    let (config, state, stable_seq, tier) = replica.read(|machine, view| {
+    let (config, state, stable_seq, tier) = replica.read_messages(|machine, view| {
         let config = machine.config().unwrap_or(&assignment.config).clone();
         let stable_seq = machine.has_unstable().then(|| machine.stable_seq());
         (config, machine.state(), stable_seq, machine.tier_info(now, view))

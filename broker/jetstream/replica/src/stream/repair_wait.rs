@@ -1,6 +1,6 @@
 //! Pauses a read that meets a corrupt block until the first attempt to repair it has ended, and then repeats it.
 //!
-//! The reader holds the stream's lock meanwhile. That takes one round trip and one fsync, and at most
+//! A command holds the stream's lock meanwhile. That takes one round trip and one fsync, and at most
 //! [`WAIT_MAX`]. Once an attempt has failed, reads of the block fail at once.
 
 use std::ops::ControlFlow;

@@ -39,7 +39,11 @@ pub struct Logged {
 impl Logged {
     /// Creates a stream with this configuration.
     pub fn new(config: StreamConfig) -> Self {
-        let storage = Storage::in_memory(MemoryDisk::new());
+        Self::on(Storage::in_memory(MemoryDisk::new()), config)
+    }
+
+    /// Like `new`, in this store.
+    pub fn on(storage: Arc<Storage>, config: StreamConfig) -> Self {
         let (account, now, nodes) = (AccountName::global(), Timestamp(1), vec![NodeId(1)]);
         let assignment = StreamAssignment::founded(account, GROUP, config.clone(), now, nodes);
         let replica = Replica::load(&storage, assignment).unwrap();

@@ -108,7 +108,7 @@ async fn publish_scheduled(
     loop {
         let (now, ahead) = (replica.now(clock), clock.ahead());
         let day = if ahead > AHEAD_MIN { now.plus(Nanos(-ahead.0)) } else { now };
-        let (due, has_early) = replica.read(|machine, view| {
+        let (due, has_early) = replica.read_messages(|machine, view| {
             (machine.due_schedules_at(now, day, view), machine.has_early_schedules(now, day))
         });
         let block = match due {

@@ -213,6 +213,10 @@ impl MessageView for TieredMessages<'_> {
         self.local.scan(from.max(last.next()), visit)
     }
 
+    fn first_bounds(&self) -> Option<(Seq, Seq)> {
+        self.local.first_bounds()
+    }
+
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {
         self.local.subject_spans()
     }

@@ -24,8 +24,9 @@ impl Extras {
         let Some(jetstream) = &monitor.jetstream else { return Vec::new() };
         let found = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
             let now = replica.now(jetstream.server.clock());
-            let (site, mut tier) = replica
-                .read(|machine, view| (machine.fenced_by().map(str::to_owned), machine.tier_info(now, view)));
+            let (site, mut tier) = replica.read_messages(|machine, view| {
+                (machine.fenced_by().map(str::to_owned), machine.tier_info(now, view))
+            });
             if let Some(leader) = tier.as_ref().and_then(|_| replica.leader()) {
                 // Only the leader knows why its uploads fail.
                 let mut info = StreamInfo { tier, ..StreamInfo::default() };

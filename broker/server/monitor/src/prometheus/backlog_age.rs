@@ -71,17 +71,18 @@ impl BacklogAges {
 }
 
 impl Search {
-    /// Reads one scan budget, for which the stream cannot apply entries. False if there is no point in continuing.
+    /// Reads one scan budget. False if there is no point in continuing.
     fn advance(&mut self, replica: &Replica) -> bool {
-        replica.read(|machine, view| {
+        let searched = replica.read_messages(|machine, view| {
             let view = view.budgeted(0);
-            match (machine.next_match(&self.filters, self.next, &view), view.resume_at()) {
-                (Ok(Some(record)), _) => (self.next, self.stored_at) = (record.seq, Some(record.timestamp)),
-                (Err(_), Some(resume_at)) => self.next = self.next.max(resume_at),
-                // The backlog has just been removed, or the read failed and the stream has reported that.
-                (Ok(None), _) | (Err(_), None) => return false,
-            }
-            true
-        })
+            (machine.next_match(&self.filters, self.next, &view), view.resume_at())
+        });
+        match searched {
+            (Ok(Some(record)), _) => (self.next, self.stored_at) = (record.seq, Some(record.timestamp)),
+            (Err(_), Some(resume_at)) => self.next = self.next.max(resume_at),
+            // The backlog has just been removed, or the read failed and the stream has reported that.
+            (Ok(None), _) | (Err(_), None) => return false,
+        }
+        true
     }
 }

@@ -29,7 +29,10 @@ pub(super) fn write(jetstream: &JetStream, samples: &Samples, out: &mut Expositi
     }
     let info = |stream: &StreamSample| {
         let now = stream.replica.now(jetstream.server.clock());
-        stream.leader.as_ref().and_then(|_| stream.replica.read(|machine, view| machine.tier_info(now, view)))
+        stream
+            .leader
+            .as_ref()
+            .and_then(|_| stream.replica.read_messages(|machine, view| machine.tier_info(now, view)))
     };
     let infos: Vec<Option<TierInfo>> = samples.streams.iter().map(info).collect();
     let total = |value: fn(&TierInfo) -> u64| infos.iter().flatten().map(value).sum::<u64>() as f64;

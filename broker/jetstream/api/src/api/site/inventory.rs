@@ -27,7 +27,7 @@ pub(super) async fn respond(
     run_blocking(|| {
         let mut first = 1;
         for range in &mut inventory.ranges {
-            *range = replica.read(|machine, view| machine.range_digest(first, range.last, view));
+            *range = replica.read_messages(|machine, view| machine.range_digest(first, range.last, view));
             first = range.last.saturating_add(1);
         }
     });

@@ -32,7 +32,7 @@ pub(super) struct LeaseReport {
 
 impl LeaseRequest {
     pub(super) fn check(&self, replica: &Replica) -> LeaseReport {
-        let is_in_doubt = replica.read(|machine, view| {
+        let is_in_doubt = replica.read_messages(|machine, view| {
             if self.is_successor {
                 return machine.may_have_unsent(&self.lease_of, self.last_seq, self.witnesses.latest);
             }

@@ -31,7 +31,7 @@ pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
         InfoQuery::Deletion => Box::pin(orphans::confirm_deletion(cx, &led)).await,
         InfoQuery::Witnesses(WitnessRequest { witnesses_around }) => {
             let witnesses =
-                led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
+                led.replica.read_messages(|machine, view| Witnesses::around(machine, view, witnesses_around));
             Ok(cx.request.endpoint.success(&witnesses))
         }
         InfoQuery::Lease(request) => Ok(cx.request.endpoint.success(&request.check(&led.replica))),

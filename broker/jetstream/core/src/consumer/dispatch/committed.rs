@@ -186,7 +186,11 @@ impl Dispatch {
             let record = if stream.is_live(seq) { view.record(seq) } else { Ok(None) };
             match record {
                 Err(error) => {
-                    self.dead_letters.failed(seq, now);
+                    if error.is_uncached() {
+                        self.dead_letters.put_back(seq);
+                    } else {
+                        self.dead_letters.failed(seq, now);
+                    }
                     // The dead letters collected so far already count as in flight.
                     return if letters.is_empty() { Err(error) } else { Ok(letters) };
                 }

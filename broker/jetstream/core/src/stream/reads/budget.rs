@@ -70,6 +70,10 @@ impl MessageView for ScanBudget<'_> {
         self.view.scan(from, visit)
     }
 
+    fn first_bounds(&self) -> Option<(Seq, Seq)> {
+        self.view.first_bounds()
+    }
+
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {
         self.view.subject_spans()
     }

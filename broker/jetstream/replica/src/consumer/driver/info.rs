@@ -65,12 +65,12 @@ impl<H: Host> Driver<H> {
     fn try_info(
         self: &Arc<Self>,
         replica: &H::Replica,
-        known: Option<PendingScan>,
+        mut known: Option<PendingScan>,
     ) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
         let now = self.cx.clock.now();
         // Same lock order as in `turn`: first the dispatcher, then the state machine.
         let mut dispatch = lock(&self.dispatch);
-        let info = replica.read(|machine, view| {
+        let info = replica.try_read_messages(|machine, view| {
             self.sync_config(&mut dispatch, machine, now);
             if self.represents_reader
                 && let Some(ledger) = machine.consumer(&self.name)
@@ -78,7 +78,7 @@ impl<H: Host> Driver<H> {
                 // A reader bypasses this dispatcher, so only the ledger is current.
                 return info_or_scan(
                     &mut Dispatch::new(ledger, machine, view, now)?,
-                    known,
+                    &mut known,
                     (machine, view),
                     now,
                 );
@@ -88,7 +88,7 @@ impl<H: Host> Driver<H> {
             // Interest may not have been checked since the last message or request.
             let interest = interest(&self.cx, &dispatch);
             dispatch.check_interest(&interest, now);
-            info_or_scan(&mut dispatch, known, (machine, view), now)
+            info_or_scan(&mut dispatch, &mut known, (machine, view), now)
         });
         let has_news = dispatch.has_output();
         drop(dispatch);
@@ -126,17 +126,19 @@ impl<H: Host> Driver<H> {
     }
 }
 
-/// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
+/// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan, which stays there if a read
+/// fails.
 pub(super) fn info_or_scan(
     dispatch: &mut Dispatch,
-    known: Option<PendingScan>,
+    known: &mut Option<PendingScan>,
     (machine, view): (&StreamMachine, &dyn MessageView),
     now: Timestamp,
 ) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
-    if let Some(known) = known {
+    if let Some(known) = known.take() {
         dispatch.set_pending_scan(known);
     }
-    match dispatch.required_scan(machine, view, now)? {
+    let scan = dispatch.required_scan(machine, view, now);
+    match scan.inspect_err(|_| *known = dispatch.take_pending_scan())? {
         Some(unread) => Ok(Err(unread)),
         None => dispatch.info(machine, view, now).map(Ok),
     }

@@ -26,7 +26,7 @@ impl<H: Host> Driver<H> {
             return Ok(());
         }
         let (stream, is_push) = (replica.stream_name(), dispatch.deliver_subject().is_some());
-        replica.read(|machine, view| {
+        replica.try_read_messages(|machine, view| {
             let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
             // The ledger of a replaced leader counts its successor's deliveries, which may be of the same messages.
             let leads = replica.group().leadership().borrow().leading;

@@ -588,7 +588,9 @@ impl Composer {
         let confirms = config.confirms_copies() || config.sync_site().is_some();
         let records = inherited.filter_map(|(position, seq)| {
             let record =
-                replica.read(|machine, view| if machine.is_live(seq) { view.record(seq) } else { Ok(None) });
+                replica.read_messages(
+                    |machine, view| if machine.is_live(seq) { view.record(seq) } else { Ok(None) },
+                );
             // The retry stands in for an original that is tiered or gone, unless it carries a counter's later sum.
             let retry = || {
                 (composed.block.flags(position) == RecordFlags::PUBLISHED)

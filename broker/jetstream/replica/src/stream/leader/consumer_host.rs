@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger, Report};
-use levee_broker_core::stream::{MessageView, StreamMachine};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
@@ -170,6 +170,14 @@ impl StreamReplica for Replica {
     #[track_caller]
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         Self::read(self, look)
+    }
+
+    #[track_caller]
+    fn try_read_messages<T>(
+        &self,
+        look: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, ReadFailed>,
+    ) -> Result<T, ReadFailed> {
+        Self::try_read_messages(self, look)
     }
 
     async fn fetched(&self, seq: Seq) -> Option<Fetch> {
