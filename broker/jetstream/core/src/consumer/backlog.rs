@@ -81,6 +81,8 @@ pub(crate) struct Backlog {
     counted_from: Seq,
     /// The scan result for the next `sync`.
     pending_scan: Option<PendingScan>,
+    /// Set while `count` is only an upper bound: a matching message, from which on deliveries need the exact count.
+    estimated_until: Option<Seq>,
     /// Messages examined since a search last yielded.
     examined: u64,
     /// Whether the search yielded before it found the next message.
@@ -204,7 +206,29 @@ impl Backlog {
 
     /// Stores a completed scan for the next `sync`.
     pub(crate) fn set_pending_scan(&mut self, survey: PendingScan) {
+        self.end_estimate();
         self.pending_scan = Some(survey);
+    }
+
+    /// Counts by upper bounds, which need no reads, until a scan is complete.
+    pub(crate) fn begin_estimate(&mut self, last_match: Seq) {
+        (self.estimated_until, self.stamp) = (Some(last_match), None);
+    }
+
+    /// Makes the next `sync` count exactly.
+    pub(crate) fn end_estimate(&mut self) {
+        if self.estimated_until.take().is_some() {
+            self.stamp = None;
+        }
+    }
+
+    pub(crate) fn is_estimated(&self) -> bool {
+        self.estimated_until.is_some()
+    }
+
+    /// Whether this message may be the last one, which must not report that more are pending.
+    pub(crate) fn needs_exact_count(&self, seq: Seq, stream: &StreamMachine) -> bool {
+        self.estimated_until.is_some_and(|last| seq >= last || !stream.is_kept(last))
     }
 
     /// Takes back a completed scan that no `sync` has used.
@@ -312,7 +336,11 @@ impl Backlog {
         reading: ReadContext<'_>,
         marks: &AckState,
     ) -> Result<u64, ReadFailed> {
-        self.count_from(last.max(marks.delivered.stream).next(), reading)
+        let from = last.max(marks.delivered.stream).next();
+        if self.is_estimated() {
+            return Ok(reading.stream.messages_from(from));
+        }
+        self.count_from(from, reading)
     }
 
     /// Counts the matching messages starting at `from`, skipping the range known to have no match.
@@ -325,6 +353,7 @@ impl Backlog {
             self.pending_scan.take().and_then(|survey| survey.moved_to(filters, from, stream));
         match &self.pending_scan {
             Some(survey) => survey.count(stream, view),
+            None if self.is_estimated() => Ok(stream.count_matching_max(filters, from)),
             None => stream.count_matching(filters, from, view),
         }
     }

@@ -10,6 +10,7 @@ mod activity;
 mod backpressure;
 mod committed;
 mod deliver;
+mod estimate;
 mod flow;
 mod loss;
 mod policy;

@@ -133,6 +133,17 @@ impl PendingScan {
         Ok(matching(portions, stream) - before + rest)
     }
 
+    /// Whether the rest of the scan costs more than reading this many outlines.
+    pub(crate) fn costs_more_than(
+        &self,
+        outlines: u64,
+        stream: &StreamMachine,
+        view: &dyn MessageView,
+    ) -> bool {
+        let end = self.unmatched.map_or_else(|| self.end(stream), |silence| silence.first.previous());
+        stream.counting_cost(&self.sought, (self.next, end), outlines, view) > outlines
+    }
+
     /// The last sequence that has to be read.
     fn end(&self, stream: &StreamMachine) -> Seq {
         if self.is_before { self.from.previous().min(stream.last_seq()) } else { stream.last_seq() }

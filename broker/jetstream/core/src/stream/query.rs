@@ -415,6 +415,17 @@ impl StreamMachine {
         self.messages.sought(self.matching(filters).iter().map(|entry| entry.subject()))
     }
 
+    /// Estimates the cost of a count through an inclusive range in outlines. Stops at some value above `cost_max`.
+    pub(crate) fn counting_cost(
+        &self,
+        sought: &Sought,
+        (first, last): (Seq, Seq),
+        cost_max: u64,
+        view: &dyn MessageView,
+    ) -> u64 {
+        self.messages.counting_cost(sought, (first.0, last.0), cost_max, view)
+    }
+
     /// The first stretch of a search through an inclusive range.
     pub(crate) fn stretch(
         &self,

@@ -61,6 +61,8 @@ const SHORT_SLEEP_MAX: Duration = Duration::from_millis(100);
 const OPEN_MAX: usize = 1024;
 /// Maximum number of pull requests in the inbox. The task may have to count pending messages first.
 const PULLS_MAX: usize = 1 << 14;
+/// Deliveries wait for a count of up to this many outlines, which takes about as long as a consumer create may wait.
+const AWAITED_OUTLINES_MAX: u64 = if cfg!(test) { 65_000 } else { 10_000_000 };
 /// The length of nats-server's pin ids.
 const PIN_ID_CHARS: usize = 22;
 
@@ -216,7 +218,12 @@ impl<H: Host> Driver<H> {
                 StartReason::Created | StartReason::Deferred => {
                     match info_or_scan(&mut dispatch, &mut known, (machine, view), now) {
                         Ok(Ok(info)) => Some(Box::new(info)),
-                        Ok(Err(unread)) => return Ok(Err(Built::NeedsScan(unread))),
+                        Ok(Err(unread)) => {
+                            if !dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX, machine, view) {
+                                return Ok(Err(Built::NeedsScan(unread)));
+                            }
+                            Some(Box::new(dispatch.info(machine, view, now)?))
+                        }
                         Err(error) if error.is_uncached() && beginning == StartReason::Created => {
                             return Ok(Err(Built::NeedsDisk));
                         }
@@ -258,7 +265,8 @@ impl<H: Host> Driver<H> {
         }
         let mut dispatch = lock(&self.dispatch);
         // A push consumer needs its task to start watching the deliver subject.
-        let is_busy = dispatch.deliver_subject().is_some() || dispatch.has_output();
+        let is_busy =
+            dispatch.deliver_subject().is_some() || dispatch.has_output() || dispatch.is_estimated();
         let alarm = dispatch.next_timer(self.cx.clock.now());
         if is_busy || !self.watch(replica, &dispatch) {
             drop(dispatch);
@@ -529,6 +537,7 @@ impl<H: Host> Driver<H> {
                     may_rest = is_long
                         && !is_held_back
                         && letters.is_empty()
+                        && counts.is_empty()
                         && lock(&self.dispatch).num_open() <= OPEN_MAX;
                     alarm = until;
                     if may_rest { Some(linger) } else { wait }
@@ -562,7 +571,7 @@ impl<H: Host> Driver<H> {
         replica.group().propose_then(INLINE, command.encode().into_bytes(), Box::new(drop));
     }
 
-    /// Processes the inbox, then runs steps up to one flush. Runs no steps while a pending scan is active.
+    /// Processes the inbox, then runs steps up to one flush. Runs no steps during a pending scan, unless that is long.
     fn turn(
         self: &Arc<Self>,
         replica: &H::Replica,
@@ -625,12 +634,17 @@ impl<H: Host> Driver<H> {
         let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
         let (mut steps, mut bytes) = (0, 0);
         let turn = replica.try_read_messages(|machine, view| {
-            if is_counting {
+            if !is_counting {
+                dispatch.end_estimate();
+            } else if !dispatch.is_estimated() {
                 return Ok(Turn::NeedsScan(None));
             }
             self.take_removals(&mut dispatch);
             self.skip_unmatched(&mut dispatch, machine);
             if let Some(unread) = dispatch.required_scan(machine, view, now)? {
+                if dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX, machine, view) {
+                    self.wake.notify_one();
+                }
                 return Ok(Turn::NeedsScan(Some(unread)));
             }
             while steps < STEPS_PER_FLUSH {

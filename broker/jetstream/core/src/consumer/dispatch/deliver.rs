@@ -177,6 +177,9 @@ impl Dispatch {
                 return Ok(Next::Nothing { retry_at: Some(now) });
             }
         };
+        if self.backlog.needs_exact_count(record.seq, stream) {
+            return Ok(Next::Nothing { retry_at: None });
+        }
         let key = self.keyed.as_ref().and_then(|keyed| keyed.key(&record));
         if key.is_some_and(|key| self.is_taken(key)) {
             return Ok(self.defer(&record, key));

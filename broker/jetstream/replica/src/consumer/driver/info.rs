@@ -146,7 +146,7 @@ pub(super) fn info_or_scan(
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::{AckPolicy, ConsumerConfig, DeliverPolicy, StreamConfig};
+    use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, DeliverPolicy, StreamConfig};
     use levee_protocol::ids::{AccountName, ConsumerName};
     use levee_protocol::record::BlockBuilder;
     use levee_router::local_client::LocalClient;
@@ -163,12 +163,14 @@ mod tests {
     use crate::testing::{lead, serving};
 
     /// A consumer that matches half of the messages, in the middle of a stream too long to scan at once.
-    async fn far_behind() -> (Arc<StreamHost>, Arc<Replica>, Arc<Driver<ConsumerHost>>) {
+    async fn far_behind(skipped: u64) -> (Arc<StreamHost>, Arc<Replica>, Arc<Driver<ConsumerHost>>) {
         let host = serving().await;
+        // Subject spans would shorten the count.
+        host.server.permits().scans.subject_spans.acquire().await.unwrap().forget();
         let (subjects, max_msgs) = (vec!["s.*".into()], -1);
         let config = StreamConfig { name: "S".into(), subjects, max_msgs, ..StreamConfig::default() };
         let LeaderHandle { replica, leader } = lead(&host, &AccountName::global(), config).await;
-        for _ in 0..60 {
+        for _ in 0..skipped / 1000 {
             let mut block = BlockBuilder::default();
             for _ in 0..1000 {
                 block.push(b"s.a", b"", b"x");
@@ -182,8 +184,10 @@ mod tests {
             durable_name: "C".into(),
             ack_policy: AckPolicy::Explicit,
             deliver_policy: DeliverPolicy::ByStartSequence,
-            opt_start_seq: 60_001,
+            opt_start_seq: skipped + 1,
             filter_subject: "s.a".into(),
+            max_ack_pending: -1,
+            ack_wait: levee_protocol::time::Nanos::from_secs(3600),
             ..ConsumerConfig::default()
         };
         let command = create_consumer(replica.now(host.server.clock()), &name, config);
@@ -195,7 +199,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_count_that_misses_its_deadline_is_ready_for_a_retry() {
-        let (_host, replica, driver) = far_behind().await;
+        let (_host, replica, driver) = far_behind(60_000).await;
         let pending_by_now = || {
             let info = driver.info_by(&replica, Some(clock::monotonic()));
             info.map(|info| info.num_pending)
@@ -208,8 +212,32 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn all_but_the_last_message_are_delivered_during_a_long_count() {
+        let (host, replica, driver) = far_behind(66_000).await;
+        let mut client =
+            LocalClient::subscribe(host.server.router(), &AccountName::global(), b"client", 64 << 20);
+        let scans = &host.server.permits().scans;
+        let stopped = scans.background.acquire_many(4).await.unwrap();
+        let pull = MessageRef { reply: b"client", payload: br#"{"batch":40000}"#, ..MessageRef::default() };
+        let mut pending: Vec<u64> = Vec::new();
+        let mut receive = || {
+            let messages = std::iter::from_fn(|| client.next());
+            pending.extend(messages.map(|message| AckReply::parse(&message.reply).unwrap().pending));
+            pending.len()
+        };
+
+        assert!(driver.take(Request::new(RequestKind::Pull, Inbound::one(pull))));
+        wait_until("it delivers", || receive() >= 32_999).await;
+        assert_eq!(driver.info(&replica).unwrap().delivered.consumer_seq, 32_999);
+        drop(stopped);
+        wait_until("it has counted", || receive() == 33_000).await;
+
+        assert_eq!((pending[0], pending[32_999]), (65_999, 0));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn acks_are_confirmed_while_pending_messages_are_counted() {
-        let (host, _replica, driver) = far_behind().await;
+        let (host, _replica, driver) = far_behind(60_000).await;
         let mut client =
             LocalClient::subscribe(host.server.router(), &AccountName::global(), b"client", 1 << 20);
         let take = |kind, subject: &[u8], payload: &[u8]| {
