@@ -44,6 +44,17 @@ pub fn redacted(spec: &Value) -> Value {
 /// Replaces placeholders with the stored secrets. The sink must be unchanged, or a client could have them sent to itself.
 pub fn restore(spec: &mut Value, stored: Option<&Value>) -> Result<(), Invalid> {
     let stored = stored.filter(|stored| stored["sink"] == spec["sink"]);
+    for pointer in SECRETS {
+        // A placeholder stands for the secret at its position, which at the end of a rotation is usually the old one.
+        if let Some(Value::Array(list)) = spec.pointer(pointer)
+            && let Some(Value::Array(before)) = stored.and_then(|stored| stored.pointer(pointer))
+            && list.len() < before.len()
+            && list.iter().any(|secret| *secret == PLACEHOLDER)
+        {
+            let detail = format!("{PLACEHOLDER} does not say which of the stored secrets stays");
+            return Err(Invalid { pointer: pointer.to_owned(), detail });
+        }
+    }
     for pointer in pointers(spec) {
         let Some(secret) = spec.pointer_mut(&pointer).filter(|secret| **secret == PLACEHOLDER) else {
             continue;
