@@ -97,6 +97,8 @@ use self::refusal::Refusals;
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 pub use self::tls::RouteTls;
+#[doc(hidden)]
+pub use self::tls::verifier_by_name;
 pub use self::tls::{client_config_by_name, client_config_for_hub};
 
 /// The identity that a node advertises to its peers.

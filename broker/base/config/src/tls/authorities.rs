@@ -23,7 +23,9 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    pub(super) fn new(
+    /// Trusts the listed certificates.
+    #[doc(hidden)]
+    pub fn new(
         listed: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
         is_required: bool,

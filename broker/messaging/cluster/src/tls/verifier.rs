@@ -76,6 +76,16 @@ pub fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String> {
     )
 }
 
+/// Checks that a server's certificate has the dialed name, and is one of the authorities or chains to one.
+#[doc(hidden)]
+pub fn verifier_by_name(
+    authorities: Authorities,
+    algorithms: WebPkiSupportedAlgorithms,
+) -> Arc<dyn ServerCertVerifier> {
+    let expected = Expected { route_hosts: Vec::new(), known_keys: Vec::new(), is_configured: true };
+    Arc::new(Verifier { authorities: Some(Arc::new(authorities)), algorithms, expected: Some(expected) })
+}
+
 #[derive(Debug)]
 struct Verifier {
     /// `None` for those of the system.

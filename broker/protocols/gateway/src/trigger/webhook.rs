@@ -14,6 +14,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_rustls::HttpsConnectorBuilder;
 use levee_config::LEVEE_VERSION;
+use levee_config::tls::Authorities;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::resource::{Auth, Format, Trigger};
@@ -126,18 +127,20 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
             .filter(|chain| !chain.is_empty())
             .ok_or_else(|| Invalid::new("expected certificates in PEM"))
     };
-    let mut own = RootCertStore::empty();
-    if let Some(pem) = &auth.ca {
-        let added = certificates(pem)
-            .and_then(|all| all.into_iter().try_for_each(|one| own.add(one)).map_err(Invalid::new));
-        added.map_err(|error| error.within("ca"))?;
-    }
-    let authorities = if needs_authorities && own.is_empty() { authorities::system() } else { Arc::new(own) };
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder
-        .with_safe_default_protocol_versions()
-        .map_err(Invalid::new)?
-        .with_root_certificates(authorities);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
+    let builder = builder.with_safe_default_protocol_versions().map_err(Invalid::new)?;
+    let builder = match &auth.ca {
+        Some(pem) => {
+            let own = certificates(pem)
+                .and_then(|listed| Authorities::new(listed, &provider, false).map_err(Invalid::new))
+                .map_err(|error| error.within("ca"))?;
+            let verifier = levee_cluster::verifier_by_name(own, provider.signature_verification_algorithms);
+            builder.dangerous().with_custom_certificate_verifier(verifier)
+        }
+        None if needs_authorities => builder.with_root_certificates(authorities::system()),
+        None => builder.with_root_certificates(RootCertStore::empty()),
+    };
     let Some(identity) = &auth.client_certificate else { return Ok(builder.with_no_client_auth()) };
     let config = certificates(&identity.cert).map_err(|error| error.within("cert")).and_then(|chain| {
         let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
