@@ -239,6 +239,11 @@ impl Lease<'_> {
         }
     }
 
+    /// Keeps further requests off a connection that may be dead. With HTTP/2, it closes when its other requests have ended.
+    pub(super) fn discard(self) {
+        self.pool.idle.lock().retain(|(connection, _)| !Arc::ptr_eq(&connection.socket, &self.socket));
+    }
+
     /// Keeps the connection for the next request. Call it after the response is dropped.
     pub(super) async fn finish(self) {
         let Self { pool, sender: Some(Sender::Http1(mut sender)), socket } = self else { return };

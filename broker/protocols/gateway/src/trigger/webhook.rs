@@ -206,9 +206,10 @@ impl Webhook {
                     Err(error) => Some(Err(Failure::without_response(root_cause(&*error)))),
                 }
             };
-            let outcome = tokio::time::timeout(timeout, exchange)
-                .await
-                .map_err(|_| Failure::without_response(format!("no response within {timeout:?}")))?;
+            let Ok(outcome) = tokio::time::timeout(timeout, exchange).await else {
+                lease.discard();
+                return Err(Failure::without_response(format!("no response within {timeout:?}")));
+            };
             if let Some(outcome) = outcome {
                 lease.finish().await;
                 return outcome.map(|reply| reply.map_or(Outcome::Delivered, Outcome::Replied));
