@@ -120,36 +120,44 @@ pub(super) async fn wait(
     woken.await.unwrap_or(Found { seq: next, is_match: true })
 }
 
+/// Reads one page at each position of its triggers in turn, so that one which replays the stream does not delay those at its end.
 async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
     let Scanners(streams) = &gateway.triggers.scanners;
     let mut parked: Vec<Parked> = Vec::new();
+    // The triggers up to this position have had their turn.
+    let mut served = u64::MAX;
     loop {
         let now = clock::monotonic();
         for trigger in parked.extract_if(.., |trigger| trigger.until <= now || trigger.wake.is_closed()) {
             let _ = trigger.wake.send(Found { seq: trigger.next, is_match: false });
         }
-        let from = {
+        let first = {
             // Under the lock, so that no trigger parks with a scanner that is ending.
             let mut streams = streams.lock();
             parked.append(&mut inbox.parked.lock());
-            let Some(from) = parked.iter().map(|trigger| trigger.next).min() else {
+            let Some(first) = parked.iter().map(|trigger| trigger.next).min() else {
                 streams.remove(&(source.account.clone(), source.stream.clone()));
                 return;
             };
-            from
+            first
         };
+        let ahead = parked.iter().map(|trigger| trigger.next).filter(|next| *next > served).min();
+        let from = ahead.unwrap_or(first);
+        let wait = if from == first { WAIT } else { Duration::ZERO };
         // Cancel safe: a fetch changes nothing. A trigger that parks may be behind the others.
         let page = tokio::select! {
             biased;
-            page = source.page(from, WAIT) => page,
+            page = source.page(from, wait) => page,
             () = inbox.added.notified() => continue,
         };
         let Ok(page) = page else {
+            served = from;
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let mut pass =
-            Pass { page, stream: source.stream.clone(), waiting: parked, done: Vec::new(), has_woken: false };
+        served = if page.through < page.last_seq { from.max(page.through + 1) } else { u64::MAX };
+        let done = parked.extract_if(.., |trigger| trigger.next < from).collect();
+        let mut pass = Pass { page, stream: source.stream.clone(), waiting: parked, done, has_woken: false };
         loop {
             let outcome;
             (pass, outcome) = gateway.filters.run(&source.account, pass).await;
@@ -160,7 +168,7 @@ async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
             pass.wake_last();
         }
         parked = pass.done;
-        if !pass.has_woken && pass.page.through >= pass.page.last_seq {
+        if from == first && !pass.has_woken && pass.page.through >= pass.page.last_seq {
             tokio::time::sleep(PACE).await;
         } else {
             tokio::task::yield_now().await;
@@ -174,7 +182,7 @@ struct Pass {
     stream: String,
     /// The triggers that have not reached the end of the page. The last one is next.
     waiting: Vec<Parked>,
-    /// Those that have, without a match.
+    /// Those that have, without a match, and those that are behind the page.
     done: Vec<Parked>,
     has_woken: bool,
 }
