@@ -20,7 +20,7 @@ use super::untried::Untried;
 use crate::gateway::Gateway;
 
 /// More than a trigger holds. Only the counts of events that were deleted from the stream accumulate.
-const COUNTS_MAX: usize = 4096;
+pub(super) const COUNTS_MAX: usize = 4096;
 /// During a longer pause, events wait in the stream instead of in memory.
 const HELD_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -95,7 +95,7 @@ impl Attempts {
     ) -> (u64, Option<Arc<Failure>>) {
         if deliveries <= 1 {
             // The consumer may have been reset.
-            self.counts.remove(&seq);
+            self.forget(seq);
             self.journal.set_mark(seq, None);
             return (1, None);
         }
@@ -104,6 +104,11 @@ impl Attempts {
             ..Count::default()
         });
         (count.made + 1, count.failure.clone())
+    }
+
+    fn forget(&mut self, seq: u64) {
+        self.counts.remove(&seq);
+        self.journal.replies.remove(seq);
     }
 
     /// Notes that an event goes back to the consumer after so many deliveries.
@@ -118,7 +123,7 @@ impl Attempts {
 
     pub(super) fn settle(&mut self, seq: u64, verdict: &Verdict) {
         match verdict {
-            Verdict::Done => drop(self.counts.remove(&seq)),
+            Verdict::Done => self.forget(seq),
             Verdict::Failed(_, failure) => {
                 let count = self.counts.entry(seq).or_default();
                 count.made += 1;

@@ -73,7 +73,14 @@ pub(super) enum Verdict {
 /// What has become of an event that was not refused.
 pub(super) enum Outcome {
     Delivered,
-    Replied(Event),
+    /// A webhook has responded with 2xx.
+    Accepted {
+        status: u16,
+        /// The start of the response.
+        body: Bytes,
+        /// The error says why it is invalid.
+        reply: Option<Result<Event, String>>,
+    },
     /// The bus or stream had it already.
     Duplicate,
     /// A transform dropped it: the trigger's, or that of the bus that it was for.
@@ -190,7 +197,7 @@ impl Delivery {
         };
         let is_dropped = matches!(outcome, Ok(Outcome::Dropped));
         let counter = match outcome {
-            Ok(Outcome::Delivered | Outcome::Replied(_)) => &progress.metrics.delivered,
+            Ok(Outcome::Delivered | Outcome::Accepted { .. }) => &progress.metrics.delivered,
             Ok(Outcome::Duplicate) => &progress.metrics.duplicate,
             Ok(Outcome::Dropped) => &progress.metrics.dropped,
             Ok(Outcome::Postponed) => return Verdict::Postponed(Box::new(self)),
@@ -318,6 +325,9 @@ impl Attempt<'_> {
     }
 
     async fn deliver(&self) -> Result<Outcome, Failure> {
+        if let Some(reply) = self.journal.replies.get(self.delivery.seq) {
+            return self.publish_reply(reply).await.map(|()| Outcome::Delivered);
+        }
         let (trigger, original) = (&self.route.trigger, &self.delivery.event);
         let mut transformed = None;
         if let Some(transform) = &trigger.program {
@@ -336,15 +346,25 @@ impl Attempt<'_> {
         }
         let is_changed = transformed.is_some() && !derivation::is_same(event, original);
         let how = if is_changed { Derivation::Transformed } else { Derivation::Unchanged };
-        let reply = match self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, how).await? {
-            Outcome::Replied(reply) => reply,
-            outcome => return Ok(outcome),
-        };
+        match self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, how).await? {
+            Outcome::Accepted { status, body, reply: Some(reply) } => {
+                let reply =
+                    reply.map_err(|why| unprocessable(format_args!("the reply is invalid: {why}")))?;
+                self.publish_reply(reply).await?;
+                Ok(Outcome::Accepted { status, body, reply: None })
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// The sink has done its work, so a reply that the bus refuses is kept for the next attempt.
+    async fn publish_reply(&self, reply: Event) -> Result<(), Failure> {
         // The bus counts a reply that is a duplicate, or that its transform drops.
-        let published = Box::pin(self.to_bus(&self.route.bus.value.name, reply, Derivation::Reply)).await;
-        published.map(|_| Outcome::Delivered).map_err(|failure| Failure {
-            reason: format!("the reply was not stored: {}", failure.reason),
-            ..failure
+        let published =
+            Box::pin(self.to_bus(&self.route.bus.value.name, reply.clone(), Derivation::Reply)).await;
+        published.map(drop).map_err(|failure| {
+            self.journal.replies.insert(self.delivery.seq, reply);
+            Failure { reason: format!("the reply was not stored: {}", failure.reason), ..failure }
         })
     }
 

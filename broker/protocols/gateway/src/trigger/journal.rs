@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
+use levee_events::Event;
 use levee_protocol::api::consumer_span::PART_PREFIX;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::per_event::PerEvent;
 use super::status::Progress;
 use super::{Route, consumer};
 use crate::gateway::Gateway;
@@ -46,6 +48,8 @@ pub(super) struct Journal {
     pub(super) sink: Pause,
     /// Not written, because it costs the dead-letter sink only a few requests to say it again.
     pub(super) dead_letter_sink: Pause,
+    /// The replies that the bus has not taken yet. They are not written, so the next dispatcher calls the sink again.
+    pub(super) replies: PerEvent<Event>,
     marks: Mutex<BTreeMap<u64, Mark>>,
     has_marks: AtomicBool,
     /// The number of changes, and how many of them a write was tried for.

@@ -28,6 +28,7 @@ mod derivation;
 pub(crate) mod devices;
 mod dispatcher;
 mod journal;
+mod per_event;
 pub(crate) mod pool;
 pub(crate) mod problems;
 mod pulls;

@@ -212,7 +212,7 @@ impl Webhook {
             };
             if let Some(outcome) = outcome {
                 lease.finish().await;
-                return outcome.map(|reply| reply.map_or(Outcome::Delivered, Outcome::Replied));
+                return outcome;
             }
         }
     }
@@ -270,36 +270,43 @@ async fn read(
     now: Timestamp,
     replies: &Share,
     reply_bytes_max: usize,
-) -> Result<Option<Event>, Failure> {
+) -> Result<Outcome, Failure> {
     let (head, body) = response.into_parts();
+    let status = head.status.as_u16();
     let text = |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let is_structured = text(header::CONTENT_TYPE)
         .is_some_and(|found| codec::media_type(found).eq_ignore_ascii_case(codec::STRUCTURED));
     if head.status == StatusCode::OK && (is_structured || head.headers.contains_key("ce-specversion")) {
-        let invalid = |reason: String| Failure {
-            status: Some(502),
-            ..Failure::without_response(format!("the reply is invalid: {reason}"))
-        };
         let mut permit = replies.nothing();
         let (body, is_whole) = read_up_to(body, reply_bytes_max, |bytes| permit.try_grow(bytes)).await?;
         let body = permit.attach(body);
-        if !is_whole {
-            return Err(invalid(format!("it is cut short, or larger than {reply_bytes_max} bytes")));
-        }
-        return match ingest::decode(&head.headers, &body).map_err(|problem| invalid(problem.detail))? {
-            Decoded::One(event) => Ok(Some(event)),
-            Decoded::Batch(_) | Decoded::Raw => Ok(None),
+        let reply = if is_whole {
+            match ingest::decode(&head.headers, &body) {
+                Ok(Decoded::One(event)) => Some(Ok(event)),
+                Ok(Decoded::Batch(_) | Decoded::Raw) => None,
+                Err(problem) => Some(Err(problem.detail)),
+            }
+        } else if body.len() > reply_bytes_max {
+            Some(Err(format!("it is larger than {reply_bytes_max} bytes")))
+        } else {
+            let reason = "the reply is cut short".to_owned();
+            return Err(Failure { status: Some(502), ..Failure::without_response(reason) });
         };
+        return Ok(Outcome::Accepted {
+            status,
+            body: body.slice(..body.len().min(RESPONSE_BYTES_MAX)),
+            reply,
+        });
     }
     // Reading it to the end keeps the connection.
     let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX, |_| Ok(())).await?;
     if head.status.is_success() {
-        return Ok(None);
+        return Ok(Outcome::Accepted { status, body, reply: None });
     }
     let now = UNIX_EPOCH + Duration::from_nanos(now.0.unsigned_abs());
     let retry_after = text(header::RETRY_AFTER).and_then(|value| delivery::retry_after(value, now));
     Err(Failure {
-        status: Some(head.status.as_u16()),
+        status: Some(status),
         retry_after,
         reason: format!("the sink responded with {}", head.status),
         body,
