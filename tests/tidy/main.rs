@@ -112,7 +112,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("metrics-exporter-prometheus", &["levee-monitor", "levee-connect"]),
-    ("object_store", &["levee-tier", "levee-simulation"]),
+    ("object_store", &["levee-tier", "levee-gateway", "levee-simulation"]),
     (
         "axum",
         &["levee-cluster", "levee-monitor", "levee-node", "levee-gateway", "levee-console", "levee-benches"],

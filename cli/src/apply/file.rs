@@ -8,7 +8,9 @@ use std::rc::Rc;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, BusOptions, EventType, HookSpec, Trigger, check_name, secrets};
+use levee_events::resource::{
+    Bus, BusOptions, EventType, HookSpec, Trigger, TriggerOptions, check_name, secrets,
+};
 use levee_gateway::bus_streams;
 use serde_json::{Map, Value};
 
@@ -227,7 +229,8 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
         }
         Target::Trigger { bus, name } => {
             [bus, name].into_iter().try_for_each(|name| check_name(name))?;
-            let trigger = Trigger::new(convert(spec)?).and_then(|trigger| trigger.check_filter_size());
+            let trigger =
+                Trigger::new(TriggerOptions::split(spec)?.0).and_then(|trigger| trigger.check_filter_size());
             trigger.or_else(|error| {
                 if has_placeholder && error.pointer.starts_with("/signing/") { Ok(()) } else { Err(error) }
             })

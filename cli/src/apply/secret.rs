@@ -8,13 +8,19 @@ use serde_json::Value;
 
 use super::file::read_text;
 
-/// The secrets of a trigger or hook, and the certificates that belong with them.
-const SINGLE: [&str; 5] = [
+/// The secrets of a trigger or hook, and the certificates and ids that belong with them.
+const SINGLE: [&str; 11] = [
     "/auth/bearer",
     "/auth/basic/password",
     "/auth/client_certificate/key",
     "/auth/client_certificate/cert",
     "/auth/ca",
+    "/auth/oauth2/ca",
+    "/auth/oauth2/client_id",
+    "/auth/oauth2/client_secret",
+    "/auth/aws/secret_access_key",
+    "/auth/aws/session_token",
+    "/auth/aws/access_key_id",
 ];
 /// Lists of secrets.
 const LISTS: [&str; 2] = ["/signing/secrets", "/secrets"];

@@ -10,7 +10,7 @@ use levee_auth::rate_limits::Buckets;
 use levee_config::levee::Rate;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, BusOptions, HookSpec, Trigger, TypeSpec};
+use levee_events::resource::{Bus, BusOptions, HookSpec, Trigger, TriggerOptions, TypeSpec};
 use levee_meta::Meta;
 use levee_meta::resources;
 use levee_protocol::ids::AccountName;
@@ -263,7 +263,7 @@ fn compile(
             }))
         }
         [BUSES, _, TRIGGERS, _] => {
-            let trigger = Trigger::deferred(convert(spec)?)?;
+            let trigger = Trigger::deferred(TriggerOptions::split(spec)?.0)?;
             let (program, excess) = (transform(&trigger.spec.transform), trigger.check_filter_size().err());
 
             Compiled::Trigger(Arc::new(Entry { program, excess, ..entry(revision, trigger, document) }))

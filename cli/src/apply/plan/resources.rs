@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, Trigger, TriggerSpec, secrets};
+use levee_events::resource::{Bus, Trigger, TriggerOptions, secrets};
 use levee_events::schema::check_compatible;
 use levee_events::sink::Sink;
 use levee_gateway::bus_streams;
@@ -113,8 +113,11 @@ impl Plan<'_> {
                     || !value.to_string().contains(secrets::PLACEHOLDER)
             });
         }
-        let trigger = Trigger::deferred(convert(&checked)?)?;
-        if before.map(convert::<TriggerSpec>).transpose()?.is_some_and(|old| old.order != trigger.spec.order)
+        let trigger = Trigger::deferred(TriggerOptions::split(&checked)?.0)?;
+        if before
+            .map(TriggerOptions::split)
+            .transpose()?
+            .is_some_and(|(old, _)| old.order != trigger.spec.order)
         {
             let detail = "the order can not be changed; delete the trigger and create it again";
             return Err(Invalid::at("order", detail).into());

@@ -6,6 +6,7 @@ mod event_type;
 mod hook;
 pub mod secrets;
 mod trigger;
+mod trigger_options;
 
 pub use self::bus::{Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
 #[doc(hidden)]
@@ -16,6 +17,8 @@ pub use self::trigger::{
     Auth, BasicAuth, ClientCertificate, DeliverySpec, Format, Order, Signing, Start, StartSpec, Trigger,
     TriggerSpec,
 };
+#[doc(hidden)]
+pub use self::trigger_options::{AwsAuth, OAuth2, OnOutage, TriggerOptions};
 use crate::Invalid;
 
 /// The limit on the JSON of a resource.

@@ -7,11 +7,14 @@ use crate::Invalid;
 /// What a client reads in place of a secret.
 pub const PLACEHOLDER: &str = "[redacted]";
 /// The secrets of triggers and hooks. Each is a string, or a collection of strings.
-const SECRETS: [&str; 6] = [
+const SECRETS: [&str; 9] = [
     "/auth/bearer",
     "/auth/basic/password",
     "/auth/headers",
     "/auth/client_certificate/key",
+    "/auth/oauth2/client_secret",
+    "/auth/aws/secret_access_key",
+    "/auth/aws/session_token",
     "/signing/secrets",
     "/secrets",
 ];
@@ -41,9 +44,14 @@ pub fn redacted(spec: &Value) -> Value {
     redacted
 }
 
-/// Replaces placeholders with the stored secrets. The sink must be unchanged, or a client could have them sent to itself.
+/// Replaces placeholders with the stored secrets. The sink and the token endpoint must be unchanged, or a client could have them
+/// sent to itself.
 pub fn restore(spec: &mut Value, stored: Option<&Value>) -> Result<(), Invalid> {
-    let stored = stored.filter(|stored| stored["sink"] == spec["sink"]);
+    let token_url = |spec: &Value| spec.pointer("/auth/oauth2/token_url").cloned();
+    let stored = stored.filter(|stored| {
+        stored["sink"] == spec["sink"]
+            && token_url(stored).zip(token_url(spec)).is_none_or(|(old, new)| old == new)
+    });
     for pointer in SECRETS {
         // A placeholder stands for the secret at its position, which at the end of a rotation is usually the old one.
         if let Some(Value::Array(list)) = spec.pointer(pointer)

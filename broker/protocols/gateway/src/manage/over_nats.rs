@@ -8,8 +8,6 @@ use axum::body::Body;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{Method, StatusCode};
 use levee_auth::users::Identity;
-use levee_events::json::convert;
-use levee_events::resource::Trigger;
 use levee_protocol::ids::AccountName;
 use levee_router::{ClientInfo, Inbound, Resolved, Services, Sink};
 use levee_runtime::tasks;
@@ -131,8 +129,8 @@ impl Bridge {
     async fn respond(&self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
         if method == Method::GET.as_str() && path == CHECK_SINKS {
-            let trigger = Trigger::deferred(convert(&body)?)?;
-            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).err();
+            let (trigger, options) = triggers::parse(&self.gateway, &body)?;
+            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &options, &|_| true).err();
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
         }
         self.call(client, &method, &path, Body::from(body.to_string())).await

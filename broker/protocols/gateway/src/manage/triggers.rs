@@ -7,10 +7,10 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::json::convert;
-use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
+use levee_events::resource::{Trigger, TriggerOptions, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
-use serde_json::json;
+use levee_protocol::feature_level::FeatureLevel;
+use serde_json::{Value, json};
 
 use super::{Change, check_transform, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
@@ -98,10 +98,12 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&node.bus.value.rules.stream).await?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-    let trigger = Trigger::deferred(convert(&spec)?)?;
+    let (trigger, options) = parse(&gateway, &spec)?;
     trigger.check_filter_size()?;
     check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
-    check_sinks(&gateway, &client, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
+    check_sinks(&gateway, &client, &trigger, &options, &|bus| {
+        catalog.find_bus(client.account(), bus).is_some()
+    })?;
     if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
         return Err(Invalid::at(
             "sink",
@@ -162,11 +164,22 @@ fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
     client.require_consumer(&bus.rules.stream, &consumer::name(bus, name), Some(&bus.rules.template.filter()))
 }
 
+/// Validates a trigger that is to be written. A server of an earlier release would ignore one that has options.
+pub(super) fn parse(gateway: &Gateway, document: &Value) -> Result<(Trigger, TriggerOptions), Problem> {
+    let (spec, options) = TriggerOptions::split(document)?;
+    if options != TriggerOptions::default() {
+        let feature = "a trigger with onOutage, oauth2 or aws";
+        gateway.jetstream.nodes.meta().read(|meta| meta.require_level(feature, FeatureLevel::V6))?;
+    }
+    Ok((Trigger::deferred(spec)?, options))
+}
+
 /// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.
 pub(super) fn check_sinks(
     gateway: &Gateway,
     client: &Client,
     trigger: &Trigger,
+    options: &TriggerOptions,
     bus_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), Invalid> {
     let policy = &gateway.settings().sinks;
@@ -183,5 +196,5 @@ pub(super) fn check_sinks(
         .iter()
         .try_for_each(check)
         .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
-    trigger.spec.auth.iter().try_for_each(webhook::check_auth).map_err(|error| error.within("auth"))
+    webhook::check_auth(&trigger.spec, options, policy).map_err(|error| error.within("auth"))
 }

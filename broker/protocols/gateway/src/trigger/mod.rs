@@ -16,11 +16,13 @@
 //! | [`derivation`] | the ids of the events that an attempt publishes |
 //! | [`attempts`], [`journal`], [`untried`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
+//! | [`oauth2`], [`aws`] | access tokens and signatures for those requests |
 //! | [`status`] | what `GET` shows |
 //! | [`problems`] | what the server's list of problems shows |
 
 mod attempts;
 mod author;
+mod aws;
 mod connector;
 pub(crate) mod consumer;
 mod deliver;
@@ -28,6 +30,7 @@ mod derivation;
 pub(crate) mod devices;
 mod dispatcher;
 mod journal;
+mod oauth2;
 mod per_event;
 pub(crate) mod pool;
 pub(crate) mod problems;
@@ -43,7 +46,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_events::resource::Trigger;
+use levee_events::resource::{Trigger, TriggerOptions};
 use levee_events::sink::Sink;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::topic::partition_name;
@@ -163,6 +166,7 @@ impl Route {
         settings: &Arc<Settings>,
     ) -> Arc<Self> {
         let (rules, stream) = (&trigger.value, &bus.value.rules.stream);
+        let (_, options) = TriggerOptions::split(&trigger.document.spec).expect("the catalog has read it");
         let webhook = |sink: &Sink, auth| match sink {
             Sink::Url(url) => Some(Webhook::new(gateway, &key.0, url, auth, &settings.sinks)),
             Sink::Bus(_) | Sink::Subject(_) => None,
@@ -173,7 +177,7 @@ impl Route {
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
-            webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
+            webhook: webhook(&rules.sink, rules.spec.auth.as_ref().map(|auth| (auth, &options))),
             dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
             transformed: gateway.shares.transformed.of_trigger(&key.0),
             bus: Arc::clone(bus),

@@ -17,8 +17,9 @@ use levee_config::LEVEE_VERSION;
 use levee_config::tls::Authorities;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
-use levee_events::resource::{Auth, Format, Trigger};
-use levee_events::sink::AddressPolicy;
+use levee_events::resource::secrets::PLACEHOLDER;
+use levee_events::resource::{Auth, Format, OAuth2, Trigger, TriggerOptions, TriggerSpec};
+use levee_events::sink::{AddressPolicy, Sink};
 use levee_events::{Event, Invalid, delivery, signature};
 use levee_frontend::nats::Sessions;
 use levee_protocol::ids::AccountName;
@@ -28,8 +29,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
+use super::aws::{self, Signer};
 use super::connector::{self, Connector};
 use super::deliver::{Failure, Outcome};
+use super::oauth2::{Token, Tokens};
 use super::pool::Pool;
 use crate::gateway::Gateway;
 use crate::ingest::{self, store::Carried};
@@ -49,6 +52,8 @@ pub(super) struct Webhook(Result<Target, Invalid>);
 
 struct Target {
     headers: HeaderMap,
+    tokens: Option<Tokens>,
+    signer: Option<Signer>,
     pool: Arc<Pool>,
     sessions: Arc<Sessions>,
     /// The memory for events in structured mode, and for replies.
@@ -65,9 +70,30 @@ pub(crate) fn check_url(url: &str, policy: &AddressPolicy) -> Result<(), Invalid
         .map_err(|reason| Invalid::new(format_args!("{ip} is not allowed: {reason}")))
 }
 
-pub(crate) fn check_auth(auth: &Auth) -> Result<(), Invalid> {
+pub(crate) fn check_auth(
+    spec: &TriggerSpec,
+    options: &TriggerOptions,
+    policy: &AddressPolicy,
+) -> Result<(), Invalid> {
+    let Some(auth) = &spec.auth else { return Ok(()) };
+    if let Some(aws) = &options.aws {
+        Signer::new(aws, &parse_url(&spec.sink)?).map_err(|error| error.within("aws"))?;
+    }
+    if let Some(oauth2) = &options.oauth2 {
+        let checked = match Sink::parse(&oauth2.token_url) {
+            Ok(Sink::Url(url)) => check_url(&url, policy),
+            _ => Err(Invalid::new("expected an http:// or https:// URL")),
+        };
+        checked.map_err(|error| error.within("token_url").within("oauth2"))?;
+        tls(&of_token_endpoint(oauth2), false).map_err(|error| error.within("oauth2"))?;
+    }
     fixed_headers(auth)?;
     tls(auth, false).map(drop)
+}
+
+/// A token endpoint gets none of the sink's credentials.
+fn of_token_endpoint(oauth2: &OAuth2) -> Auth {
+    Auth { ca: oauth2.ca.clone(), ..Auth::default() }
 }
 
 fn parse_url(url: &str) -> Result<Uri, Invalid> {
@@ -155,21 +181,31 @@ impl Webhook {
         gateway: &Gateway,
         account: &AccountName,
         url: &str,
-        auth: Option<&Auth>,
+        auth: Option<(&Auth, &TriggerOptions)>,
         policy: &Arc<AddressPolicy>,
     ) -> Self {
-        let (auth, shares) = (auth.cloned().unwrap_or_default(), &gateway.shares);
-        Self(parse_url(url).and_then(|uri| {
+        let (auth, options) = auth.map(|(auth, options)| (auth.clone(), options.clone())).unwrap_or_default();
+        let shares = &gateway.shares;
+        let pool = |uri: Uri, auth: &Auth| {
             let connector =
-                HttpsConnectorBuilder::new().with_tls_config(tls(&auth, uri.scheme_str() == Some("https"))?);
+                HttpsConnectorBuilder::new().with_tls_config(tls(auth, uri.scheme_str() == Some("https"))?);
             let connector =
                 connector.https_or_http().enable_http1().enable_http2().wrap_connector(Connector {
                     policy: Arc::clone(policy),
                     lookups: shares.lookups.of_trigger(account),
                 });
+            Ok::<_, Invalid>(Pool::new(gateway, uri, connector, shares.sink_connections.of_trigger(account)))
+        };
+        let tokens = |oauth2: OAuth2| {
+            let pool = pool(parse_url(&oauth2.token_url)?, &of_token_endpoint(&oauth2))?;
+            Ok::<_, Invalid>(Tokens::new(oauth2, pool))
+        };
+        Self(parse_url(url).and_then(|uri| {
             Ok(Target {
                 headers: fixed_headers(&auth)?,
-                pool: Pool::new(gateway, uri, connector, shares.sink_connections.of_trigger(account)),
+                tokens: options.oauth2.map(tokens).transpose()?,
+                signer: options.aws.map(|aws| Signer::new(&aws, &uri)).transpose()?,
+                pool: pool(uri, &auth)?,
                 sessions: Arc::clone(&gateway.sessions),
                 encoded: shares.encoded.of_trigger(account),
                 replies: shares.bodies.of_trigger(account),
@@ -190,19 +226,25 @@ impl Webhook {
         let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
         let (reply_bytes_max, timeout) = (target.sessions.limits().max_payload, trigger.policy.timeout);
         let body = target.body(event, trigger.spec.format).await;
+        let mut may_renew = true;
         loop {
+            let token = match &target.tokens {
+                Some(tokens) => Some(tokens.current(timeout, &report).await?),
+                None => None,
+            };
             let mut lease = target.pool.lease(&report).await;
             if !may_send() {
                 lease.finish().await;
                 return Ok(Outcome::Postponed);
             }
             let now = target.sessions.now();
-            let request = target
+            let mut request = target
                 .request(event, body.clone(), trigger, carried, now)
                 .map_err(|error| Failure::without_response(error.to_string()))?;
+            target.authorize(request.headers_mut(), &body, token.as_ref())?;
             let exchange = async {
                 match lease.send(request).await {
-                    Ok(response) => Some(read(response?, now, &target.replies, reply_bytes_max).await),
+                    Ok(response) => Some(read(response?, now, target, reply_bytes_max).await),
                     Err(error) => Some(Err(Failure::without_response(root_cause(&*error)))),
                 }
             };
@@ -210,10 +252,23 @@ impl Webhook {
                 lease.discard();
                 return Err(Failure::without_response(format!("no response within {timeout:?}")));
             };
-            if let Some(outcome) = outcome {
-                lease.finish().await;
-                return outcome;
+            let Some(mut outcome) = outcome else { continue };
+            lease.finish().await;
+            // A token can be revoked before it expires.
+            if let (Some(tokens), Some(token)) = (&target.tokens, &token)
+                && matches!(outcome, Err(Failure { status: Some(401), .. }))
+                && std::mem::take(&mut may_renew)
+            {
+                tokens.discard(token).await;
+                continue;
             }
+            if let Some(secret) =
+                token.as_ref().map(Token::text).or_else(|| target.signer.as_ref()?.session_token())
+                && let Ok(Outcome::Accepted { body, .. }) | Err(Failure { body, .. }) = &mut outcome
+            {
+                redact(body, secret);
+            }
+            return outcome;
         }
     }
 }
@@ -227,6 +282,12 @@ impl Target {
         let Ok((json, permit)) =
             self.encoded.fit(|| async { Ok::<_, Infallible>(json_of(event)) }, size).await;
         permit.attach(json)
+    }
+
+    fn authorize(&self, headers: &mut HeaderMap, body: &Bytes, token: Option<&Token>) -> Result<(), Failure> {
+        headers.extend(token.map(|token| (header::AUTHORIZATION, token.authorization.clone())));
+        let Some(signer) = &self.signer else { return Ok(()) };
+        signer.sign(headers, body.clone()).map_err(|error| Failure::without_response(error.to_string()))
     }
 
     fn request(
@@ -268,7 +329,7 @@ impl Target {
 async fn read(
     response: http::Response<Incoming>,
     now: Timestamp,
-    replies: &Share,
+    target: &Target,
     reply_bytes_max: usize,
 ) -> Result<Outcome, Failure> {
     let (head, body) = response.into_parts();
@@ -277,7 +338,7 @@ async fn read(
     let is_structured = text(header::CONTENT_TYPE)
         .is_some_and(|found| codec::media_type(found).eq_ignore_ascii_case(codec::STRUCTURED));
     if head.status == StatusCode::OK && (is_structured || head.headers.contains_key("ce-specversion")) {
-        let mut permit = replies.nothing();
+        let mut permit = target.replies.nothing();
         let (body, is_whole) = read_up_to(body, reply_bytes_max, |bytes| permit.try_grow(bytes)).await?;
         let body = permit.attach(body);
         let reply = if is_whole {
@@ -300,6 +361,10 @@ async fn read(
     }
     // Reading it to the end keeps the connection.
     let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX, |_| Ok(())).await?;
+    if target.signer.is_some() && head.headers.contains_key(aws::FUNCTION_ERROR) {
+        let reason = "the function has failed".to_owned();
+        return Err(Failure { status: Some(502), body, ..Failure::without_response(reason) });
+    }
     if head.status.is_success() {
         return Ok(Outcome::Accepted { status, body, reply: None });
     }
@@ -315,7 +380,7 @@ async fn read(
 }
 
 /// The start of a body, and whether that is all of it.
-async fn read_up_to(
+pub(super) async fn read_up_to(
     mut body: Incoming,
     limit: usize,
     mut count: impl FnMut(usize) -> Result<(), Problem>,
@@ -337,7 +402,15 @@ async fn read_up_to(
     Ok((bytes.into(), is_whole))
 }
 
+/// Removes a token from a response, which others may read in a dead letter.
+fn redact(response: &mut Bytes, token: &str) {
+    let text = String::from_utf8_lossy(response);
+    if !token.is_empty() && text.contains(token) {
+        *response = text.replace(token, PLACEHOLDER).into();
+    }
+}
+
 /// hyper's own errors only say in which phase the request failed.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
