@@ -18,6 +18,12 @@ pub const DEFAULT_DEAD_LETTER: &str = "levee.consumer.dead_letter";
 pub const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
 /// The start of the name of a trigger's consumer.
 pub const TRIGGER_PREFIX: &str = "trigger:";
+/// The key under which a trigger records how many of its retries do not count against `max_ack_pending`.
+#[doc(hidden)]
+pub const TRIGGER_EXTRA_SLOTS: &str = "gateway.extra_slots";
+/// The limit on that number.
+#[doc(hidden)]
+pub const TRIGGER_EXTRA_SLOTS_MAX: usize = 16_384;
 /// The start of every default's key.
 pub(super) const DEFAULT_PREFIX: &str = "levee.consumer.";
 

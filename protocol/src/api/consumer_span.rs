@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use crate::api::consumer_extension::KeySource;
 use crate::api::consumer_info::{ConsumerInfo, SequenceInfo};
+use crate::api::consumer_policy::{TRIGGER_EXTRA_SLOTS, TRIGGER_EXTRA_SLOTS_MAX, TRIGGER_PREFIX};
 use crate::api::error::ApiError;
 use crate::api::stream_config::StreamConfig;
 use crate::topic::{KEY_HEADER, KeyRule};
@@ -59,6 +60,18 @@ impl ConsumerConfig {
         self.metadata.remove(MISSING_KEY);
         self.metadata.remove(STATE_KEY);
         self.metadata.extend(state.map(|state| (STATE_KEY.to_owned(), state.as_str().to_owned())));
+    }
+
+    /// The value of [`TRIGGER_EXTRA_SLOTS`], which each part has for itself. Only a trigger's consumer has any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extra_slots(&self) -> usize {
+        if !self.durable_name.starts_with(TRIGGER_PREFIX) {
+            return 0;
+        }
+        let prefix = if self.span().is_some() { PART_PREFIX } else { "" };
+        let text = self.metadata.get(&format!("{prefix}{TRIGGER_EXTRA_SLOTS}"));
+        text.and_then(|text| text.parse::<usize>().ok()).unwrap_or(0).min(TRIGGER_EXTRA_SLOTS_MAX)
     }
 
     /// What all parts have in common, which is what a client has configured.

@@ -593,6 +593,7 @@ impl Dispatch {
         // The configuration was validated when the consumer was created.
         self.extensions = config.extensions().unwrap_or_default();
         self.workers.configure(config.disconnect_grace());
+        self.slots.extra = config.extra_slots();
         if !self.extensions.nak_delay_frees_slot {
             self.ready.append(&mut self.slots.clear());
         }

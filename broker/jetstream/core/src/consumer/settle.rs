@@ -150,6 +150,13 @@ impl AckState {
         self.unacked.len() as u64
     }
 
+    /// The messages whose nak delays them for more than an ack wait from now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn delayed(&self, now: Timestamp) -> Vec<Seq> {
+        self.unacked.iter().filter(|(_, unacked)| unacked.at > now).map(|(seq, _)| *seq).collect()
+    }
+
     /// The number of dead letters that are not stored yet. They count as unacked, but cannot be redelivered
     /// or acked.
     #[must_use]

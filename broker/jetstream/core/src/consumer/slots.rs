@@ -19,6 +19,8 @@ const FREED_MAX: usize = 65_536;
 pub(crate) struct Slots {
     delayed: BTreeSet<Seq>,
     due: BTreeSet<Seq>,
+    /// The slots that a trigger has added for its retries.
+    pub(super) extra: usize,
 }
 
 impl Slots {
@@ -26,7 +28,7 @@ impl Slots {
     /// limit that is not positive means unlimited.
     pub(crate) fn available(&self, max: i64, unacked: u64, dead: usize) -> u64 {
         let Some(max) = u64::try_from(max).ok().filter(|max| *max > 0) else { return u64::MAX };
-        let freed = self.delayed.len() + self.due.len() + dead.min(FREED_MAX);
+        let freed = self.delayed.len() + self.due.len() + dead.min(FREED_MAX) + self.extra;
         max.saturating_sub(unacked.saturating_sub(freed as u64))
     }
 
