@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::api::ConsumerInfo;
+use levee_protocol::api::consumer_policy::TRIGGER_EXTRA_SLOTS_MAX;
+use levee_protocol::api::{ConsumerConfig, ConsumerInfo};
 use levee_runtime::tasks;
 use tokio::sync::watch;
 
@@ -20,7 +21,7 @@ use super::untried::Untried;
 use crate::gateway::Gateway;
 
 /// More than a trigger holds. Only the counts of events that were deleted from the stream accumulate.
-pub(super) const COUNTS_MAX: usize = 4096;
+pub(super) const COUNTS_MAX: usize = TRIGGER_EXTRA_SLOTS_MAX + 4096;
 /// During a longer pause, events wait in the stream instead of in memory.
 const HELD_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -29,6 +30,10 @@ pub(super) struct Attempts {
     is_loaded: bool,
     /// For the events that the consumer has delivered more than once, or will.
     counts: BTreeMap<u64, Count>,
+    /// The unacknowledged events that are not in `counts`, because they are the last dispatcher's.
+    inherited: usize,
+    /// The events that had failed when the sink last accepted one, less those that are done. They take no slot from others.
+    extra_slots: usize,
     /// What was left of the sink's pause at the last [`Self::limit`].
     pause: Option<Duration>,
     /// The limit after a pause. It starts at one, and grows with each attempt that ends without another pause.
@@ -61,6 +66,8 @@ impl Attempts {
             journal,
             is_loaded: false,
             counts: BTreeMap::new(),
+            inherited: 0,
+            extra_slots: 0,
             pause: None,
             window: usize::MAX,
             pauses_seen: 0,
@@ -74,6 +81,7 @@ impl Attempts {
         if std::mem::replace(&mut self.is_loaded, true) {
             return;
         }
+        self.extra_slots = info.config.as_ref().map_or(0, ConsumerConfig::extra_slots);
         let loaded = self.journal.load(info);
         self.pause = self.journal.sink.remaining(gateway);
         let notice = match (loaded, self.pause) {
@@ -84,6 +92,24 @@ impl Attempts {
             (Ok(()), None) => return,
         };
         progress.fail(gateway.sessions.now(), None, notice);
+    }
+
+    /// Corrects the counts by the consumer's, while the dispatcher holds no event. The stream may have removed some.
+    pub(super) fn observe(&mut self, info: &ConsumerInfo) {
+        let unacked = info.num_ack_pending as usize;
+        if unacked == 0 {
+            self.counts.clear();
+            self.journal.replies.clear();
+            self.journal.outage.reset();
+        }
+        self.inherited = unacked.saturating_sub(self.counts.len());
+        self.extra_slots = self.extra_slots.min(unacked);
+        self.journal.set_extra_slots(self.extra_slots);
+    }
+
+    /// The events that have gone back to the consumer, or are being retried.
+    pub(super) fn returned(&self) -> impl Iterator<Item = u64> {
+        self.counts.keys().copied()
     }
 
     /// The number of the next attempt on an event that the consumer has delivered, and how the last one failed.
@@ -99,15 +125,18 @@ impl Attempts {
             self.journal.set_mark(seq, None);
             return (1, None);
         }
-        let count = self.counts.entry(seq).or_insert_with(|| Count {
-            made: (deliveries - 1).saturating_sub(untried()),
-            ..Count::default()
+        let count = self.counts.entry(seq).or_insert_with(|| {
+            self.inherited = self.inherited.saturating_sub(1);
+            Count { made: (deliveries - 1).saturating_sub(untried()), ..Count::default() }
         });
         (count.made + 1, count.failure.clone())
     }
 
     fn forget(&mut self, seq: u64) {
-        self.counts.remove(&seq);
+        if self.counts.remove(&seq).is_some() {
+            self.extra_slots = self.extra_slots.saturating_sub(1);
+        }
+        self.journal.outage.forget(seq);
         self.journal.replies.remove(seq);
     }
 
@@ -129,7 +158,7 @@ impl Attempts {
                 count.made += 1;
                 count.failure = Some(Arc::clone(failure));
             }
-            Verdict::Retry(_) | Verdict::Postponed(_) | Verdict::Paused => {
+            Verdict::Retry(_) | Verdict::Postponed(_) | Verdict::Held(_) | Verdict::Paused => {
                 self.counts.entry(seq).or_default();
             }
         }
@@ -139,6 +168,10 @@ impl Attempts {
         while self.counts.len() > COUNTS_MAX {
             self.counts.pop_first();
         }
+        if self.journal.outage.take_accepted() {
+            self.extra_slots = (self.counts.len() + self.inherited).min(TRIGGER_EXTRA_SLOTS_MAX);
+        }
+        self.journal.set_extra_slots(self.extra_slots);
         if self.pause.is_none() {
             self.window = self.window.saturating_add(1);
         }

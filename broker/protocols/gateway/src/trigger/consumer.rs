@@ -9,6 +9,7 @@ use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
 };
+use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{KEY_HEADER, event_key};
 
@@ -22,7 +23,8 @@ use crate::read::page::Source;
 /// After a crash of the leader, deliveries that were in flight are repeated this much later. Longer ones report progress.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Messages that a trigger may hold beyond `max_in_flight`: those that wait for a retry, and those next in line. So a sink
-/// that is down uses up the retries of only that many events at a time, and the rest wait in the stream.
+/// that is down uses up the retries of only that many events at a time, and the rest wait in the stream. While the sink
+/// accepts others, retries get extra slots.
 const PREFETCH: u32 = 256;
 /// The start of the year 2200.
 pub(super) const PAUSED_UNTIL: Timestamp = Timestamp(Nanos::from_secs(7_258_118_400).0);
@@ -127,6 +129,15 @@ pub(super) async fn info(client: &Client, stream: &str, consumer: &str) -> Resul
 
 pub(super) fn config_of(info: ConsumerInfo) -> Result<ConsumerConfig, Problem> {
     info.config.ok_or_else(|| Problem::unavailable("the consumer's info has no configuration"))
+}
+
+/// The events in a long backoff, also those of earlier dispatchers. Reads this server's replica.
+pub(super) fn delayed(gateway: &Gateway, route: &super::Route) -> Option<Vec<Seq>> {
+    let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
+    let (replica, name) =
+        (gateway.jetstream.host.replica(group)?, ConsumerName::parse(&route.consumer).ok()?);
+    let now = gateway.sessions.now();
+    replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.ack_state().delayed(now)))
 }
 
 /// Pauses a consumer until a user resumes it.

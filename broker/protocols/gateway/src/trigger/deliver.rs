@@ -66,6 +66,8 @@ pub(super) enum Verdict {
     Retry(Duration),
     /// The dispatcher keeps the event until the sink takes requests again. It has used up no attempt.
     Postponed(Box<Delivery>),
+    /// The dispatcher keeps the event until the sink accepts one. It has used up no attempt.
+    Held(Box<Delivery>),
     /// The consumer is paused, and keeps the event.
     Paused,
 }
@@ -143,6 +145,8 @@ struct Attempt<'a> {
     carried: Carried,
     /// Whether a request to the sink has begun.
     is_sent: AtomicBool,
+    /// Whether the trigger holds events in an outage, and the sink may be the cause of the failure.
+    may_hold: AtomicBool,
 }
 
 impl Delivery {
@@ -178,6 +182,7 @@ impl Delivery {
             delivery: &self,
             carried: Carried::of_message(&self.header, &self.event),
             is_sent: AtomicBool::new(false),
+            may_hold: AtomicBool::new(false),
         };
         let dead_letter_failure = match attempt.spent() {
             Some(spent) => match Box::pin(attempt.dead_letter(&spent)).await {
@@ -202,6 +207,10 @@ impl Delivery {
             Ok(Outcome::Dropped) => &progress.metrics.dropped,
             Ok(Outcome::Postponed) => return Verdict::Postponed(Box::new(self)),
             Err(failure) if attempt.counts(&failure, pauses) => {
+                if attempt.is_held(&failure) {
+                    progress.metrics.retried.increment(1);
+                    return Verdict::Held(Box::new(self));
+                }
                 return attempt.fail(failure, dead_letter_failure).await;
             }
             Err(_) => {
@@ -219,10 +228,10 @@ impl Delivery {
 }
 
 impl Attempt<'_> {
-    /// Why the event has used up its attempts, if that is certain.
+    /// Why the event has used up its attempts, if that is certain. A trigger that holds events needs a new refusal in any case.
     fn spent(&self) -> Option<Arc<Failure>> {
         let Delivery { seq, attempt, last_failure, .. } = self.delivery;
-        if *attempt <= u64::from(self.route.trigger.value.policy.retry) + 1 {
+        if self.route.holds || *attempt <= u64::from(self.route.trigger.value.policy.retry) + 1 {
             return None;
         }
         last_failure.clone().or_else(|| {
@@ -237,7 +246,7 @@ impl Attempt<'_> {
         let (Delivery { seq, attempt, last_failure, .. }, trigger) =
             (self.delivery, &self.route.trigger.value);
         let (mut work, last) = (std::pin::pin!(self.deliver()), u64::from(trigger.policy.retry) + 1);
-        if *attempt < last {
+        if self.route.holds || *attempt < last {
             return work.await;
         }
         if *attempt > last && last_failure.is_none() {
@@ -281,6 +290,15 @@ impl Attempt<'_> {
         counts
     }
 
+    fn is_held(&self, failure: &Failure) -> bool {
+        self.may_hold.load(Ordering::Relaxed)
+            && match self.route.trigger.value.policy.next(self.delivery.attempt, failure.status, None) {
+                Next::DeadLetter => true,
+                Next::Retry(_) => self.journal.outage.is_on(),
+                Next::Acknowledge | Next::Pause => false,
+            }
+    }
+
     /// `dead_letter_failure` is why the event did not become a dead letter before this attempt.
     async fn fail(&self, mut failure: Failure, dead_letter_failure: Option<Failure>) -> Verdict {
         let (route, policy) = (self.route, &self.route.trigger.value.policy);
@@ -306,7 +324,9 @@ impl Attempt<'_> {
                 Err(second) => self.keep(&failure, &second),
             },
         };
-        failure.body = Bytes::copy_from_slice(&failure.body[..failure.body.len().min(KEPT_BODY_BYTES_MAX)]);
+        // Thousands of events may wait for a retry, and only the last response goes into a dead letter.
+        let kept = if self.delivery.attempt > u64::from(policy.retry) { KEPT_BODY_BYTES_MAX } else { 0 };
+        failure.body = Bytes::copy_from_slice(&failure.body[..failure.body.len().min(kept)]);
         Verdict::Failed(delay, Arc::new(failure))
     }
 
@@ -346,7 +366,7 @@ impl Attempt<'_> {
         }
         let is_changed = transformed.is_some() && !derivation::is_same(event, original);
         let how = if is_changed { Derivation::Transformed } else { Derivation::Unchanged };
-        match self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, how).await? {
+        match self.send_to_sink(event, how).await? {
             Outcome::Accepted { status, body, reply: Some(reply) } => {
                 let reply =
                     reply.map_err(|why| unprocessable(format_args!("the reply is invalid: {why}")))?;
@@ -355,6 +375,24 @@ impl Attempt<'_> {
             }
             outcome => Ok(outcome),
         }
+    }
+
+    /// Sends, and notes what the response says about the sink.
+    async fn send_to_sink(&self, event: &Event, how: Derivation) -> Result<Outcome, Failure> {
+        let (outage, seq, webhook) = (&self.journal.outage, self.delivery.seq, self.route.webhook.as_ref());
+        let before = outage.before_request(seq);
+        let outcome = self.send(&self.route.trigger.value.sink, webhook, event, how).await;
+        match &outcome {
+            Ok(Outcome::Postponed | Outcome::Dropped) => {}
+            Ok(_) => outage.note_accepted(before),
+            // These statuses of the gateway's own are known to be about the event.
+            Err(Failure { status: Some(413 | 422 | 431), .. }) if webhook.is_none() => {}
+            Err(failure) => {
+                let may_hold = self.route.holds && outage.note_refused(seq, failure.status, before);
+                self.may_hold.store(may_hold, Ordering::Relaxed);
+            }
+        }
+        outcome
     }
 
     /// The sink has done its work, so a reply that the bus refuses is kept for the next attempt.

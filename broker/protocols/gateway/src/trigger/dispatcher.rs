@@ -6,7 +6,7 @@
 //!
 //! When its stream gets another leader or its server stops, it *drains*: it finishes the running attempts, and returns the other events.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +20,8 @@ use levee_auth::users::Identity;
 use levee_events::budget::Exhausted;
 use levee_events::codec::stored;
 use levee_protocol::api::{AckReply, ConsumerInfo, Endpoint};
+use levee_protocol::ids::Seq;
+use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Received};
@@ -31,6 +33,7 @@ use super::attempts::Attempts;
 use super::author::Mandate;
 use super::deliver::{Delivery, Verdict};
 use super::pulls::{self, Pulls};
+use super::queue::Queue;
 use super::status::Progress;
 use super::untried::{self, Untried};
 use super::{REDRIVEN_TO, Route, consumer, scanner, selection};
@@ -66,7 +69,7 @@ pub(super) async fn run(
     let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
     let client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
     let (inbox, pulls) = (String::new(), Pulls::new(gateway.shares.events.of_trigger(&route.account)));
-    let (held, waiting, in_flight) = (HashMap::new(), VecDeque::new(), FuturesUnordered::new());
+    let (held, waiting, in_flight) = (HashMap::new(), Queue::default(), FuturesUnordered::new());
     let attempts = Attempts::new(&gateway, &routes, &progress);
     let mandate = Mandate::new(&gateway, &progress);
     let mut dispatcher = Dispatcher {
@@ -104,7 +107,7 @@ struct Dispatcher {
     pulls: Pulls,
     /// The ack subjects of the events that wait or are in flight, by sequence.
     held: HashMap<u64, Bytes>,
-    waiting: VecDeque<Delivery>,
+    waiting: Queue,
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Verdict)>>,
     attempts: Attempts,
     /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
@@ -134,7 +137,7 @@ impl Dispatcher {
         let (mut recorded, mut recording) = (Untried::new(), FuturesUnordered::new());
         loop {
             self.receive_arrived().await;
-            for delivery in &self.waiting {
+            for delivery in self.waiting.iter() {
                 if let Some(reply) = self.held.get(&delivery.seq) {
                     self.attempts.note_return(delivery.seq, deliveries_of(reply));
                 }
@@ -177,6 +180,7 @@ impl Dispatcher {
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
                 _ = progress_due.tick() => self.report_progress(),
                 () = self.attempts.pause_end() => {}
+                () = self.waiting.probe_due() => {}
                 () = self.mandate.changed() => {}
                 // A reservation that has begun is finished and returned, or it would hold the account's memory.
                 reserved = self.pulls.due(), if !self.pulls.is_paused() || self.mandate.covers(&self.route) => {
@@ -219,8 +223,36 @@ impl Dispatcher {
 
     fn update_route(&mut self) {
         if self.routes.has_changed().unwrap_or(false) {
-            self.route = Arc::clone(&self.routes.borrow_and_update());
+            let before = std::mem::replace(&mut self.route, Arc::clone(&self.routes.borrow_and_update()));
+            if before.trigger.document.spec != self.route.trigger.document.spec {
+                self.end_backoff();
+            }
         }
+    }
+
+    /// Retries all events now, because a change of the trigger may have corrected its sink.
+    fn end_backoff(&mut self) {
+        self.attempts.journal.outage.reset();
+        self.waiting.release();
+        let delayed = consumer::delayed(&self.gateway, &self.route).unwrap_or_default();
+        let events: BTreeSet<Seq> = self.attempts.returned().map(Seq).chain(delayed).collect();
+        for stream_seq in events.into_iter().filter(|seq| !self.held.contains_key(&seq.0)) {
+            let (stream, consumer, mut subject) =
+                (self.route.stream(), self.route.consumer.as_str(), Vec::new());
+            // A nak needs only the sequence.
+            AckReply {
+                stream,
+                consumer,
+                stream_seq,
+                attempt: 1,
+                consumer_seq: 0,
+                timestamp: Timestamp::ZERO,
+                pending: 0,
+            }
+            .encode(&mut subject);
+            acknowledge(&mut self.client, &subject, b"-NAK");
+        }
+        drop(self.client.flush());
     }
 
     /// A parked trigger does not read its inbox, so it gets a subject that no pull has revealed.
@@ -297,10 +329,12 @@ impl Dispatcher {
         if self.attempts.is_paused_for_long() {
             self.return_waiting(RETURN_DELAY);
         }
+        self.waiting.observe(&self.attempts.journal.outage);
+        self.progress.is_holding.store(self.waiting.is_holding(), Ordering::Relaxed);
         let may_deliver = !self.waiting.is_empty() && self.mandate.covers(&self.route);
         while may_deliver
             && self.in_flight.len() < limit
-            && let Some(delivery) = self.waiting.pop_front()
+            && let Some(delivery) = self.waiting.start(limit)
         {
             if self.mandate.withholds(&delivery.subject) {
                 self.progress.metrics.withheld.increment(1);
@@ -323,6 +357,7 @@ impl Dispatcher {
     }
 
     fn settle(&mut self, seq: u64, verdict: Verdict) {
+        self.waiting.finish(seq);
         self.attempts.settle(seq, &verdict);
         let Some(reply) = self.held.remove(&seq) else { return };
         if !matches!(verdict, Verdict::Done) {
@@ -344,6 +379,10 @@ impl Dispatcher {
                 self.held.insert(seq, reply);
                 self.waiting.push_front(*delivery);
             }
+            Verdict::Held(delivery) => {
+                self.held.insert(seq, reply);
+                self.waiting.hold(*delivery);
+            }
             Verdict::Paused => {
                 acknowledge(&mut self.client, &reply, b"-NAK");
                 self.return_waiting(Duration::ZERO);
@@ -353,7 +392,7 @@ impl Dispatcher {
 
     /// Gives the events that wait back to the consumer, untried.
     fn return_waiting(&mut self, delay: Duration) {
-        while let Some(delivery) = self.waiting.pop_front() {
+        while let Some(delivery) = self.waiting.pop_any() {
             self.settle(delivery.seq, Verdict::Retry(delay));
         }
     }
@@ -375,6 +414,7 @@ impl Dispatcher {
             let client = route.settings.access.own_client(&route.account);
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
             self.attempts.take_over(&self.gateway, &self.progress, &info);
+            self.attempts.observe(&info);
             self.observe(&info).await;
             let (mut next, may_skip) =
                 (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
@@ -399,6 +439,7 @@ impl Dispatcher {
                     return Ok(());
                 }
             }
+            self.progress.is_holding.store(false, Ordering::Relaxed);
             self.progress.metrics.lag.set(0);
             self.progress.is_parked.store(true, Ordering::Relaxed);
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
 use levee_events::Event;
+use levee_protocol::api::consumer_policy::TRIGGER_EXTRA_SLOTS;
 use levee_protocol::api::consumer_span::PART_PREFIX;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::outage::Outage;
 use super::per_event::PerEvent;
 use super::status::Progress;
 use super::{Route, consumer};
@@ -32,6 +34,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const WRITTEN_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// More than a trigger holds. Only the marks of events that were deleted from the stream accumulate.
 const MARKS_MAX: usize = 2048;
+/// A smaller change of the extra slots is not written. It is well below what a consumer prefetches.
+const EXTRA_SLOTS_STEP: usize = 64;
 
 /// How far an attempt without retries left has come. The numbers are stored.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -50,6 +54,9 @@ pub(super) struct Journal {
     pub(super) dead_letter_sink: Pause,
     /// The replies that the bus has not taken yet. They are not written, so the next dispatcher calls the sink again.
     pub(super) replies: PerEvent<Event>,
+    pub(super) outage: Outage,
+    /// The value of [`TRIGGER_EXTRA_SLOTS`].
+    extra_slots: AtomicUsize,
     marks: Mutex<BTreeMap<u64, Mark>>,
     has_marks: AtomicBool,
     /// The number of changes, and how many of them a write was tried for.
@@ -69,6 +76,8 @@ struct Document {
 impl Journal {
     /// Continues from what the last dispatcher wrote.
     pub(super) fn load(&self, info: &ConsumerInfo) -> Result<(), serde_json::Error> {
+        self.extra_slots
+            .store(info.config.as_ref().map_or(0, ConsumerConfig::extra_slots), Ordering::Relaxed);
         let Some(text) = info.config.as_ref().and_then(|config| config.metadata.get(&key(config, KEY)))
         else {
             return Ok(());
@@ -93,6 +102,14 @@ impl Journal {
     pub(super) fn resume_sinks(&self) {
         self.dead_letter_sink.until.store(0, Ordering::Relaxed);
         if self.sink.until.swap(0, Ordering::Relaxed) != 0 {
+            self.touch();
+        }
+    }
+
+    pub(super) fn set_extra_slots(&self, count: usize) {
+        let before = self.extra_slots.load(Ordering::Relaxed);
+        if before.abs_diff(count) >= EXTRA_SLOTS_STEP || (count == 0 && before > 0) {
+            self.extra_slots.store(count, Ordering::Relaxed);
             self.touch();
         }
     }
@@ -141,7 +158,12 @@ impl Journal {
             let route = Arc::clone(&routes.borrow());
             let document = self.document(gateway.sessions.now());
             let text = (document != Document::default()).then(|| json!(document).to_string());
-            let outcome = write(&route, KEY, |_, _| text).await;
+            let slots = self.extra_slots.load(Ordering::Relaxed);
+            let change = |config: &mut ConsumerConfig, _: u64| {
+                set(config, KEY, text);
+                set(config, TRIGGER_EXTRA_SLOTS, (slots > 0).then(|| slots.to_string()));
+            };
+            let outcome = write(&route, change).await;
             self.written.send_replace(count);
             if !outcome.as_ref().is_err_and(|problem| problem.is(StatusCode::SERVICE_UNAVAILABLE)) {
                 done = count;
@@ -172,19 +194,24 @@ pub(super) fn key(config: &ConsumerConfig, name: &str) -> String {
     if config.span().is_some() { format!("{PART_PREFIX}{name}") } else { name.to_owned() }
 }
 
-/// Sets or removes a key of the consumer's metadata. `value` gets the current configuration and ack floor.
+/// Sets or removes a key of the consumer's metadata.
+pub(super) fn set(config: &mut ConsumerConfig, name: &str, value: Option<String>) {
+    let key = key(config, name);
+    config.metadata.remove(&key);
+    config.metadata.extend(value.map(|text| (key, text)));
+}
+
+/// Updates the consumer's metadata. `change` gets the current configuration and ack floor.
 pub(super) async fn write(
     route: &Route,
-    name: &str,
-    value: impl FnOnce(&ConsumerConfig, u64) -> Option<String>,
+    change: impl FnOnce(&mut ConsumerConfig, u64),
 ) -> Result<(), Problem> {
     let (client, stream) = (route.settings.access.own_client(&route.account), route.stream());
     let info = consumer::info(&client, stream, &route.consumer).await?;
     let (floor, mut config) = (info.ack_floor.stream_seq.0, consumer::config_of(info)?);
-    let key = key(&config, name);
-    if let Some(text) = value(&config, floor) {
-        config.metadata.insert(key, text);
-    } else if config.metadata.remove(&key).is_none() {
+    let before = config.metadata.clone();
+    change(&mut config, floor);
+    if config.metadata == before {
         return Ok(());
     }
     // Only an update, so that the consumer of a deleted trigger is not created again.

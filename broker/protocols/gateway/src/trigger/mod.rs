@@ -9,6 +9,7 @@
 //! | [`author`] | suspends a trigger while its author has no access |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
+//! | [`queue`], [`outage`], [`per_event`] | which event is next, and whether the sink or the event is failing |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
@@ -31,10 +32,12 @@ pub(crate) mod devices;
 mod dispatcher;
 mod journal;
 mod oauth2;
+mod outage;
 mod per_event;
 pub(crate) mod pool;
 pub(crate) mod problems;
 mod pulls;
+mod queue;
 mod scanner;
 mod selection;
 pub(crate) mod status;
@@ -46,7 +49,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_events::resource::{Trigger, TriggerOptions};
+use levee_events::resource::{OnOutage, Trigger, TriggerOptions};
 use levee_events::sink::Sink;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::topic::partition_name;
@@ -143,6 +146,8 @@ struct Route {
     account: AccountName,
     bus: Arc<Entry<LiveBus>>,
     trigger: Arc<Entry<Trigger>>,
+    /// Whether it has `onOutage: hold`.
+    holds: bool,
     consumer: String,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
@@ -173,6 +178,7 @@ impl Route {
         };
         Arc::new(Self {
             account: key.0.clone(),
+            holds: options.on_outage == Some(OnOutage::Hold),
             consumer: consumer::name(&bus.value, &key.2),
             partition,
             devices: devices::Devices::default(),

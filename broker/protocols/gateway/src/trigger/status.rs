@@ -77,6 +77,8 @@ pub(super) struct Progress {
     in_flight: AtomicU64,
     /// Whether it waits for a matching event. Its consumer then lags only by messages that it will skip.
     pub(super) is_parked: AtomicBool,
+    /// Whether it holds events until its sink accepts one.
+    pub(super) is_holding: AtomicBool,
     last_error: Mutex<Option<LastError>>,
     /// The attempts that have failed since one succeeded, or since the trigger changed.
     failures: AtomicU64,
@@ -99,6 +101,7 @@ impl Progress {
             metrics: TriggerMetrics::new(account, bus, name),
             in_flight: AtomicU64::new(0),
             is_parked: AtomicBool::new(false),
+            is_holding: AtomicBool::new(false),
             last_error: Mutex::default(),
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
@@ -165,7 +168,9 @@ impl Progress {
     /// How the trigger is failing, if it is.
     pub(super) fn failing(&self, route: &Route) -> Option<String> {
         let stalled = clock::since(self.advanced_at.load(Ordering::Relaxed));
-        let how = if self.has_dead_letter.load(Ordering::Relaxed) {
+        let how = if self.is_holding.load(Ordering::Relaxed) {
+            "holds its events until its sink accepts one"
+        } else if self.has_dead_letter.load(Ordering::Relaxed) {
             "its events become dead letters"
         } else if self.failures.load(Ordering::Relaxed) >= FAILING_AFTER {
             "its deliveries fail"

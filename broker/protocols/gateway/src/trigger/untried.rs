@@ -18,7 +18,7 @@ use crate::problem::Problem;
 
 const KEY: &str = "gateway.untried";
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// More than a trigger holds.
+/// More than a trigger holds, apart from retries in extra slots.
 const EVENTS_MAX: usize = 2048;
 
 /// By the event's sequence.
@@ -40,18 +40,18 @@ pub(super) fn of_event(gateway: &Gateway, route: &Route, seq: u64) -> Option<u64
 
 /// Adds to the record, and removes the events up to the ack floor. It waits for a leader for at most the ack wait.
 pub(super) async fn record(route: Arc<Route>, added: Untried) -> Result<(), Problem> {
-    let merged = |config: &ConsumerConfig, floor: u64| {
+    let merge = |config: &mut ConsumerConfig, floor: u64| {
         let mut all = recorded(config);
         all.extend(&added);
         all.retain(|seq, _| *seq > floor);
         while all.len() > EVENTS_MAX {
             all.pop_first();
         }
-        (!all.is_empty()).then(|| json!(all).to_string())
+        journal::set(config, KEY, (!all.is_empty()).then(|| json!(all).to_string()));
     };
     let writing = async {
         loop {
-            match journal::write(&route, KEY, merged).await {
+            match journal::write(&route, merge).await {
                 Err(problem) if problem.is(StatusCode::SERVICE_UNAVAILABLE) => {
                     tokio::time::sleep(RETRY_INTERVAL).await
                 }
