@@ -54,6 +54,10 @@ async fn resources_above_a_new_limit_are_kept_shown_as_failed_and_can_be_replace
     request(gateway, "POST /v1/buses/shop", &event("large"), 422).await?;
     request(gateway, "POST /v1/buses/shop", &event("small"), 202).await?;
 
+    let holding = json!({ "sink": "subject:out", "delivery": { "onOutage": "hold" } }).to_string();
+    let (status, refusal) = http_request(gateway, &format!("PUT {TRIGGER}"), "", &holding).await?;
+    ensure!(status >= 400 && refusal.contains("feature level"), "{status} {refusal}");
+
     request(gateway, &format!("PUT {TYPE}?force=true"), &json!({ "schema": true }), 200).await?;
     request(gateway, &format!("PUT {TRIGGER}"), &json!({ "sink": "subject:out" }), 200).await?;
     request(gateway, "POST /v1/buses/shop", &event("large"), 202).await?;

@@ -1,0 +1,159 @@
+"""A failing sink and failing events: which of them delays others, and which makes dead letters."""
+
+import asyncio
+import collections
+
+import pytest
+from aiohttp import web
+from support.harness import event, until
+from test_attempts import TRIGGER, commit_acks, consumer_has, finish, restart
+
+HOLD = {"onOutage": "hold"}
+LONG_BACKOFF = {"backoffDelay": "10m"}
+
+
+def ids(deliveries):
+    return {int(delivery.id) for delivery in deliveries}
+
+
+async def is_holding(node):
+    return "holds its events" in (await node.status("t")).get("failing", "")
+
+
+@pytest.mark.parametrize(
+    "node", [("plain", "http"), pytest.param(("partitioned", "kafka"), marks=pytest.mark.slow)], indirect=True
+)
+async def test_retries_take_no_slot_while_the_sink_accepts_others_also_after_a_restart(node, sink):
+    sink.respond = lambda delivery: 500 if int(delivery.id) % 4 else 204
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF})
+
+    await node.send([event(n) for n in range(600)])
+    await until(lambda: len(ids(sink.received)) == 600)
+    await consumer_has(node, lambda info, _: info["num_ack_pending"] == 450)
+    await node.send(event(600))
+    await until(lambda: 600 in ids(sink.received))
+    node.process.terminate()
+    await asyncio.to_thread(node.process.wait)
+    await restart(node)
+    await node.send([event(n) for n in range(604, 900)])
+
+    await until(lambda: ids(sink.received) >= set(range(604, 900)))
+
+
+async def test_retries_that_hang_leave_requests_for_other_events(node, sink):
+    attempts = collections.Counter()
+
+    def respond(delivery):
+        attempts[delivery.id] += 1
+        return 204 if delivery.id == "good" else 500 if attempts[delivery.id] == 1 else asyncio.Future()
+
+    sink.respond = respond
+    delivery = {"backoffDelay": "1ms", "timeout": "10m"}
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 4, "delivery": delivery})
+    await node.send([event(n) for n in range(8)])
+    await consumer_has(node, lambda info, _: info["num_redelivered"] == 8)
+
+    await node.send(event("good"))
+
+    await until(lambda: attempts["good"])
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_failing_sink_gets_few_events_and_correcting_it_ends_their_backoff(node, sink, restarts):
+    sink.respond = lambda delivery: 500 if delivery.path == "/" else 204
+    spec = {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF}
+    await node.create(TRIGGER, spec)
+    await node.send([event(n) for n in range(300)])
+    await sink.wait(260)
+
+    async def is_waiting():
+        status = await node.status("t")
+        return status["state"] == "running" and status["in_flight"] == 0
+
+    await until(is_waiting)
+    if restarts:
+        await commit_acks(node)
+        await restart(node)
+        await until(is_waiting)
+    await node.request("PUT", TRIGGER, spec | {"sink": sink.url + "/new"}, expect=200)
+
+    assert await finish(node) == []
+    assert (len(ids(sink.at("/"))), len(ids(sink.at("/new")))) == (260, 300)
+
+
+@pytest.mark.parametrize(
+    ("status", "end"),
+    [(401, "recovery"), (500, "change"), pytest.param(401, "restart", marks=pytest.mark.slow)],
+)
+async def test_a_backlog_is_held_while_the_sink_refuses_everything(node, sink, status, end):
+    valid, accepted = {"Bearer new"}, []
+
+    def respond(delivery):
+        if delivery.headers["authorization"] not in valid:
+            return status
+        accepted.append(delivery)
+        return 204
+
+    sink.respond = respond
+    spec = {"sink": sink.url, "max_in_flight": 8, "delivery": HOLD | {"retry": 0}, "auth": {"bearer": "old"}}
+    await node.create(TRIGGER, spec)
+    await node.send([event(n) for n in range(400)])
+    await until(lambda: is_holding(node))
+    assert "holds its events" in await node.levee("status", expect=3)
+    assert len(sink.received) < 50
+
+    if end == "restart":
+        await restart(node)
+        await until(lambda: is_holding(node))
+    if end == "change":
+        await node.request("PUT", TRIGGER, spec | {"auth": {"bearer": "new"}}, expect=200)
+    else:
+        valid.add("Bearer old")
+
+    assert await finish(node) == [] and len(ids(accepted)) == 400
+    assert not await is_holding(node)
+
+
+@pytest.mark.parametrize("count", [1, 20])
+async def test_held_events_become_dead_letters_once_the_sink_accepts_another(node, sink, count):
+    sink.respond = lambda delivery: 400 if int(delivery.id) < count else 204
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": HOLD})
+    await node.send([event(n) for n in range(count)])
+    await until(lambda: is_holding(node))
+    assert await node.messages("DEAD_orders") == []
+    good = iter(range(count, 100_000))
+
+    async def are_dead():
+        await node.send(event(next(good)))
+        return len(await node.messages("DEAD_orders")) >= count
+
+    await until(are_dead)
+    assert sorted(int(letter["headers"]["ce-id"]) for letter in await finish(node)) == list(range(count))
+
+
+async def test_a_failed_transform_and_an_invalid_reply_are_neither_held_nor_retried(node, sink):
+    sink.respond = lambda _: web.Response(headers={"ce-specversion": "1.0"})
+    await node.create(TRIGGER, {"sink": sink.url, "transform": ".data += 1", "delivery": HOLD})
+
+    await node.send([event(1, data=1), event(2, data={})])
+
+    assert len(await finish(node)) == 2 and len(sink.received) == 1
+
+
+async def test_a_refused_reply_is_published_again_without_calling_the_sink(node, sink):
+    headers = {f"ce-{name}": value for name, value in event("reply", "billed").items()}
+    sink.respond = lambda _: web.Response(headers=headers)
+    streams = (await node.nats()).jetstream(timeout=60)
+    config = (await streams.stream_info("BUS_orders")).config
+    await streams.update_stream(config.evolve(max_msgs=1, discard="new"))
+    await node.create(TRIGGER, {"sink": sink.url, "filters": [{"exact": {"id": "1"}}]})
+    await node.send(event(1))
+
+    async def is_refused():
+        return "reply was not stored" in (await node.status("t")).get("last_error", {}).get("error", "")
+
+    await until(is_refused)
+    await streams.update_stream(config)
+
+    assert (await node.messages("BUS_orders", 2))[1]["headers"]["ce-id"] == "reply"
+    assert len(sink.received) == 1
