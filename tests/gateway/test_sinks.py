@@ -203,13 +203,15 @@ async def test_the_lambda_recipe_invokes_a_function_until_it_succeeds(node, sink
     assert shown["secret_access_key"] == shown["session_token"] == "[redacted]"
 
 
-async def test_the_kinesis_recipe_puts_a_record(node, sink):
-    spec = recipe("kinesis", sink)
+async def test_the_kinesis_recipe_puts_a_record_although_it_is_throttled(node, sink):
+    throttled = web.json_response({"__type": "ProvisionedThroughputExceededException"}, status=400)
+    sink.respond = lambda _: 200 if sink.received[1:] else throttled
+    spec = recipe("kinesis", sink) | {"delivery": {}}
     await node.create(TRIGGER, spec)
 
     await node.send(event(1, data={"total": 5}, partitionkey="k"))
 
-    [delivery] = await sink.wait(1)
+    _, delivery = await sink.wait(2)
     assert check_signature(delivery, spec) >= {"content-type", "x-amz-target"}
     assert delivery.headers["content-type"] == "application/x-amz-json-1.1"
     record = json.loads(delivery.body)

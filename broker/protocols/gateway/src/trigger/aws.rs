@@ -8,7 +8,22 @@ use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::HttpRequest;
 
 /// Lambda responds with 200 and this header if the function has failed.
-pub(super) const FUNCTION_ERROR: &str = "x-amz-function-error";
+const FUNCTION_ERROR: &str = "x-amz-function-error";
+/// Parts of the names of errors with which services ask for a slower pace, although their status is 400.
+const THROTTLED: [&str; 2] = ["Throttl", "ThroughputExceeded"];
+
+/// The status that a webhook would have given a failure which AWS reports otherwise, and its reason.
+pub(super) fn temporary_failure(head: &http::response::Parts, body: &[u8]) -> Option<(u16, &'static str)> {
+    if head.headers.contains_key(FUNCTION_ERROR) {
+        return Some((502, "the function has failed"));
+    }
+    if head.status != http::StatusCode::BAD_REQUEST {
+        return None;
+    }
+    let error: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let name = error["__type"].as_str()?;
+    THROTTLED.iter().any(|part| name.contains(part)).then_some((429, "AWS has throttled the request"))
+}
 
 pub(super) struct Signer {
     credential: AwsCredential,

@@ -361,9 +361,10 @@ async fn read(
     }
     // Reading it to the end keeps the connection.
     let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX, |_| Ok(())).await?;
-    if target.signer.is_some() && head.headers.contains_key(aws::FUNCTION_ERROR) {
-        let reason = "the function has failed".to_owned();
-        return Err(Failure { status: Some(502), body, ..Failure::without_response(reason) });
+    if target.signer.is_some()
+        && let Some((status, reason)) = aws::temporary_failure(&head, &body)
+    {
+        return Err(Failure { status: Some(status), body, ..Failure::without_response(reason.to_owned()) });
     }
     if head.status.is_success() {
         return Ok(Outcome::Accepted { status, body, reply: None });
