@@ -7,7 +7,7 @@
 mod bystanders;
 pub(crate) mod publisher;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) struct Redrive {
     #[command(flatten)]
     connection: Connection,
     /// Return each stored original to the consumer that failed on it. Without this, the message is published again, and every
-    /// consumer of its subject gets it.
+    /// consumer of its subject gets it. The originals of triggers are returned in any case.
     #[arg(long)]
     failed_consumer: bool,
     /// Do not ask before publishing a message that other consumers get too.
@@ -85,6 +85,10 @@ struct Run<'a> {
     kept: usize,
     /// A dry run could not ask the server what a redrive would skip.
     is_unchecked: bool,
+    /// The user may not return originals to these triggers. They are the subjects of the requests.
+    denied: BTreeSet<String>,
+    /// When a trigger first had the event of its dead letter still open.
+    first_ahead: Option<Instant>,
     published: u64,
     duplicates: u64,
     skipped: u64,
@@ -133,6 +137,8 @@ impl Redrive {
             awaited: VecDeque::new(),
             kept: 0,
             is_unchecked: false,
+            denied: BTreeSet::new(),
+            first_ahead: None,
             published: 0,
             duplicates: 0,
             skipped: 0,
@@ -219,11 +225,18 @@ impl Run<'_> {
         let origin = self.origin_of(&letter).await?;
         let origin = origin.as_deref();
         let Redrive { failed_consumer, dry_run, keep, .. } = *self.options;
+        let failed_consumer = failed_consumer || letter.prefers_return();
         let awaits_worker = failed_consumer && !keep && origin.is_none_or(redrive::may_remove_unfinished);
         let check = letter.check_call(origin, awaits_worker);
         let call = if dry_run { check.clone() } else { letter.return_call(origin, awaits_worker) };
-        let outcome = match call.filter(|_| failed_consumer) {
-            Some(call) => self.return_original(call).await?,
+        let returned = match call.filter(|_| failed_consumer) {
+            Some(call) if letter.prefers_return() => self.return_to_trigger(&letter, call).await?,
+            Some(call) => Some(self.return_original(call).await?),
+            None => None,
+        };
+        let check = check.filter(|_| awaits_worker && returned.is_some());
+        let outcome = match returned {
+            Some(outcome) => outcome,
             None => {
                 let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
                 self.publish(&letter, origin, &id, payload.into()).await?
@@ -236,7 +249,6 @@ impl Run<'_> {
             return Ok(outcome);
         }
         let stream = &self.stream.config;
-        let check = check.filter(|_| awaits_worker);
         if dry_run {
             ensure!(!stream.deny_delete, "its stream denies deletes, so a redrive needs --keep");
             self.kept += usize::from(check.is_some());
@@ -298,6 +310,38 @@ impl Run<'_> {
                 self.options.stream
             ),
         }
+    }
+
+    /// `None` if the letter has to be published instead.
+    async fn return_to_trigger(
+        &mut self,
+        letter: &DeadLetter<'_>,
+        call: Call<Returned>,
+    ) -> anyhow::Result<Option<Outcome>> {
+        let subject = call.target.subject();
+        if self.denied.contains(&subject) {
+            return Ok(None);
+        }
+        let error = loop {
+            match self.client.call(call.clone()).await {
+                Ok(returned) if letter.is_ahead(returned) => {}
+                Ok(Returned { duplicate: false, .. }) => return Ok(Some(Outcome::Published)),
+                Ok(_) => return Ok(Some(Outcome::Duplicate)),
+                Err(error) => break error,
+            }
+            if self.first_ahead.get_or_insert_with(Instant::now).elapsed() >= WORKER_PATIENCE {
+                return Ok(Some(Outcome::Skipped(redrive::STILL_WITH_TRIGGER.to_owned())));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        // A denied request gets no response, and the permission to publish is enough for a redrive.
+        if error.is_unanswered() {
+            eprintln!("warning: no response from {subject}, so that trigger's dead letters are published");
+            self.denied.insert(subject);
+        } else if error.api().and_then(|it| redrive::skip_after_return(it.err_code, "")).is_none() {
+            return Err(error).context("return its original");
+        }
+        Ok(None)
     }
 
     async fn return_original(&mut self, call: Call<Returned>) -> anyhow::Result<Outcome> {

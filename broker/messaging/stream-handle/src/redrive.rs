@@ -6,6 +6,8 @@
 //! A redrive for the failed consumer publishes nothing: that consumer delivers the stored original again. The original
 //! keeps its age, so if its stream has limits, the dead letter is deleted only when the consumer is done with it. The consumer
 //! remembers that, so a later redrive deletes a letter that was kept, and does not repeat its job.
+//!
+//! A trigger's original is always returned if that is possible. Otherwise its letter is published, and other triggers skip it.
 
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
@@ -25,6 +27,14 @@ const TRIGGER: &str = "Levee-Trigger";
 const ADDED: [&str; 2] = ["Levee-Dead-", "Nats-"];
 /// The code of a refused reset.
 const INVALID_RESET: u16 = 10204;
+
+/// In a trigger's dead letter whose original can be returned: the original's time, a space, and the mark of its last return or 0.
+#[doc(hidden)]
+pub const RETURN: &str = "Levee-Dead-Return";
+
+/// The reason to skip a dead letter that is [ahead of its trigger](DeadLetter::is_ahead) for too long.
+#[doc(hidden)]
+pub const STILL_WITH_TRIGGER: &str = "its trigger has not finished the event";
 
 /// The reason to skip a dead letter whose publish was a duplicate of a message that is gone.
 #[doc(hidden)]
@@ -173,8 +183,23 @@ impl<'a> DeadLetter<'a> {
         (retention == RetentionPolicy::Interest).then(|| (consumer.clone(), Skip::ConsumerDeleted(consumer)))
     }
 
+    /// Whether it is a trigger's, and its original is returned even if the user has not asked for that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn prefers_return(&self) -> bool {
+        self.header.get(RETURN).is_some()
+    }
+
+    /// Whether a return with this response must be repeated. A trigger acknowledges an event after it has stored the letter, so
+    /// an event that is still open may never be delivered again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ahead(&self, returned: Returned) -> bool {
+        self.prefers_return() && returned.duplicate && !returned.finished
+    }
+
     /// The request that returns the original to the failed consumer. `None` if publishing is the way to that consumer: in a work
-    /// queue, which has removed the original and gives a subject to one consumer, and for triggers and connectors.
+    /// queue, which has removed the original and gives a subject to one consumer, for connectors, and for triggers below level 6.
     ///
     /// A letter that `awaits_worker` may be left from an earlier redrive, so its job is not returned if that has finished it.
     #[doc(hidden)]
@@ -205,6 +230,10 @@ impl<'a> DeadLetter<'a> {
             _ => stream.as_str().to_owned(),
         };
         let only = Seq(self.header.get_str("Levee-Dead-Sequence")?.parse().ok()?);
+        if let Some((time, mark)) = self.header.get_str(RETURN).and_then(|value| value.split_once(' ')) {
+            let (time, letter_mark) = (Timestamp::parse(time).ok()?, mark.parse().ok());
+            return Some((stream, consumer, Original { only, time, letter_mark }));
+        }
         let time = Timestamp::parse(self.header.get_str("Levee-Dead-Time")?).ok()?;
         Some((stream, consumer, Original { only, time, letter_mark: self.mark().filter(|_| awaits_worker) }))
     }

@@ -92,6 +92,7 @@ impl Frontend for GatewayFrontend {
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
         tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).sweep());
         tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
+        tasks.spawn("returned events", trigger::returns::watch(Arc::clone(&self.gateway)));
         tasks.spawn("trigger leaders", trigger::problems::watch_leaders(Arc::clone(&self.gateway)));
         tasks.spawn("idle sink connections", trigger::pool::sweep(Arc::clone(&self.gateway)));
         tasks.spawn("gateway port", Arc::clone(&self.server).accept(port));

@@ -247,6 +247,29 @@ impl AckState {
         self.floor.stream = self.floor.stream.min(seq.previous());
     }
 
+    /// Takes over the open returns and the receipts of the state before a reset.
+    pub(crate) fn keep_returns(&mut self, before: &Self) {
+        for (seq, mark) in &before.returned {
+            self.reopen(*seq, *mark);
+        }
+        self.last_return = before.last_return;
+        self.receipts.clone_from(&before.receipts);
+    }
+
+    /// Whether a returned message is open.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_returned(&self) -> bool {
+        !self.returned.is_empty()
+    }
+
+    /// The mark of an open message's return, or 0.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn return_mark(&self, seq: Seq) -> u64 {
+        self.returned.get(&seq).copied().unwrap_or(0)
+    }
+
     /// Removes the receipts of returned messages that end with neither an ack nor a new dead letter, so that their letters stay.
     pub(crate) fn void_receipts(&mut self, first: Seq, last: Seq) {
         for (seq, mark) in self.returned.range(first..).take_while(|(seq, _)| **seq <= last) {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, SpanState};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -196,6 +197,13 @@ impl StreamMachine {
         let ledger = self.consumers.get_mut(name).expect("the consumer was looked up above");
         ledger.reset(seq, log_index, self.clock);
         let seq = ledger.ack_state().floor().stream.next();
+        // An idle trigger moves its consumer forward at any time, which must not undo a redrive.
+        if self.level >= FeatureLevel::V6
+            && name.as_str().starts_with(TRIGGER_PREFIX)
+            && seq > before.ack_state.delivered.stream
+        {
+            ledger.ack_state.keep_returns(&before.ack_state);
+        }
         let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
         retention::released((settings.config.retention, self.level), &self.consumers, &before, store)?;

@@ -15,8 +15,8 @@ use levee_protocol::ids::{Seq, StreamName};
 use levee_runtime::clock;
 use levee_stream_handle::Message;
 use levee_stream_handle::redrive::{
-    COPY_IS_GONE, DeadLetter, Skip, Unfinished, expected_streams, may_remove_unfinished, message_id,
-    skip_after_return,
+    COPY_IS_GONE, DeadLetter, STILL_WITH_TRIGGER, Skip, Unfinished, expected_streams, may_remove_unfinished,
+    message_id, skip_after_return,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -67,9 +67,10 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let (mut results, mut awaited) = (Vec::new(), Vec::new());
+    let deadline = clock::monotonic() + WORKER_PATIENCE;
     for seq in seqs {
         let id = message_id(stream.as_str(), created, Seq(seq));
-        let (outcome, check) = match redrive(&client, &stream, seq, &id, to).await {
+        let (outcome, check) = match redrive(&client, &stream, seq, &id, to, deadline).await {
             Err(problem) if results.is_empty() => return Err(problem),
             outcome => outcome.unwrap_or_else(|problem| (Outcome::Failed(problem.detail), None)),
         };
@@ -98,6 +99,7 @@ async fn redrive(
     seq: u64,
     id: &str,
     to: Destination,
+    deadline: Instant,
 ) -> Result<(Outcome, Option<Call<Returned>>), Problem> {
     let Some(stored) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
         return Ok((Outcome::Skipped("there is no such message".to_owned()), None));
@@ -111,12 +113,18 @@ async fn redrive(
         None => None,
     };
     let origin = info.as_ref().map(|info| &info.config);
-    let awaits_worker = to == Destination::FailedConsumer && origin.is_none_or(may_remove_unfinished);
-    let outcome =
-        match letter.return_call(origin, awaits_worker).filter(|_| to == Destination::FailedConsumer) {
-            Some(call) => return_original(client, &call).await?,
-            None => publish(client, &letter, origin, id, &stored.payload).await?,
-        };
+    let returns = to == Destination::FailedConsumer || letter.prefers_return();
+    let may_be_removed = origin.is_none_or(may_remove_unfinished);
+    let returned = match letter.return_call(origin, may_be_removed).filter(|_| returns) {
+        Some(call) if letter.prefers_return() => return_to_trigger(client, &letter, &call, deadline).await?,
+        Some(call) => Some(return_original(client, &call).await?),
+        None => None,
+    };
+    let awaits_worker = may_be_removed && returned.is_some();
+    let outcome = match returned {
+        Some(outcome) => outcome,
+        None => publish(client, &letter, origin, id, &stored.payload).await?,
+    };
     if !matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
         return Ok((outcome, None));
     }
@@ -150,6 +158,33 @@ async fn wait_for_worker(
             }
             unfinished => return Ok(unfinished),
         }
+    }
+}
+
+/// `None` if the letter has to be published instead.
+async fn return_to_trigger(
+    client: &Client,
+    letter: &DeadLetter<'_>,
+    call: &Call<Returned>,
+    deadline: Instant,
+) -> Result<Option<Outcome>, Problem> {
+    if !client.may_publish(&call.target.subject()) {
+        return Ok(None);
+    }
+    loop {
+        match client.streams.call(call).await.map_err(Problem::from) {
+            Ok(returned) if letter.is_ahead(returned) => {}
+            Ok(Returned { duplicate: false, .. }) => return Ok(Some(Outcome::Redriven)),
+            Ok(_) => return Ok(Some(Outcome::Duplicate)),
+            Err(problem) => {
+                let is_impossible = problem.err_code.and_then(|code| skip_after_return(code, "")).is_some();
+                return if is_impossible { Ok(None) } else { Err(problem) };
+            }
+        }
+        if clock::monotonic() >= deadline {
+            return Ok(Some(Outcome::Skipped(STILL_WITH_TRIGGER.to_owned())));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -20,7 +20,7 @@ use super::derivation::{self, Derivation};
 use super::journal::{Journal, Mark};
 use super::status::Progress;
 use super::webhook::Webhook;
-use super::{REDRIVEN_TO, Route, consumer, selection};
+use super::{REDRIVEN_TO, Route, consumer, returns, selection};
 use crate::gateway::Gateway;
 use crate::ingest::store::{self, Carried, Stored};
 use crate::ingest::{admit, standby_capturing};
@@ -557,8 +557,16 @@ impl Attempt<'_> {
         if self.gateway.jetstream.server.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, &route.bus.value).await?;
         }
-        let mut draft =
-            store::draft(subject.clone(), event, &Derivation::DeadLetter.id(route, self.delivery));
+        let mark = returns::mark(self.gateway, route, self.delivery.seq)
+            .ok_or_else(|| Problem::unavailable("this server no longer has the trigger's consumer"))?;
+        let id = Derivation::DeadLetter.id(route, self.delivery);
+        // The letter of a returned event must not be a duplicate of the one before, which its redrive deletes.
+        let id = if mark == 0 { id } else { format!("{id} {mark}") };
+        let mut draft = store::draft(subject.clone(), event, &id);
+        // A dispatcher of release 0.5 can miss a returned event, so its letters are published.
+        if crate::manage::require_level_6(self.gateway, "a return").is_ok() {
+            draft.header.push(levee_stream_handle::redrive::RETURN, format!("{} {mark}", self.delivery.time));
+        }
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
         draft

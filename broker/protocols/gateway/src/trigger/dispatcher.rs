@@ -36,7 +36,7 @@ use super::pulls::{self, Pulls};
 use super::queue::Queue;
 use super::status::Progress;
 use super::untried::{self, Untried};
-use super::{REDRIVEN_TO, Route, consumer, scanner, selection};
+use super::{REDRIVEN_TO, Route, consumer, returns, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
@@ -87,6 +87,7 @@ pub(super) async fn run(
         attempts,
         is_movable: true,
         ack_floor: 0,
+        reached: 0,
     };
     // Cancel safe: the events and their attempts are fields of the dispatcher.
     tokio::select! {
@@ -115,6 +116,8 @@ struct Dispatcher {
     is_movable: bool,
     /// As of the last check.
     ack_floor: u64,
+    /// The consumer has passed this sequence, so an event up to it may have been returned.
+    reached: u64,
 }
 
 impl Dispatcher {
@@ -319,8 +322,12 @@ impl Dispatcher {
             });
             self.held.insert(seq, message.reply);
         } else {
+            if seq <= self.reached && returns::mark(&self.gateway, route, seq).is_some_and(|mark| mark > 0) {
+                self.progress.metrics.dropped.increment(1);
+            }
             acknowledge(&mut self.client, &message.reply, b"+ACK");
         }
+        self.reached = self.reached.max(seq);
         is_wanted
     }
 
@@ -445,6 +452,7 @@ impl Dispatcher {
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.
             scanned = tokio::select! {
                 found = scanner::wait(&self.gateway, &route, next, may_skip, PARKED_MAX) => Some((next, found)),
+                () = route.returned.notified() => Some((next, scanner::Found { seq: next, is_match: true })),
                 Ok(()) = self.routes.changed() => {
                     self.progress.advance();
                     None
@@ -462,6 +470,7 @@ impl Dispatcher {
     async fn observe(&mut self, info: &ConsumerInfo) {
         let (lag, floor) = (info.num_pending + info.num_ack_pending, info.ack_floor.stream_seq.0);
         self.progress.metrics.lag.set(lag);
+        self.reached = info.delivered.stream_seq.0;
         if std::mem::replace(&mut self.ack_floor, floor) != floor
             || lag == 0
             || info.paused

@@ -11,6 +11,7 @@
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
 //! | [`queue`], [`outage`], [`per_event`] | which event is next, and whether the sink or the event is failing |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
+//! | [`returns`] | wakes a trigger for the events that are sent again |
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
 //! | [`devices`] | queues an event for MQTT sessions |
@@ -38,6 +39,7 @@ pub(crate) mod pool;
 pub(crate) mod problems;
 mod pulls;
 mod queue;
+pub(crate) mod returns;
 mod scanner;
 mod selection;
 pub(crate) mod status;
@@ -149,6 +151,8 @@ struct Route {
     /// Whether it has `onOutage: hold`.
     holds: bool,
     consumer: String,
+    /// Notified while the consumer has returned events.
+    returned: tokio::sync::Notify,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
@@ -180,6 +184,7 @@ impl Route {
             account: key.0.clone(),
             holds: options.on_outage == Some(OnOutage::Hold),
             consumer: consumer::name(&bus.value, &key.2),
+            returned: tokio::sync::Notify::new(),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
