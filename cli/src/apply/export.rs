@@ -216,6 +216,8 @@ fn created_by((name, bus): (&str, &Bus), spec: &Value, replicas: i32) -> Vec<Val
         bus_streams::adjust(&mut events, bus, None);
         let mut events = json!(events);
         if spec.get("schedules").is_some() {
+            created.push(events.clone());
+            // As it is below feature level 6.
             schedule::allow(&mut events, name);
         }
         created.push(events);

@@ -57,7 +57,12 @@ pub(super) async fn put(client: &Client, path: &str, spec: &Value) -> anyhow::Re
 }
 
 /// `None` if the server has no gateway.
-async fn send(client: &Client, method: &str, path: &str, body: &Value) -> anyhow::Result<Option<Response>> {
+pub(crate) async fn send(
+    client: &Client,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> anyhow::Result<Option<Response>> {
     let request = Request { method: method.to_owned(), path: path.to_owned(), body: body.clone() };
     match client.request(SUBJECT.to_owned(), serde_json::to_vec(&request)?.into()).await {
         Ok(response) => serde_json::from_slice(&response).context("the gateway's response"),
@@ -67,7 +72,7 @@ async fn send(client: &Client, method: &str, path: &str, body: &Value) -> anyhow
     }
 }
 
-fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
+pub(crate) fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
     match response
         .context("this server has no event gateway; add `levee { event_gateway {} }` to its configuration")?
     {
@@ -79,7 +84,7 @@ fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
 }
 
 /// A name as one segment of a path.
-pub(super) fn encode_segment(name: &str) -> String {
+pub(crate) fn encode_segment(name: &str) -> String {
     name.bytes().fold(String::new(), |mut segment, byte| {
         if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
             segment.push(char::from(byte));

@@ -10,7 +10,7 @@ use levee_auth::rate_limits::Buckets;
 use levee_config::levee::Rate;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, BusOptions, HookSpec, Trigger, TriggerOptions, TypeSpec};
+use levee_events::resource::{Bus, BusOptions, HookSpec, Schedule, Trigger, TriggerOptions, TypeSpec};
 use levee_meta::Meta;
 use levee_meta::resources;
 use levee_protocol::ids::AccountName;
@@ -29,6 +29,7 @@ use crate::programs::{Failure, Pool, Program};
 pub(crate) const BUSES: &str = "buses";
 pub(crate) const TRIGGERS: &str = "triggers";
 pub(crate) const TYPES: &str = "types";
+pub(crate) const SCHEDULES: &str = "schedules";
 pub(crate) const HOOKS: &str = "hooks";
 pub(crate) const KEYS: &str = "keys";
 
@@ -97,6 +98,7 @@ pub(crate) struct BusNode {
     pub(crate) bus: Arc<Entry<LiveBus>>,
     pub(crate) triggers: Entries<Trigger>,
     pub(crate) types: Entries<TypeSpec>,
+    pub(crate) schedules: Entries<Schedule>,
     /// The site of its stream's origin, while that stream is a standby.
     pub(crate) standby_of: Option<String>,
 }
@@ -154,6 +156,7 @@ enum Compiled {
     Bus(Arc<Entry<LiveBus>>),
     Trigger(Arc<Entry<Trigger>>),
     Type(Arc<Entry<TypeSpec>>),
+    Schedule(Arc<Entry<Schedule>>),
     Hook(Arc<Entry<HookSpec>>),
     /// A later release wrote it, or it is not the gateway's.
     Unusable,
@@ -222,9 +225,13 @@ impl AccountResources {
                 drop(Arc::make_mut(bus).triggers.insert(name, trigger))
             }
             (Compiled::Type(kind), Some(bus)) => drop(Arc::make_mut(bus).types.insert(name, kind)),
+            (Compiled::Schedule(schedule), Some(bus)) => {
+                drop(Arc::make_mut(bus).schedules.insert(name, schedule))
+            }
             (Compiled::Bus(bus), _) => {
-                let (triggers, types) = (Entries::new(), Entries::new());
-                self.buses.insert(name, Arc::new(BusNode { bus, triggers, types, standby_of: None }));
+                let (triggers, types, schedules) = (Entries::new(), Entries::new(), Entries::new());
+                self.buses
+                    .insert(name, Arc::new(BusNode { bus, triggers, types, schedules, standby_of: None }));
             }
             (Compiled::Hook(hook), _) => drop(self.hooks.insert(name, hook)),
             _ => {}
@@ -272,6 +279,9 @@ fn compile(
             let kind: TypeSpec = convert(spec)?;
             let program = kind.schema.as_ref().map(|schema| Program::schema(workers, account, schema));
             Compiled::Type(Arc::new(Entry { program, ..entry(revision, kind, document) }))
+        }
+        [BUSES, _, SCHEDULES, _] => {
+            Compiled::Schedule(entry(revision, Schedule::parse(spec)?, document).into())
         }
         [HOOKS, _] => {
             Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document).into())

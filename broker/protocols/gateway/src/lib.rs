@@ -14,6 +14,7 @@
 //! | `bus_events` | from a stored message to an event |
 //! | `owned_streams` | which streams a bus created |
 //! | `ingest` | from a request to a stored event |
+//! | `schedule` | events on a timer |
 //! | `read` | Server-Sent Events, WebSocket and pages |
 //! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
@@ -40,6 +41,7 @@ mod programs;
 mod protocol;
 mod read;
 mod routes;
+mod schedule;
 mod server;
 mod shares;
 mod trigger;
@@ -90,6 +92,7 @@ impl Frontend for GatewayFrontend {
         }
         over_nats::register(&self.gateway, self.server.router());
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
+        tasks.spawn("schedules", schedule::supervise(Arc::clone(&self.gateway)));
         tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).sweep());
         tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
         tasks.spawn("returned events", trigger::returns::watch(Arc::clone(&self.gateway)));

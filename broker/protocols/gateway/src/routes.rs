@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::access::token;
 use crate::gateway::Gateway;
-use crate::manage::{buses, hooks, tokens, triggers, types};
+use crate::manage::{buses, hooks, schedules, tokens, triggers, types};
 use crate::problem::{self, Problem};
 use crate::{ingest, read};
 
@@ -43,6 +43,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         ))
         .routes(routes!(triggers::get, triggers::put, triggers::delete))
         .routes(routes!(types::get, types::put, types::delete))
+        .routes(routes!(schedules::get, schedules::put, schedules::delete))
+        .routes(routes!(schedules::list))
         .routes(routes!(buses::list))
         .routes(routes!(triggers::list))
         .routes(routes!(types::list))

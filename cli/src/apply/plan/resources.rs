@@ -165,15 +165,11 @@ impl Plan<'_> {
             Some(planned) => planned.stream.clone(),
             None => gateway::bus(self.client, bus).await?.stream,
         };
-        let before = schedule::read(self.client, &stream, &schedule::subject(bus, name)).await?;
-        let after = json!(Schedule::parse(spec)?);
-        if before.as_ref() != Some(&after) {
-            let mut config =
-                json!(self.config_of(&stream).await?.context("the stream of its bus does not exist")?);
-            schedule::allow(&mut config, bus);
-            self.request_stream(&stream, &config).await.with_context(|| format!("its stream {stream}"))?;
-        }
-        Ok((before, after))
+        let before = match schedule::read(self.client, &stream, &Schedule::subject(bus, name)).await? {
+            None => gateway::get(self.client, &schedule::path(bus, name)).await?,
+            message => message,
+        };
+        Ok((before, json!(Schedule::parse(spec)?)))
     }
 
     /// `pointer` is the field that names the bus.

@@ -4,6 +4,7 @@ mod bus;
 mod bus_options;
 mod event_type;
 mod hook;
+mod schedule;
 pub mod secrets;
 mod trigger;
 mod trigger_options;
@@ -13,6 +14,8 @@ pub use self::bus::{Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
 pub use self::bus_options::{AttemptLimits, BusOptions};
 pub use self::event_type::{EventType, TypeSpec};
 pub use self::hook::HookSpec;
+#[doc(hidden)]
+pub use self::schedule::Schedule;
 pub use self::trigger::{
     Auth, BasicAuth, ClientCertificate, DeliverySpec, Format, Order, Signing, Start, StartSpec, Trigger,
     TriggerSpec,

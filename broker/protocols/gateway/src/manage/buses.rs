@@ -16,7 +16,7 @@ use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::trigger::consumer;
-use crate::{bus_streams, owned_streams};
+use crate::{bus_streams, owned_streams, schedule};
 
 /// A bus. Every field is optional.
 #[derive(serde::Deserialize, utoipa::ToSchema)]
@@ -141,6 +141,9 @@ pub(crate) async fn delete(
     let own = gateway.settings().access.own_client(client.account());
     let streams = owned_streams::created_by(&gateway, node, &client);
     if !streams.contains(&bus.stream) {
+        for name in node.schedules.keys() {
+            schedule::delete_consumer(&own, &node.bus.value, name).await?;
+        }
         for trigger in node.triggers.keys() {
             consumer::delete(&own, &node.bus.value, trigger).await?;
         }

@@ -4,6 +4,7 @@
 pub(crate) mod buses;
 pub(crate) mod hooks;
 pub mod over_nats;
+pub(crate) mod schedules;
 pub(crate) mod tokens;
 pub(crate) mod triggers;
 pub(crate) mod types;

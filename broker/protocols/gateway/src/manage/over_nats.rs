@@ -160,7 +160,7 @@ impl Bridge {
             request.uri().path().split('/').collect::<Vec<_>>()[..],
             ["", "v1", "buses" | "hooks"]
                 | ["", "v1", "buses" | "hooks", _]
-                | ["", "v1", "buses", _, "triggers" | "types", ..]
+                | ["", "v1", "buses", _, "triggers" | "types" | "schedules", ..]
         );
         if !is_management || request.method() == Method::POST {
             return Err(Problem::new(

@@ -250,7 +250,7 @@ fn groups(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Vec<(Optio
 }
 
 /// The triggers of a standby or a fenced stream run in another site.
-fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Led {
+pub(crate) fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Led {
     let is_led = |group: GroupId| {
         let led = gateway.jetstream.host.local_leader(group);
         led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))

@@ -1,0 +1,204 @@
+//! Publishes the events of schedules, on the server that leads the bus's stream or its first partition.
+//!
+//! A schedule's next occurrence is in the metadata of a consumer that matches no message. So it follows the stream into other
+//! sites and backups, and no reader or limit of the stream meets it (broker/design/event-gateway.md).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_events::codec::stored;
+use levee_events::resource::Schedule;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
+use levee_protocol::api::{
+    AckPolicy, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, MessageSelector, call,
+};
+use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
+use levee_runtime::tasks;
+
+use crate::access::Client;
+use crate::catalog::{Entry, LiveBus};
+use crate::gateway::Gateway;
+use crate::ingest::store;
+use crate::problem::Problem;
+use crate::trigger;
+
+/// The keys of the consumer's metadata: the pattern with its time zone, and its next occurrence if it has one. They are stored.
+const PATTERN: &str = "gateway.schedule";
+const NEXT: &str = "gateway.next";
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A wait is cut into steps of this length, because the clock may jump.
+const SLEEP_MAX: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const FAILURES_PER_WARNING: u64 = 60;
+
+/// Runs the schedules of the streams that this server leads. Runs until dropped.
+pub(crate) async fn supervise(gateway: Arc<Gateway>) {
+    // By the revisions of the bus and the schedule.
+    let mut running: HashMap<(u64, u64), tasks::Scope> = HashMap::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (catalog, mut before) = (gateway.catalog.snapshot(), std::mem::take(&mut running));
+        for (account, resources) in &catalog.0 {
+            for node in resources.buses.values().filter(|node| !node.schedules.is_empty()) {
+                if !matches!(
+                    trigger::leads(&gateway, account, &node.bus.value).first(),
+                    Some((None | Some(0), _))
+                ) {
+                    continue;
+                }
+                for (name, schedule) in &node.schedules {
+                    let key = (node.bus.revision, schedule.revision);
+                    let task = before.remove(&key).unwrap_or_else(|| {
+                        let timer = Timer {
+                            gateway: Arc::clone(&gateway),
+                            account: account.clone(),
+                            bus: Arc::clone(&node.bus),
+                            name: name.clone(),
+                            schedule: Arc::clone(schedule),
+                        };
+                        let task = tasks::Scope::default();
+                        task.spawn("schedule", timer.run());
+                        task
+                    });
+                    running.insert(key, task);
+                }
+            }
+        }
+    }
+}
+
+struct Timer {
+    gateway: Arc<Gateway>,
+    account: AccountName,
+    bus: Arc<Entry<LiveBus>>,
+    name: String,
+    schedule: Arc<Entry<Schedule>>,
+}
+
+impl Timer {
+    async fn run(self) {
+        let (bus, mut failures) = (&self.bus.value, 0_u64);
+        while self.is_current() {
+            let Err(problem) = self.fire_next().await else {
+                failures = 0;
+                continue;
+            };
+            bus.metrics.count_refusal(problem.status);
+            if failures.is_multiple_of(FAILURES_PER_WARNING) {
+                tracing::warn!("bus '{}': schedule '{}' is delayed: {}", bus.name, self.name, problem.detail);
+            }
+            failures += 1;
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        std::future::pending::<()>().await;
+    }
+
+    /// The supervisor notices a change only a moment later.
+    fn is_current(&self) -> bool {
+        let catalog = self.gateway.catalog.snapshot();
+        let found = catalog
+            .find_bus(&self.account, &self.bus.value.name)
+            .and_then(|node| node.schedules.get(&self.name));
+        found.is_some_and(|found| found.revision == self.schedule.revision)
+    }
+
+    /// If it fails halfway, the next call publishes the same event, which the stream takes for a duplicate.
+    async fn fire_next(&self) -> Result<(), Problem> {
+        let (bus, schedule, name) = (&self.bus.value, &self.schedule.value, self.name.as_str());
+        let (client, sessions) =
+            (self.gateway.settings().access.own_client(&self.account), &self.gateway.sessions);
+        let config = provide(&client, bus, name, schedule, sessions.now()).await?;
+        let Some(due) = config.metadata.get(NEXT).and_then(|text| Timestamp::parse(text).ok()) else {
+            return std::future::pending().await;
+        };
+        while sessions.now() < due {
+            tokio::time::sleep(due.since(sessions.now()).to_std().min(SLEEP_MAX)).await;
+        }
+        if !self.is_current() {
+            return Ok(());
+        }
+        if !is_in_stream(&self.gateway, &client, bus, name).await? {
+            let mut event = schedule.event(&format!("{name}-{}", due.millis()))?;
+            event.annotate("time", &due.to_string());
+            let draft = store::draft(bus.rules.template.subject(&event), &event, &stored::message_id(&event));
+            store::one(&client, draft.finish()).await?;
+        }
+        let next = schedule.times()?.next(due, sessions.now());
+        write(&client, bus, config, next, ConsumerCreateAction::Update).await.map(drop)
+    }
+}
+
+/// Creates a schedule's consumer, or starts it anew if the pattern has changed.
+pub(crate) async fn provide(
+    client: &Client,
+    bus: &LiveBus,
+    name: &str,
+    schedule: &Schedule,
+    now: Timestamp,
+) -> Result<ConsumerConfig, Problem> {
+    let durable_name = consumer_name(bus, name);
+    let info = client.streams.call_if_exists(&call::consumer_info(&bus.rules.stream, &durable_name)).await?;
+    let mut config = info.and_then(|info| info.config).unwrap_or_else(|| ConsumerConfig {
+        durable_name,
+        description: "A schedule of the event gateway".to_owned(),
+        ack_policy: AckPolicy::Explicit,
+        filter_subject: Schedule::subject(&bus.name, name),
+        ..ConsumerConfig::default()
+    });
+    let pattern = format!("{} {}", schedule.schedule, schedule.time_zone.as_deref().unwrap_or("UTC"));
+    if config.metadata.get(PATTERN) == Some(&pattern) {
+        return Ok(config);
+    }
+    config.metadata.insert(PATTERN.to_owned(), pattern);
+    let first = schedule.times()?.first(now);
+    write(client, bus, config, first, ConsumerCreateAction::default()).await
+}
+
+pub(crate) async fn delete_consumer(client: &Client, bus: &LiveBus, name: &str) -> Result<(), Problem> {
+    client
+        .streams
+        .call_if_exists(&call::consumer_delete(&bus.rules.stream, &consumer_name(bus, name)))
+        .await?;
+    Ok(())
+}
+
+/// Whether the stream has the schedule as a message, which `levee apply` of release 0.5 stores. The stream then fires it.
+pub(crate) async fn is_in_stream(
+    gateway: &Gateway,
+    client: &Client,
+    bus: &LiveBus,
+    name: &str,
+) -> Result<bool, Problem> {
+    let stream = StreamName::parse(&bus.rules.stream).map_err(Problem::bad_request)?;
+    let may_have_it = gateway.jetstream.nodes.meta().read(|meta| {
+        meta.stream(client.account(), &stream).is_some_and(|found| found.config.allow_msg_schedules)
+    });
+    if !may_have_it {
+        return Ok(false);
+    }
+    let subject = Schedule::subject(&bus.name, name);
+    let last = client.streams.get(stream.as_str(), MessageSelector::Last(&subject)).await?;
+    Ok(last.is_some_and(|last| HeaderBlock(&last.header).get("Nats-Schedule").is_some()))
+}
+
+/// With the prefix of triggers, it gets none of the stream's defaults and is not exported. No trigger's name has a colon.
+fn consumer_name(bus: &LiveBus, name: &str) -> String {
+    format!("{TRIGGER_PREFIX}{}:schedule:{name}", bus.name)
+}
+
+async fn write(
+    client: &Client,
+    bus: &LiveBus,
+    mut config: ConsumerConfig,
+    next: Option<Timestamp>,
+    action: ConsumerCreateAction,
+) -> Result<ConsumerConfig, Problem> {
+    config.metadata.insert(NEXT.to_owned(), next.map_or_else(|| "never".to_owned(), |next| next.to_string()));
+    let request =
+        ConsumerCreateRequest { stream_name: bus.rules.stream.clone(), config, action, pedantic: false };
+    client.streams.call(&call::consumer_create(&request)).await?;
+    Ok(request.config)
+}
