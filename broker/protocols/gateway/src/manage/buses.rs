@@ -10,7 +10,7 @@ use levee_events::Invalid;
 use levee_events::resource::{Bus, BusOptions, BusSpec, Order, check_name};
 use levee_protocol::api::{Endpoint, StreamConfig, call};
 
-use super::{Change, check_transform, listed, read_spec, shown_with_failure};
+use super::{Change, check_transform, level, listed, read_spec, shown_with_failure};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
@@ -90,7 +90,7 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
     change.check_writable(&bus.stream).await?;
     if options != BusOptions::default() && existing.is_none_or(|node| node.bus.value.options != options) {
-        super::require_level_6(&gateway, "this setting of a bus")?;
+        level::require_in_all_sites(&gateway, client.account(), "this setting of a bus").await?;
     }
     if let Some(node) = existing {
         bus_streams::check_change(&node.bus.value.rules, &bus, node.triggers.len())

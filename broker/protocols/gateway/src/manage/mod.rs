@@ -3,6 +3,7 @@
 
 pub(crate) mod buses;
 pub(crate) mod hooks;
+pub(crate) mod level;
 pub mod over_nats;
 pub(crate) mod schedules;
 pub(crate) mod tokens;
@@ -20,7 +21,6 @@ use levee_events::json;
 use levee_events::resource::{SPEC_BYTES_MAX, secrets};
 use levee_meta::resources;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::feature_level::FeatureLevel;
 use serde_json::{Map, Value};
 
 use crate::access::Client;
@@ -148,11 +148,6 @@ async fn check_transform(gateway: &Gateway, client: &Client, text: Option<&str>)
     let Some(text) = text else { return Ok(()) };
     let program = Program::transform(&gateway.catalog.workers, client.account(), text);
     program.check().await.map_err(|failure| failure.in_field("transform"))
-}
-
-/// Fails while a server of release 0.5 may get a resource, because it ignores one that it cannot read.
-pub(crate) fn require_level_6(gateway: &Gateway, feature: &str) -> Result<(), Problem> {
-    Ok(gateway.jetstream.nodes.meta().read(|meta| meta.require_level(feature, FeatureLevel::V6))?)
 }
 
 fn etag(revision: u64) -> String {

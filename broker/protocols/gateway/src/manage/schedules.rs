@@ -11,7 +11,7 @@ use levee_protocol::api::{Endpoint, PurgeRequest, call};
 use serde_json::json;
 
 use super::buses::require;
-use super::{Change, listed, read_spec, require_level_6, shown};
+use super::{Change, level, listed, read_spec, shown};
 use crate::access::Caller;
 use crate::catalog::{self, BUSES, SCHEDULES};
 use crate::gateway::Gateway;
@@ -78,7 +78,7 @@ pub(crate) async fn put(
     change.check_writable(&live.rules.stream).await?;
     let own = gateway.settings().access.own_client(client.account());
     if existing.is_none() {
-        require_level_6(&gateway, "a schedule outside its bus's stream")?;
+        level::require_in_all_sites(&gateway, client.account(), "a schedule as a resource").await?;
         schedule::provide(&own, live, &name, &spec, gateway.sessions.now()).await?;
     }
     let response = change.write(json!(spec)).await?;

@@ -564,7 +564,7 @@ impl Attempt<'_> {
         let id = if mark == 0 { id } else { format!("{id} {mark}") };
         let mut draft = store::draft(subject.clone(), event, &id);
         // A dispatcher of release 0.5 can miss a returned event, so its letters are published.
-        if crate::manage::require_level_6(self.gateway, "a return").is_ok() {
+        if crate::manage::level::require_here(self.gateway, "a return").is_ok() {
             draft.header.push(levee_stream_handle::redrive::RETURN, format!("{} {mark}", self.delivery.time));
         }
         self.carried.add_to(&mut draft.header, false);
