@@ -47,6 +47,8 @@ enum Measurement {
     Batches,
     /// One trigger delivers a backlog.
     Trigger,
+    /// What the record of attempts costs a trigger.
+    Recording,
     /// A trigger with a transform, and ingest with a schema.
     Programs,
     /// What triggers that do not match cost ingest.
@@ -73,6 +75,7 @@ fn main() -> anyhow::Result<()> {
             Measurement::Ingest => [1, 3].into_iter().for_each(|nodes| bench.ingest(nodes)),
             Measurement::Batches => bench.batches(),
             Measurement::Trigger => bench.trigger("one trigger with a backlog", None),
+            Measurement::Recording => bench.recording(),
             Measurement::Programs => bench.programs(),
             Measurement::ManyTriggers => bench.many_triggers(),
             Measurement::Sse => bench.sse(),
@@ -161,6 +164,19 @@ impl Bench<'_> {
         {
             self.set(format!("{name}: events/s"), rate);
         }
+    }
+
+    fn recording(&mut self) {
+        let backlog = self.options.seconds * BACKLOG_PER_SECOND;
+        let (off, on) = ("one trigger without recording", "one trigger with recording");
+        let plain =
+            self.run(off, Side::Levee, 1, async |testbed| triggers::drain(testbed, backlog, None).await);
+        let recorded =
+            self.run(on, Side::Levee, 1, async |testbed| triggers::drain_recorded(testbed, backlog).await);
+        let Some((plain, recorded)) = plain.zip(recorded) else { return };
+        self.set(format!("{off}: events/s"), plain);
+        self.set(format!("{on}: events/s"), recorded);
+        self.set(format!("{on}: % of the rate kept"), 100.0 * recorded / plain);
     }
 
     fn many_triggers(&mut self) {

@@ -31,6 +31,12 @@ pub async fn drain(testbed: &Testbed, backlog: u64, transform: Option<&str>) -> 
     Ok(events as f64 / (sink.wait_for(events).await? - start).as_secs_f64())
 }
 
+/// Like [`drain`], on a bus that records its attempts.
+pub async fn drain_recorded(testbed: &Testbed, backlog: u64) -> anyhow::Result<f64> {
+    Connection::open(&testbed.address).await?.replace(BUS_PATH, &json!({ "attempts": {} })).await?;
+    drain(testbed, backlog, None).await
+}
+
 /// Ingest into a bus with `triggers` triggers, of which one matches.
 pub async fn ingest_beside(testbed: &Testbed, triggers: u32, lasting: Lasting) -> anyhow::Result<Rates> {
     let (sink, mut connection) = (Sink::start().await?, Connection::open(&testbed.address).await?);
