@@ -222,6 +222,9 @@ fn created_by((name, bus): (&str, &Bus), spec: &Value, replicas: i32) -> Vec<Val
         }
         created.push(events);
     }
+    if let Ok(limits) = convert(&spec["attempts"]) {
+        created.push(json!(bus_streams::attempts(name, &limits, replicas)));
+    }
     let mut triggers = spec["triggers"].as_object().into_iter().flat_map(Map::values);
     if triggers.any(|trigger| trigger["delivery"]["deadLetterSink"].is_null()) {
         created.push(json!(bus_streams::dead_letters(name, bus, replicas)));

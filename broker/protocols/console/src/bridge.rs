@@ -96,7 +96,7 @@ pub(crate) async fn jetstream(
     response.map(Json)
 }
 
-/// Reads any of the gateway's resources, or writes a trigger. The response is the gateway's, with its ETag.
+/// Reads any of the gateway's resources, writes a trigger or resends an event. The response is the gateway's, with its ETag.
 pub(crate) async fn gateway(
     State(console): State<Arc<Console>>,
     User(client): User,
@@ -114,6 +114,7 @@ pub(crate) async fn gateway(
     if is_write && !is_trigger {
         return Err(forbidden("of the gateway's resources, the console changes only triggers"));
     }
+    let path = head.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut forwarded = http::Request::builder().method(head.method).uri(path);
     for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
         if let Some(tags) = head.headers.get(&name) {

@@ -73,7 +73,10 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/filter", post(filter::post))
         .route("/jetstream", post(bridge::jetstream))
         .route("/disconnect", post(bridge::disconnect))
-        .route("/gateway/{*path}", get(bridge::gateway).put(bridge::gateway).delete(bridge::gateway))
+        .route(
+            "/gateway/{*path}",
+            get(bridge::gateway).put(bridge::gateway).post(bridge::gateway).delete(bridge::gateway),
+        )
         .route("/{*unknown}", any(async || Problem::new(StatusCode::NOT_FOUND, "there is no such route")))
         .route_layer(middleware::from_fn_with_state(Arc::clone(&console), guard_api));
     assets::router()

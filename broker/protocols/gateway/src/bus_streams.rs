@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use levee_events::Invalid;
-use levee_events::resource::Bus;
+use levee_events::resource::{AttemptLimits, Bus};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::subject::is_subset;
 use levee_protocol::time::Nanos;
@@ -91,6 +91,29 @@ pub fn dead_letters(name: &str, bus: &Bus, num_replicas: i32) -> StreamConfig {
         metadata: mark(name),
         ..StreamConfig::default()
     }
+}
+
+/// The stream of attempts when it is created.
+#[doc(hidden)]
+#[must_use]
+pub fn attempts(name: &str, limits: &AttemptLimits, num_replicas: i32) -> StreamConfig {
+    StreamConfig {
+        name: attempts_name(name),
+        subjects: vec![attempts_subject(name, "*")],
+        max_age: Nanos(i64::try_from(limits.max_age().as_nanos()).unwrap_or(i64::MAX)),
+        max_bytes: limits.max_bytes(),
+        num_replicas,
+        metadata: mark(name),
+        ..StreamConfig::default()
+    }
+}
+
+pub(crate) fn attempts_name(bus: &str) -> String {
+    format!("ATTEMPTS_{bus}")
+}
+
+pub(crate) fn attempts_subject(bus: &str, bucket: impl std::fmt::Display) -> String {
+    format!("attempts.{bus}.{bucket}")
 }
 
 pub(crate) fn dead_letter_filter(bus: &Bus) -> String {

@@ -24,6 +24,7 @@ use crate::gateway::Gateway;
 use crate::metrics::BusMetrics;
 use crate::problem::Problem;
 use crate::programs::{Failure, Pool, Program};
+use crate::trace::recorder::Recorder;
 
 /// The collections in the paths of resources. They are stored.
 pub(crate) const BUSES: &str = "buses";
@@ -87,6 +88,7 @@ pub(crate) struct LiveBus {
     /// See [`crate::bus_events::subjects`].
     pub(crate) subjects: Vec<String>,
     pub(crate) buckets: Buckets,
+    pub(crate) recorder: Recorder,
     pub(crate) metrics: BusMetrics,
     /// When a schema violation was last logged, in the clock's ticks.
     pub(crate) warned_at: AtomicU64,
@@ -305,6 +307,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) 
         options,
         buckets,
         metrics,
+        recorder: Recorder::default(),
         warned_at: AtomicU64::new(0),
     }
 }

@@ -17,6 +17,7 @@
 //! | `schedule` | events on a timer |
 //! | `read` | Server-Sent Events, WebSocket and pages |
 //! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
+//! | `trace` | the record of attempts, and what happened to an event |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
 //!
 //! The web console shares [`policy`], [`Client`], [`Problem`] and [`Source`], and calls [`over_nats::Management`].
@@ -44,6 +45,7 @@ mod routes;
 mod schedule;
 mod server;
 mod shares;
+mod trace;
 mod trigger;
 mod turns;
 
@@ -119,6 +121,7 @@ impl Frontend for GatewayFrontend {
     async fn save(&self) {
         self.gateway.refusing.stop();
         self.gateway.triggers.finish().await;
+        trace::recorder::finish(&self.gateway).await;
     }
 
     async fn stop(&self, timeout: Duration) {

@@ -15,6 +15,8 @@ const REFUSED: Family = ("levee_bus_refused_requests_total", "Requests that a bu
 const VIOLATIONS: Family =
     ("levee_bus_schema_violations_total", "Events that violated the schema of their type");
 const DEPRECATED: Family = ("levee_bus_deprecated_events_total", "Events of a deprecated type");
+const UNRECORDED: Family =
+    ("levee_bus_unrecorded_attempts_total", "Attempts that are missing from the record of a bus");
 const DELIVERIES: Family = ("levee_trigger_events_total", "Outcomes of a trigger's events and attempts");
 const IN_FLIGHT: Family =
     ("levee_trigger_in_flight", "Deliveries of a trigger that are in progress on this server");
@@ -59,6 +61,7 @@ pub(crate) struct BusMetrics {
     pub(crate) bytes: Counter,
     pub(crate) violations: Counter,
     pub(crate) deprecated: Counter,
+    pub(crate) unrecorded: Counter,
 }
 
 impl BusMetrics {
@@ -73,6 +76,7 @@ impl BusMetrics {
             bytes: plain(BYTES),
             violations: plain(VIOLATIONS),
             deprecated: plain(DEPRECATED),
+            unrecorded: plain(UNRECORDED),
             scope,
         }
     }

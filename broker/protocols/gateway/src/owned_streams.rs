@@ -5,13 +5,18 @@ use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 
 use crate::access::Client;
-use crate::bus_streams::{MARK, dead_letter_filter};
+use crate::bus_streams::{MARK, attempts_name, dead_letter_filter};
 use crate::catalog::BusNode;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 
 pub(crate) fn is_marked(config: &StreamConfig, bus: &str) -> bool {
     config.metadata.get(MARK).is_some_and(|owner| owner == bus)
+}
+
+/// Whether the stream of a bus's attempts exists, and is the bus's own.
+pub(crate) fn has_attempts(gateway: &Gateway, account: &AccountName, bus: &str) -> bool {
+    find(gateway, account, &attempts_name(bus)).is_some_and(|(config, _)| is_marked(&config, bus))
 }
 
 /// The streams that a bus created, for `user` to delete.
@@ -32,8 +37,13 @@ pub(crate) fn created_by(gateway: &Gateway, node: &BusNode, user: &Client) -> Ve
     });
     let owns_events = bus.spec.stream.is_none()
         && events.is_some_and(|(config, _)| predates_marks || is_marked(&config, name));
+    let attempts = attempts_name(name);
     // The events go first, which stops the triggers, so that they do not create the other stream again.
-    let streams = [(owns_events, &bus.stream), (owns_dead_letters, &bus.dead_letter_stream)];
+    let streams = [
+        (owns_events, &bus.stream),
+        (owns_dead_letters, &bus.dead_letter_stream),
+        (has_attempts(gateway, user.account(), name), &attempts),
+    ];
     streams.into_iter().filter(|(is_own, _)| *is_own).map(|(_, stream)| stream.clone()).collect()
 }
 

@@ -18,7 +18,7 @@ use crate::access::token;
 use crate::gateway::Gateway;
 use crate::manage::{buses, hooks, schedules, tokens, triggers, types};
 use crate::problem::{self, Problem};
-use crate::{ingest, read};
+use crate::{ingest, read, trace};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -47,6 +47,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .routes(routes!(schedules::list))
         .routes(routes!(buses::list))
         .routes(routes!(triggers::list))
+        .routes(routes!(trace::report::get))
+        .routes(routes!(trace::resend::post))
         .routes(routes!(types::list))
         .routes(routes!(hooks::list))
         .routes(routes!(tokens::issue))

@@ -16,7 +16,7 @@ use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::trigger::consumer;
-use crate::{bus_streams, owned_streams, schedule};
+use crate::{bus_streams, owned_streams, schedule, trace};
 
 /// A bus. Every field is optional.
 #[derive(serde::Deserialize, utoipa::ToSchema)]
@@ -113,10 +113,13 @@ pub(crate) async fn put(
             provide_stream(&gateway, &client, (&name, &bus), existing, config).await?;
         }
     }
+    if let Some(limits) = &options.attempts {
+        trace::provide_stream(&own, &name, &bus.stream, limits).await?;
+    }
     change.write(spec).await
 }
 
-/// Delete a bus with its triggers and event types, and the streams that it created for its events and dead letters.
+/// Delete a bus with its triggers and event types, and the streams that it created for its events, dead letters and attempts.
 #[utoipa::path(delete, path = "/v1/buses/{bus}", tag = "buses", operation_id = "delete_bus",
     params(("bus" = String, Path), ("If-Match" = Option<String>, Header)), responses(
     (status = 204, description = "Deleted"),

@@ -128,7 +128,7 @@ impl<'a, T> Change<'a, T> {
 }
 
 /// Reads the JSON of a resource. An empty body is `{}`. The `status` that `GET` adds is ignored.
-async fn read_spec(
+pub(crate) async fn read_spec(
     gateway: &Gateway,
     client: &Client,
     headers: &HeaderMap,

@@ -30,7 +30,7 @@ pub const CHECK_SINKS: &str = "/v1/sinks/check";
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// `GET`, `PUT` or `DELETE`.
+    /// `GET`, `PUT` or `DELETE`, or `POST` to send an event again.
     pub method: String,
     /// The path, with its query.
     pub path: String,
@@ -156,13 +156,15 @@ impl Bridge {
         client: &Arc<Client>,
         mut request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Problem> {
+        let segments: Vec<&str> = request.uri().path().split('/').collect();
+        let is_resend = matches!(segments[..], ["", "v1", "buses", _, "triggers", _, "resend"]);
         let is_management = matches!(
-            request.uri().path().split('/').collect::<Vec<_>>()[..],
+            segments[..],
             ["", "v1", "buses" | "hooks"]
                 | ["", "v1", "buses" | "hooks", _]
-                | ["", "v1", "buses", _, "triggers" | "types" | "schedules", ..]
+                | ["", "v1", "buses", _, "triggers" | "types" | "schedules" | "trace", ..]
         );
-        if !is_management || request.method() == Method::POST {
+        if !is_management || (request.method() == Method::POST && !is_resend) {
             return Err(Problem::new(
                 StatusCode::NOT_FOUND,
                 "only the routes that manage resources are served over NATS",

@@ -159,7 +159,7 @@ pub(crate) async fn delete(
     change.delete().await
 }
 
-fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
+pub(crate) fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
     let bus = &node.bus.value;
     client.require_consumer(&bus.rules.stream, &consumer::name(bus, name), Some(&bus.rules.template.filter()))
 }

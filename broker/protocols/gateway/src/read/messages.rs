@@ -131,7 +131,7 @@ pub(crate) async fn get(
 }
 
 /// Waits for the memory of one fetch.
-async fn reserve_page(gateway: &Gateway, client: &Client) -> Result<Permit, Problem> {
+pub(crate) async fn reserve_page(gateway: &Gateway, client: &Client) -> Result<Permit, Problem> {
     let (pages, cost) =
         (gateway.shares.pages.of(client.account()), Page::cost_max(gateway.sessions.limits().max_payload));
     let reserved = tokio::time::timeout(TIMEOUT, pages.take(cost)).await;

@@ -18,6 +18,7 @@ use levee_runtime::clock;
 
 use super::derivation::{self, Derivation};
 use super::journal::{Journal, Mark};
+use super::record::Record;
 use super::status::Progress;
 use super::webhook::Webhook;
 use super::{REDRIVEN_TO, Route, consumer, returns, selection};
@@ -25,6 +26,7 @@ use crate::gateway::Gateway;
 use crate::ingest::store::{self, Carried, Stored};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
+use crate::trace::Ending;
 use crate::{catalog, programs, shares};
 
 /// How often an event and its causes may be published by triggers. It ends loops.
@@ -184,9 +186,13 @@ impl Delivery {
             is_sent: AtomicBool::new(false),
             may_hold: AtomicBool::new(false),
         };
+        let record = Record::begin(gateway, route);
         let dead_letter_failure = match attempt.spent() {
             Some(spent) => match Box::pin(attempt.dead_letter(&spent)).await {
-                Ok(()) => return Verdict::Done,
+                Ok(()) => {
+                    record.add(&self, record.end(Err(&*spent)), Ending::Dead);
+                    return Verdict::Done;
+                }
                 // The event may be what stopped the server, so it is not tried again.
                 Err(second) if self.last_failure.is_none() => {
                     return Verdict::Retry(attempt.keep(&spent, &second));
@@ -200,6 +206,7 @@ impl Delivery {
             Ok(_) => attempt.deliver_recorded().await,
             Err(exhausted) => Err(unprocessable(format_args!("trigger {}: {exhausted}", route.name()))),
         };
+        let ended = record.end(outcome.as_ref());
         let is_dropped = matches!(outcome, Ok(Outcome::Dropped));
         let counter = match outcome {
             Ok(Outcome::Delivered | Outcome::Accepted { .. }) => &progress.metrics.delivered,
@@ -209,16 +216,22 @@ impl Delivery {
             Err(failure) if attempt.counts(&failure, pauses) => {
                 if attempt.is_held(&failure) {
                     progress.metrics.retried.increment(1);
+                    record.add(&self, ended, Ending::Failed);
                     return Verdict::Held(Box::new(self));
                 }
-                return attempt.fail(failure, dead_letter_failure).await;
+                let verdict = attempt.fail(failure, dead_letter_failure).await;
+                let is_dead = matches!(verdict, Verdict::Done);
+                record.add(&self, ended, if is_dead { Ending::Dead } else { Ending::Failed });
+                return verdict;
             }
             Err(_) => {
                 progress.metrics.retried.increment(1);
+                record.add(&self, ended, Ending::Failed);
                 return Verdict::Postponed(Box::new(self));
             }
         };
         counter.increment(1);
+        record.add(&self, ended, if is_dropped { Ending::Dropped } else { Ending::Delivered });
         // An event that a transform drops says nothing about the sink.
         if !is_dropped {
             progress.end_failures();

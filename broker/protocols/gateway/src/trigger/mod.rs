@@ -15,6 +15,7 @@
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
 //! | [`devices`] | queues an event for MQTT sessions |
+//! | [`record`] | what an attempt adds to the record of its bus |
 //! | [`derivation`] | the ids of the events that an attempt publishes |
 //! | [`attempts`], [`journal`], [`untried`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
@@ -39,6 +40,7 @@ pub(crate) mod pool;
 pub(crate) mod problems;
 mod pulls;
 mod queue;
+mod record;
 pub(crate) mod returns;
 mod scanner;
 mod selection;
@@ -66,6 +68,7 @@ use self::webhook::Webhook;
 use crate::catalog::{Entry, LiveBus, Snapshot};
 use crate::gateway::{Gateway, Settings};
 use crate::shares::budget::Share;
+use crate::trace::excerpt::Secrets;
 
 /// The header of a dead letter that names its trigger's consumer. After a redrive, other triggers skip the message.
 pub(crate) const REDRIVEN_TO: &str = "Levee-Trigger";
@@ -153,6 +156,7 @@ struct Route {
     consumer: String,
     /// Notified while the consumer has returned events.
     returned: tokio::sync::Notify,
+    secrets: Secrets,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
@@ -185,6 +189,7 @@ impl Route {
             holds: options.on_outage == Some(OnOutage::Hold),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
+            secrets: Secrets::of(&trigger.document.spec),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
