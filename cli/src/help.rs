@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Commands to run servers", &["dev", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
-        &["apply", "export", "option", "redrive", "tier", "connect", "migrate"],
+        &["apply", "export", "option", "redrive", "trace", "tier", "connect", "migrate"],
     ),
     ("Commands to operate a cluster", &["status", "server", "rebalance", "upgrade", "site", "backup"]),
     ("Commands to diagnose and repair", &["support", "scrub", "skip", "recover", "store"]),
@@ -77,6 +77,8 @@ const EXAMPLES: &[&str] = &[
     "levee support -c /etc/levee/levee.conf --journal levee",
     "levee tier adopt",
     "levee tier status",
+    "levee trace orders 4711",
+    "levee trace orders 4711 --resend billing",
     "levee upgrade finalize",
     "levee upgrade status --wait 5m",
     "levee version",

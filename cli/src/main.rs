@@ -36,6 +36,7 @@ mod support;
 mod systemd;
 mod table;
 mod tier;
+mod trace;
 mod tuning;
 mod upgrade;
 
@@ -108,6 +109,7 @@ enum Command {
     Store(Box<store::Store>),
     #[command(subcommand)]
     Tier(Box<tier::Tier>),
+    Trace(Box<trace::Trace>),
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
     Completions(manual::Completions),
@@ -218,6 +220,7 @@ fn run_command() -> ExitCode {
         Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),
         Some(Command::Tier(tier)) => tier.run(),
+        Some(Command::Trace(trace)) => trace.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
         Some(Command::Version) => print_version(),
