@@ -9,7 +9,6 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::resource::{Trigger, TriggerOptions, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
-use levee_protocol::feature_level::FeatureLevel;
 use serde_json::{Value, json};
 
 use super::{Change, check_transform, listed, read_spec, with_etag};
@@ -98,7 +97,7 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&node.bus.value.rules.stream).await?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-    let (trigger, options) = parse(&gateway, &spec)?;
+    let (trigger, options) = parse(&gateway, &client, &spec).await?;
     trigger.check_filter_size()?;
     check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
     check_sinks(&gateway, &client, &trigger, &options, &|bus| {
@@ -165,11 +164,15 @@ pub(crate) fn require(client: &Client, node: &BusNode, name: &str) -> Result<(),
 }
 
 /// Validates a trigger that is to be written. A server of an earlier release would ignore one that has options.
-pub(super) fn parse(gateway: &Gateway, document: &Value) -> Result<(Trigger, TriggerOptions), Problem> {
+pub(super) async fn parse(
+    gateway: &Gateway,
+    client: &Client,
+    document: &Value,
+) -> Result<(Trigger, TriggerOptions), Problem> {
     let (spec, options) = TriggerOptions::split(document)?;
     if options != TriggerOptions::default() {
         let feature = "a trigger with onOutage, oauth2 or aws";
-        gateway.jetstream.nodes.meta().read(|meta| meta.require_level(feature, FeatureLevel::V6))?;
+        super::level::require_in_all_sites(gateway, client.account(), feature).await?;
     }
     Ok((Trigger::deferred(spec)?, options))
 }
