@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from aiohttp import web
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows
 from playwright.async_api import expect
 from servers import ACCOUNTS
@@ -80,6 +81,26 @@ async def test_a_dead_letter_of_a_trigger_is_redriven(start, page, sink):
 
     await expect(page.get_by_text("No dead letters")).to_be_visible()
     assert [delivery.id for delivery in await sink.wait(2)] == ["a", "a"]
+
+
+async def test_a_failed_event_is_traced_and_sent_again(start, page, sink):
+    node = await start()
+    sink.respond = lambda delivery: web.Response(status=422, text="no such customer")
+    await node.create("/v1/buses/orders", {"attempts": {}})
+    await node.create("/v1/buses/orders/triggers/billing", {"sink": sink.url})
+    await node.send(event("order 7/1"))
+
+    await page.goto(node.console)
+    await go(page, "Events", "Trace an event")
+    await page.get_by_label("Event id").fill("order 7/1")
+    await button(page, "Trace").click()
+    await expect(rows(page, "Outcomes")).to_contain_text(["Dead letter"])
+    sink.respond = lambda delivery: 204
+    await act(page, "Send again to billing")
+
+    await expect(rows(page, "Outcomes")).to_contain_text(["Delivered"])
+    await expect(rows(page, "Attempts")).to_contain_text(["no such customer", "Delivered204"])
+    assert [delivery.id for delivery in sink.received] == ["order%207/1"] * 2
 
 
 async def test_a_leader_steps_down_and_a_server_is_drained(start, page):

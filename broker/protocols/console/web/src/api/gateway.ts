@@ -105,7 +105,7 @@ export async function deleteTrigger(trigger: TriggerName): Promise<void> {
   await sendInSession("DELETE", routeOf(trigger));
 }
 
-function routeOf({ bus, name }: TriggerName): string {
+export function routeOf({ bus, name }: TriggerName): string {
   return `gateway/v1/buses/${encodeURIComponent(bus)}/triggers/${encodeURIComponent(name)}`;
 }
 

@@ -30,8 +30,9 @@ const DESTINATIONS = {
 };
 const HINTS = {
   failed_consumer:
-    "It gets the stored original again. Dead letters of work queues, triggers and connectors are published.",
-  subject: "The message is published again, so consumers that have processed it get it a second time.",
+    "It gets the stored original again. Dead letters of work queues and connectors are published.",
+  subject:
+    "The message is published again, so consumers that have processed it get it a second time. A trigger gets its original instead.",
 };
 
 interface Outcome {
