@@ -25,6 +25,7 @@ use tokio::net::TcpStream;
 use self::record::{Fields, directory};
 use crate::command::{all_commands, create_stream, levee};
 
+const TRACED_BUS: &str = "buses: {traced: {attempts: {}, triggers: {t: {sink: 'subject:nobody'}}}}";
 const TO_BACKUPS: &str = "--to backups --key-file key";
 const FROM_BACKUPS: &str = "--from backups --key-file key";
 
@@ -78,6 +79,12 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     for flags in ["--stream S --overwrite", "--overwrite --yes"] {
         fields.run(&server, "backup restore", &format!("{FROM_BACKUPS} {flags}")).await?;
     }
+
+    std::fs::write(server.dir().join("traced.yaml"), TRACED_BUS)?;
+    let applied = levee(server.dir(), &["apply", "-f", "traced.yaml", "-s", &server.node(0).url()]).await?;
+    ensure!(applied.code == 0, "{applied:?}");
+    fill(&client, "bus.traced.a", 1).await?;
+    fields.poll(&server, "trace", "traced 1", r#""result":"failed""#).await?;
 
     server.stop(0).await?;
     fields.run(&server, "check", "-c n1.conf").await?;
