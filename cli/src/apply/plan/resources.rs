@@ -2,7 +2,6 @@
 
 use anyhow::Context as _;
 use levee_events::Invalid;
-use levee_events::json::convert;
 use levee_events::resource::{Bus, Trigger, TriggerOptions, secrets};
 use levee_events::schema::check_compatible;
 use levee_events::sink::Sink;
