@@ -146,3 +146,23 @@ async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(nod
     assert "type" not in await traced(node, 1, t=("dead", 400, 400))
     assert "1 redriven" in await node.levee("redrive", "DEAD_orders")
     assert [delivery.id for delivery in await sink.wait(3)] == ["1"] * 3
+
+
+async def test_a_returned_event_survives_when_its_trigger_skips_others(node, sink):
+    client = await node.nats()
+
+    async def consumer(operation, **body):
+        subject = f"$JS.API.CONSUMER.{operation}.BUS_orders.trigger:orders:t"
+        assert b'"error"' not in (await client.request(subject, json.dumps(body).encode(), timeout=60)).data
+
+    await node.create(TRIGGERS + "t", {"sink": sink.url})
+    await node.send(event(1))
+    position = (await traced(node, 1, t=("unrecorded",)))["position"]
+    await consumer("PAUSE", pause_until="2100-01-01T00:00:00Z")
+    await node.send(event(2))
+    await node.request("POST", TRIGGERS + "t/resend", position, expect=202)
+
+    await consumer("RESET", seq=3)
+
+    await consumer("PAUSE")
+    assert [delivery.id for delivery in await sink.wait(2)] == ["1", "1"]
