@@ -123,7 +123,10 @@ impl Timer {
         if !is_in_stream(&self.gateway, &client, bus, name).await? {
             let mut event = schedule.event(&format!("{name}-{}", due.millis()))?;
             event.annotate("time", &due.to_string());
-            let draft = store::draft(bus.rules.template.subject(&event), &event, &stored::message_id(&event));
+            let mut draft =
+                store::draft(bus.rules.template.subject(&event), &event, &stored::message_id(&event));
+            // `levee site republish` leaves it out, because the other site runs the schedule too.
+            draft.header.push("Levee-Schedule", name);
             store::one(&client, draft.finish()).await?;
         }
         let next = schedule.times()?.next(due, sessions.now());

@@ -68,7 +68,10 @@ pub(super) fn obstacle(config: &StreamConfig, message: &Record) -> Option<&'stat
         Some("it is a Kafka record, whose producer's retry cannot be recognized")
     } else if header.get(ROLLUP).is_some_and(|scope| scope.trim_ascii().eq_ignore_ascii_case(b"all")) {
         Some("its rollup would remove all newer messages")
-    } else if header.get("Nats-Marker-Reason").or_else(|| header.get("Nats-Schedule-Next")).is_some() {
+    } else if ["Nats-Marker-Reason", "Nats-Schedule-Next", "Levee-Schedule"]
+        .into_iter()
+        .any(|name| header.get(name).is_some())
+    {
         Some("it belongs to an expiry or a schedule, which this site runs itself")
     } else if !config.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), &message.subject)) {
         Some("the stream does not capture its subject")
