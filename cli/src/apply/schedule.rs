@@ -7,7 +7,7 @@ use levee_client::Client;
 use levee_events::codec::stored;
 use levee_events::resource::Bus;
 pub(super) use levee_events::resource::Schedule;
-use levee_protocol::api::{MessageSelector, StoredMessage, StreamInfoRequest, call, code};
+use levee_protocol::api::{MessageSelector, StoredMessage, StreamInfoRequest, call};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde_json::{Map, Value, json};
 
@@ -52,8 +52,9 @@ pub(super) async fn write(
     schedule: &Schedule,
 ) -> anyhow::Result<()> {
     match gateway::send(client, "PUT", &path(bus_name, name), &json!(schedule)).await? {
-        Some(refusal) if refusal.status == 404 || refusal.body["err_code"] == code::FEATURE_LEVEL_TOO_LOW => {
-        }
+        // The release or the feature level is too low, or the stream takes no further consumer.
+        Some(refusal)
+            if refusal.status == 404 || (refusal.status == 400 && refusal.body["err_code"].is_u64()) => {}
         response => return gateway::accepted(response).map(drop),
     }
     let bus = gateway::bus(client, bus_name).await?;
