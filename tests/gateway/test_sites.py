@@ -326,3 +326,23 @@ async def test_applied_metadata_keeps_a_standby_and_names_the_features_that_it_e
     config["metadata"]["levee.sync_site"] = "west"
     await api(east, "$JS.API.STREAM.UPDATE.KV_k", config)
     assert "turns off levee.sync_site=west" in await east.levee("apply", "-f", file)
+
+
+async def test_a_schedule_and_the_record_of_attempts_continue_after_a_switchover(start_sites, sink):
+    east, west = await start_sites()
+    await east.create(ORDERS, {"attempts": {}})
+    await east.create(TRIGGERS + "t", {"sink": sink.url})
+    await east.create(ORDERS + "/schedules/s", {"schedule": "@every 1s", "type": "tick", "source": "/cron"})
+    await site(west, "protect", "east")
+
+    await site(west, "switchover", "east")
+
+    before = len(await west.messages("BUS_orders"))
+    ids = [message["headers"]["ce-id"] for message in await west.messages("BUS_orders", before + 2)]
+    assert len(set(ids)) == len(ids)
+
+    async def is_delivered():
+        [found] = (await west.get(f"{ORDERS}/trace?id={ids[-1]}"))["events"]
+        return found["triggers"]["t"]["outcome"] == "delivered"
+
+    await until(is_delivered)
