@@ -388,9 +388,10 @@ async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> 
     if matches!(request.detail, Detail::All) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(host, wanted)).await;
     }
-    let mut waited = Duration::ZERO;
+    // By the clock, because each poll may wait for a step of a sweep.
+    let deadline = clock::monotonic() + timeout;
     loop {
-        let is_last = waited >= timeout;
+        let is_last = clock::monotonic() >= deadline;
         let found: Vec<(GroupId, StreamInfo)> = wanted
             .iter()
             .filter_map(|(group, revision)| {
@@ -411,7 +412,6 @@ async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> 
             return found;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        waited += POLL_INTERVAL;
     }
 }
 
