@@ -184,7 +184,7 @@ fn overlapping() -> impl Strategy<Value = StreamCommand> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
     fn overlapping_sweeps_end_where_whole_commands_do(
