@@ -232,6 +232,7 @@ impl Limits {
             max_age = None;
         }
         let most_leave = messages.count_before > max_msgs
+            && !messages.sweeps.has_removals()
             && messages.count / 2 >= max_msgs
             && !messages.transactions.holds_any(Hold::Brief, now);
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
@@ -245,7 +246,9 @@ impl Limits {
         }
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
             let is_portion = removals.is_chunk_full();
-            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
+            // An existing excess may be the very messages that a sweep is about to remove.
+            let may_shrink = || !is_portion && !messages.sweeps.has_removals();
+            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || may_shrink());
             let is_large = exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before);
             let is_old = !is_portion && max_age.is_some_and(|age| first_time.plus(age) <= now);

@@ -93,6 +93,10 @@ impl Purge {
         }
         let end = if self.below > 0 { self.below } else { messages.last + 1 };
         let rule = |keep| Rule::Purge { filter: self.filter.clone(), keep };
+        // Messages that an earlier sweep removes must not take the place of other subjects' among the kept ones.
+        if self.keep > 0 && !self.filter.is_literal() && messages.sweeps.has_removals() {
+            return messages.sweeps.begin(rule(self.keep), (messages.first, messages.last));
+        }
         if self.filter != Filter::everything() {
             let range = self.long_range(messages, end.min(messages.last + 1));
             return range.is_some_and(|range| messages.sweeps.begin(rule(self.keep), range));

@@ -100,6 +100,12 @@ impl Sweeps {
         self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::SubjectLimit | Rule::Unneeded(None)))
     }
 
+    /// Whether the totals may include messages that a purge, a rollup or a release has yet to remove.
+    #[inline]
+    pub(crate) fn has_removals(&self) -> bool {
+        self.queue.front().is_some_and(|sweep| !matches!(sweep.rule, Rule::SubjectLimit))
+    }
+
     fn has_rollup(&self) -> bool {
         self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::Rollup(_)))
     }

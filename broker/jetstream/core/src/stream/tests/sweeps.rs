@@ -142,6 +142,23 @@ fn raising_the_history_of_a_bucket_reads_and_rewrites_nothing() {
 }
 
 #[test]
+fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
+    let lowered = configure(StreamConfig { max_msgs: 8, ..started() });
+    for later in [purge("", 0, 8), purge("s.*.x", 0, 8), lowered] {
+        for earlier in [rollup(1), purge("s.1.x", 0, 0)] {
+            let commands = [publish([2; 10], b""), publish([1; 50], b""), earlier, later.clone()];
+            let [whole, mut stepped] =
+                [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &commands));
+
+            reload(&mut stepped);
+            finish(&mut stepped);
+
+            assert_eq!(live(&stepped), live(&whole), "{later:?}");
+        }
+    }
+}
+
+#[test]
 fn a_fence_completes_a_purge() {
     let mut bench = stream(FeatureLevel::V6, &[fill(), purge("s.1.x", 0, 0)]);
     let fence =

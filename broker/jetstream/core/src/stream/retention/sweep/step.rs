@@ -35,7 +35,7 @@ impl StreamMachine {
         let ahead = |messages: &Messages, count| (first, last.min(seq_after(messages, first, count) - 1));
         let run = ahead(messages, count);
         let reached = match &mut sweep.rule {
-            Rule::Purge { filter, .. } if *filter == Filter::everything() => {
+            Rule::Purge { filter, keep: 0 } if *filter == Filter::everything() => {
                 messages.remove_run(run, &mut |_, _| true, reads, removals)?;
                 messages.log_start.truncate_below(run.1 + 1);
                 run.1
