@@ -256,9 +256,13 @@ impl Ledger {
     /// The sequence from which [`Ledger::needs`] is always true, if that is known without checking subjects.
     #[must_use]
     pub fn needs_all_from(&self) -> Option<Seq> {
+        self.needs_matches_from().filter(|_| self.filters.is_empty())
+    }
+
+    /// The sequence from which it needs every message that matches its filters, if that is known.
+    pub(crate) fn needs_matches_from(&self) -> Option<Seq> {
         let marks = &self.ack_state;
-        let needs_all =
-            self.filters.is_empty() && marks.selection.is_none() && marks.settled_early.is_empty();
+        let needs_all = marks.selection.is_none() && marks.settled_early.is_empty();
         needs_all.then(|| marks.delivered.stream.next())
     }
 

@@ -82,7 +82,13 @@ pub(crate) fn released(
     // Releasing a consumer that is caught up costs nothing, however long the stream is.
     let first = before.first_needed().0.max(messages.first);
     // Messages that another consumer has yet to receive are retained anyway and need no scan.
-    let kept_from = consumers.unfiltered().filter_map(Ledger::needs_all_from).min();
+    // The same holds for this one after a reset, which MQTT sessions with a backlog do often.
+    let itself = consumers.get(&before.name).filter(|after| after.filters == before.filters);
+    let kept_from = consumers
+        .unfiltered()
+        .filter_map(Ledger::needs_all_from)
+        .chain(itself.and_then(Ledger::needs_matches_from))
+        .min();
     let last = kept_from.map_or(messages.last, |seq| messages.last.min(seq.0 - 1));
     if first > last {
         return Ok(());

@@ -159,6 +159,19 @@ fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
 }
 
 #[test]
+fn a_reset_reads_only_the_messages_that_it_passes() {
+    let mut bench = stream(FeatureLevel::V6, &[interest(), consumer("one", "s.1.x"), fill()]);
+    let name = ConsumerName::parse("one").unwrap();
+    let reset = |seq| StreamCommand::ResetConsumer { now: NOW, name: name.clone(), seq: Seq(seq) };
+
+    for (seq, left) in [(0, 50), (10, 49)] {
+        bench.apply(&reset(seq));
+
+        assert_eq!((bench.machine.is_sweeping(), bench.machine.state().messages), (false, left));
+    }
+}
+
+#[test]
 fn a_fence_completes_a_purge() {
     let mut bench = stream(FeatureLevel::V6, &[fill(), purge("s.1.x", 0, 0)]);
     let fence =
