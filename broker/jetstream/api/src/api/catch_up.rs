@@ -21,7 +21,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn before(cx: &Context<'_>) {
     let group = cx.jetstream.server.directory().group(cx.account, cx.request.stream);
     if let Some(led) = group.and_then(|group| cx.jetstream.host.local_leader(group)) {
-        if counts_messages(cx.request.endpoint) {
+        // A restore would bring the replaced messages back for good.
+        if counts_messages(cx.request.endpoint) || matches!(cx.request.endpoint, Endpoint::BackupRead) {
             led.replica.rolled_up().await;
         }
         let caught_up = async {
