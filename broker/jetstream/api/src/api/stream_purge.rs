@@ -17,6 +17,10 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     let led = cx.local_leader()?;
     let replica = &led.replica;
+    if request.keep > 0 {
+        // It would overtake the sweep for a limit per subject, and keep messages that this removes.
+        replica.adopted().await;
+    }
     let portions = run_blocking(|| replica.read(|machine, _| machine.chunked_purge(&request)));
     let purged = match portions {
         None => purge(cx, replica, request).await?,
