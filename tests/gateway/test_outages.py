@@ -157,3 +157,13 @@ async def test_a_refused_reply_is_published_again_without_calling_the_sink(node,
 
     assert (await node.messages("BUS_orders", 2))[1]["headers"]["ce-id"] == "reply"
     assert len(sink.received) == 1
+
+
+async def test_events_that_a_transform_drops_use_up_no_probes(node, sink):
+    sink.respond = lambda delivery: 204 if delivery.id == "6" else 400
+    spec = {"sink": sink.url, "max_in_flight": 1, "transform": 'select(.type != "noise")', "delivery": HOLD}
+    await node.create(TRIGGER, spec)
+
+    await node.send([event(n, "noise" if n > 6 else "order") for n in range(40)])
+
+    await until(lambda: 6 in ids(sink.received))

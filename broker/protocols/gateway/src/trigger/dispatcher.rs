@@ -364,7 +364,7 @@ impl Dispatcher {
     }
 
     fn settle(&mut self, seq: u64, verdict: Verdict) {
-        self.waiting.finish(seq);
+        self.waiting.finish(seq, matches!(verdict, Verdict::Done));
         self.attempts.settle(seq, &verdict);
         let Some(reply) = self.held.remove(&seq) else { return };
         if !matches!(verdict, Verdict::Done) {

@@ -115,10 +115,12 @@ impl Queue {
         self.retries.pop_front().or_else(|| self.on_hold.pop_front()).or_else(|| self.untried.pop_front())
     }
 
-    /// Notes the end of an attempt.
-    pub(super) fn finish(&mut self, seq: u64) {
+    /// Notes the end of an attempt. A probe whose event is done does not count, because a transform may have dropped it.
+    pub(super) fn finish(&mut self, seq: u64, is_done: bool) {
         self.retrying.remove(&seq);
-        self.probing.remove(&seq);
+        if self.probing.remove(&seq) && is_done {
+            (self.probes, self.next_probe) = (self.probes.saturating_sub(1), Probe::Due);
+        }
     }
 
     /// Resolves once for each probe that becomes due. Cancel safe.
