@@ -167,3 +167,19 @@ async def test_events_that_a_transform_drops_use_up_no_probes(node, sink):
     await node.send([event(n, "noise" if n > 6 else "order") for n in range(40)])
 
     await until(lambda: 6 in ids(sink.received))
+
+
+async def test_a_purge_removes_held_events(node, sink):
+    sink.respond = lambda delivery: 204 if delivery.id == "good" else 400
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": HOLD})
+    await node.send([event(n) for n in range(6)])
+    await until(lambda: is_holding(node))
+
+    await (await node.nats()).jetstream(timeout=60).purge_stream("BUS_orders")
+
+    async def is_released():
+        return not await is_holding(node)
+
+    await until(is_released)
+    await node.send(event("good"))
+    assert await finish(node) == [] and sink.received[-1].id == "good"

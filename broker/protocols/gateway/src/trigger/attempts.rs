@@ -132,7 +132,7 @@ impl Attempts {
         (count.made + 1, count.failure.clone())
     }
 
-    fn forget(&mut self, seq: u64) {
+    pub(super) fn forget(&mut self, seq: u64) {
         if self.counts.remove(&seq).is_some() {
             self.extra_slots = self.extra_slots.saturating_sub(1);
         }

@@ -181,7 +181,10 @@ impl Dispatcher {
             tokio::select! {
                 () = self.client.arrival() => {}
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
-                _ = progress_due.tick() => self.report_progress(),
+                _ = progress_due.tick() => {
+                    self.forget_removed();
+                    self.report_progress();
+                }
                 () = self.attempts.pause_end() => {}
                 () = self.waiting.probe_due() => {}
                 () = self.mandate.changed() => {}
@@ -401,6 +404,23 @@ impl Dispatcher {
     fn return_waiting(&mut self, delay: Duration) {
         while let Some(delivery) = self.waiting.pop_any() {
             self.settle(delivery.seq, Verdict::Retry(delay));
+        }
+    }
+
+    /// A hold has no time limit, so it must not keep sending events that were deleted or have expired.
+    fn forget_removed(&mut self) {
+        if !self.waiting.is_holding() {
+            return;
+        }
+        let jetstream = &self.gateway.jetstream;
+        let group = jetstream.server.directory().group(&self.route.account, self.route.stream());
+        let Some(led) = group.and_then(|group| jetstream.host.local_leader(group)) else { return };
+        let mut removed: BTreeSet<u64> = self.waiting.iter().map(|delivery| delivery.seq).collect();
+        led.replica.read(|machine, _| removed.retain(|seq| !machine.is_live(Seq(*seq))));
+        self.waiting.remove(&removed);
+        for seq in removed {
+            self.held.remove(&seq);
+            self.attempts.forget(seq);
         }
     }
 

@@ -115,6 +115,13 @@ impl Queue {
         self.retries.pop_front().or_else(|| self.on_hold.pop_front()).or_else(|| self.untried.pop_front())
     }
 
+    /// Removes the events with these sequences.
+    pub(super) fn remove(&mut self, seqs: &BTreeSet<u64>) {
+        for line in [&mut self.untried, &mut self.retries, &mut self.on_hold] {
+            line.retain(|delivery| !seqs.contains(&delivery.seq));
+        }
+    }
+
     /// Notes the end of an attempt. A probe whose event is done does not count, because a transform may have dropped it.
     pub(super) fn finish(&mut self, seq: u64, is_done: bool) {
         self.retrying.remove(&seq);
