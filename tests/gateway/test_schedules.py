@@ -64,3 +64,15 @@ async def test_a_schedule_that_a_release_stored_fires_and_leaves_the_stream_when
     later = (await node.messages("BUS_orders", len(before) + 2))[len(before) :]
     assert len({message["headers"]["ce-id"] for message in later}) == len(later)
     assert await node.get(BUS + "/schedules") == {"s": TICK}
+
+
+@pytest.mark.parametrize("node", [("partitioned", "http")], indirect=True)
+async def test_a_schedule_of_a_partitioned_bus_is_exported_and_applied(node, tmp_path):
+    await node.create(BUS + "/schedules/s", TICK)
+    file = tmp_path / "exported.json"
+    file.write_text(await node.levee("export", "--json"))
+    await node.request("DELETE", BUS + "/schedules/s", expect=204)
+
+    await node.levee("apply", "-f", file)
+
+    assert await node.get(BUS + "/schedules") == {"s": TICK}

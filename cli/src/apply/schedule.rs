@@ -7,7 +7,8 @@ use levee_client::Client;
 use levee_events::codec::stored;
 use levee_events::resource::Bus;
 pub(super) use levee_events::resource::Schedule;
-use levee_protocol::api::{MessageSelector, StoredMessage, StreamInfoRequest, call};
+use levee_protocol::api::call::Call;
+use levee_protocol::api::{ApiError, MessageSelector, StoredMessage, StreamInfoRequest, call};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde_json::{Map, Value, json};
 
@@ -20,10 +21,18 @@ pub(super) fn path(bus: &str, name: &str) -> String {
     format!("/v1/buses/{bus}/schedules/{name}")
 }
 
+/// A partitioned stream refuses these requests, and has no schedules as messages.
+async fn find<R>(client: &Client, request: Call<R>) -> anyhow::Result<Option<R>> {
+    match client.find(request).await {
+        Err(error) if error.has_code(ApiError::stream_is_partitioned("").err_code) => Ok(None),
+        found => Ok(found?),
+    }
+}
+
 /// Reads a schedule that is a message.
 pub(super) async fn read(client: &Client, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
     let request = call::message_get(stream, &MessageSelector::Last(subject).into());
-    let Some(StoredMessage { header, payload, .. }) = client.find(request).await? else { return Ok(None) };
+    let Some(StoredMessage { header, payload, .. }) = find(client, request).await? else { return Ok(None) };
     let data = Bytes::from(payload);
     let text = |name| HeaderBlock(&header).get_str(name).map(str::to_owned);
     Ok(text(PATTERN)
@@ -35,7 +44,7 @@ pub(super) async fn read(client: &Client, stream: &str, subject: &str) -> anyhow
 pub(super) async fn all(client: &Client, name: &str, bus: &Bus) -> anyhow::Result<Map<String, Value>> {
     let request =
         StreamInfoRequest { subjects_filter: Schedule::subject(name, "*"), ..StreamInfoRequest::default() };
-    let page = client.find(call::stream_details(&bus.stream, &request)).await?;
+    let page = find(client, call::stream_details(&bus.stream, &request)).await?;
     let resources = gateway::get(client, &format!("/v1/buses/{name}/schedules")).await?;
     let mut schedules = resources.as_ref().and_then(Value::as_object).cloned().unwrap_or_default();
     for subject in page.iter().flat_map(|page| page.info.state.subjects.keys()) {
