@@ -76,3 +76,20 @@ async def test_a_schedule_of_a_partitioned_bus_is_exported_and_applied(node, tmp
     await node.levee("apply", "-f", file)
 
     assert await node.get(BUS + "/schedules") == {"s": TICK}
+
+
+async def test_a_schedule_is_a_problem_while_its_bus_refuses_it(node):
+    async def is_listed(expected):
+        async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+            return ("schedule:s" in await response.text()) == expected
+
+    js = (await node.nats()).jetstream(timeout=60)
+    config = (await js.stream_info("BUS_orders")).config
+    await js.update_stream(config.evolve(max_msg_size=1))
+
+    await node.create(BUS + "/schedules/s", TICK)
+
+    await until(lambda: is_listed(True))
+    await js.update_stream(config)
+    await until(lambda: is_listed(False))
+    assert await node.messages("BUS_orders")

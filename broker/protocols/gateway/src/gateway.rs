@@ -33,6 +33,7 @@ pub(crate) struct Gateway {
     pub(crate) filters: FilterThreads,
     pub(crate) tails: Tails,
     pub(crate) triggers: Triggers,
+    pub(crate) schedule_problems: crate::schedule::Problems,
     settings: ArcSwap<Settings>,
 }
 
@@ -69,6 +70,7 @@ impl Gateway {
             filters: FilterThreads::default(),
             tails: Tails::default(),
             triggers: Triggers::default(),
+            schedule_problems: crate::schedule::Problems::default(),
             settings: ArcSwap::from_pointee(settings),
         })
     }

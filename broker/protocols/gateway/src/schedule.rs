@@ -16,7 +16,9 @@ use levee_protocol::api::{
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_reports::problemz;
 use levee_runtime::tasks;
+use parking_lot::Mutex;
 
 use crate::access::Client;
 use crate::catalog::{Entry, LiveBus};
@@ -33,11 +35,16 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURES_PER_WARNING: u64 = 60;
+/// Fewer failures in a row may be those of a leader change.
+const FAILING_AFTER: u64 = 3;
+
+/// The problems of the schedules that run on this server.
+pub(crate) type Problems = Mutex<Vec<problemz::Problem>>;
 
 /// Runs the schedules of the streams that this server leads. Runs until dropped.
 pub(crate) async fn supervise(gateway: Arc<Gateway>) {
     // By the revisions of the bus and the schedule.
-    let mut running: HashMap<(u64, u64), tasks::Scope> = HashMap::new();
+    let mut running: HashMap<(u64, u64), (Arc<Timer>, tasks::Scope)> = HashMap::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (catalog, mut before) = (gateway.catalog.snapshot(), std::mem::take(&mut running));
@@ -52,21 +59,24 @@ pub(crate) async fn supervise(gateway: Arc<Gateway>) {
                 for (name, schedule) in &node.schedules {
                     let key = (node.bus.revision, schedule.revision);
                     let task = before.remove(&key).unwrap_or_else(|| {
-                        let timer = Timer {
+                        let timer = Arc::new(Timer {
                             gateway: Arc::clone(&gateway),
                             account: account.clone(),
                             bus: Arc::clone(&node.bus),
                             name: name.clone(),
                             schedule: Arc::clone(schedule),
-                        };
+                            problem: Mutex::default(),
+                        });
                         let task = tasks::Scope::default();
-                        task.spawn("schedule", timer.run());
-                        task
+                        task.spawn("schedule", Arc::clone(&timer).run());
+                        (timer, task)
                     });
                     running.insert(key, task);
                 }
             }
         }
+        let problems = running.values().filter_map(|(timer, _)| timer.problem.lock().clone()).collect();
+        *gateway.schedule_problems.lock() = problems;
     }
 }
 
@@ -76,14 +86,16 @@ struct Timer {
     bus: Arc<Entry<LiveBus>>,
     name: String,
     schedule: Arc<Entry<Schedule>>,
+    problem: Mutex<Option<problemz::Problem>>,
 }
 
 impl Timer {
-    async fn run(self) {
+    async fn run(self: Arc<Self>) {
         let (bus, mut failures) = (&self.bus.value, 0_u64);
         while self.is_current() {
             let Err(problem) = self.fire_next().await else {
                 failures = 0;
+                *self.problem.lock() = None;
                 continue;
             };
             bus.metrics.count_refusal(problem.status);
@@ -91,6 +103,11 @@ impl Timer {
                 tracing::warn!("bus '{}': schedule '{}' is delayed: {}", bus.name, self.name, problem.detail);
             }
             failures += 1;
+            if failures >= FAILING_AFTER {
+                let cause = format!("is delayed: {}", problem.detail);
+                *self.problem.lock() =
+                    Some(trigger::problems::of_schedule(&self.account, &bus.name, &self.name, cause));
+            }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         std::future::pending::<()>().await;
@@ -111,7 +128,11 @@ impl Timer {
         let (client, sessions) =
             (self.gateway.settings().access.own_client(&self.account), &self.gateway.sessions);
         let config = provide(&client, bus, name, schedule, sessions.now()).await?;
-        let Some(due) = config.metadata.get(NEXT).and_then(|text| Timestamp::parse(text).ok()) else {
+        let due = config.metadata.get(NEXT).and_then(|text| Timestamp::parse(text).ok());
+        if due.is_none_or(|due| sessions.now() < due) {
+            *self.problem.lock() = None;
+        }
+        let Some(due) = due else {
             return std::future::pending().await;
         };
         while sessions.now() < due {

@@ -240,7 +240,7 @@ fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::
         .0
         .iter()
         .flat_map(|(account, resources)| resources.buses.values().map(move |node| (account, node)));
-    all.filter(|(_, node)| !node.triggers.is_empty())
+    all.filter(|(_, node)| !node.triggers.is_empty() || !node.schedules.is_empty())
 }
 
 /// The group of a bus's stream, or those of its partitions.

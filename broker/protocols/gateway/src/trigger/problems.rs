@@ -1,4 +1,4 @@
-//! The problems of the triggers that run on this server or on none, and of hooks, for the server's list.
+//! The problems of the triggers and schedules that run on this server or on none, and of hooks, for the server's list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +43,13 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             .insert((route.account.clone(), route.consumer.clone(), kind.severity))
             .then(|| kind.of(affected, cause))
     });
-    problems.chain(without_dispatcher(gateway)).chain(suspended_hooks(gateway)).collect()
+    let schedules = gateway.schedule_problems.lock().clone();
+    problems.chain(schedules).chain(without_dispatcher(gateway)).chain(suspended_hooks(gateway)).collect()
+}
+
+/// A schedule is listed as a trigger, by the name that its consumer has.
+pub(crate) fn of_schedule(account: &AccountName, bus: &str, name: &str, cause: String) -> Problem {
+    FAILING.of(affected(account, bus, &format!("schedule:{name}")), cause)
 }
 
 fn affected(account: &AccountName, bus: &str, trigger: &str) -> Affected {
@@ -89,9 +95,12 @@ fn without_dispatcher(gateway: &Gateway) -> Vec<Problem> {
             continue;
         };
         let server = gateway.jetstream.nodes.name(server);
+        let cause = format!("makes no progress: {server} leads its stream, and has no event_gateway");
+        for schedule in bus.schedules.keys() {
+            found.push(of_schedule(account, &bus.bus.value.name, schedule, cause.clone()));
+        }
         for trigger in bus.triggers.keys() {
-            let cause = format!("makes no progress: {server} leads its stream, and has no event_gateway");
-            found.push(FAILING.of(affected(account, &bus.bus.value.name, trigger), cause));
+            found.push(FAILING.of(affected(account, &bus.bus.value.name, trigger), cause.clone()));
         }
     }
     found
