@@ -7,7 +7,7 @@
 mod bystanders;
 pub(crate) mod publisher;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,8 +85,8 @@ struct Run<'a> {
     kept: usize,
     /// A dry run could not ask the server what a redrive would skip.
     is_unchecked: bool,
-    /// The user may not return originals to these triggers. They are the subjects of the requests.
-    denied: BTreeSet<String>,
+    /// Whether the user may return originals to a trigger, by the subject of the request. The first request decides.
+    may_return: BTreeMap<String, bool>,
     /// When a trigger first had the event of its dead letter still open.
     first_ahead: Option<Instant>,
     published: u64,
@@ -137,7 +137,7 @@ impl Redrive {
             awaited: VecDeque::new(),
             kept: 0,
             is_unchecked: false,
-            denied: BTreeSet::new(),
+            may_return: BTreeMap::new(),
             first_ahead: None,
             published: 0,
             duplicates: 0,
@@ -319,11 +319,14 @@ impl Run<'_> {
         call: Call<Returned>,
     ) -> anyhow::Result<Option<Outcome>> {
         let subject = call.target.subject();
-        if self.denied.contains(&subject) {
+        if self.may_return.get(&subject) == Some(&false) {
             return Ok(None);
         }
         let error = loop {
-            match self.client.call(call.clone()).await {
+            let response = self.client.call(call.clone()).await;
+            let is_answered = !response.as_ref().is_err_and(Error::is_unanswered);
+            self.may_return.entry(subject.clone()).or_insert(is_answered);
+            match response {
                 Ok(returned) if letter.is_ahead(returned) => {}
                 Ok(Returned { duplicate: false, .. }) => return Ok(Some(Outcome::Published)),
                 Ok(_) => return Ok(Some(Outcome::Duplicate)),
@@ -335,9 +338,8 @@ impl Run<'_> {
             tokio::time::sleep(POLL_INTERVAL).await;
         };
         // A denied request gets no response, and the permission to publish is enough for a redrive.
-        if error.is_unanswered() {
+        if !self.may_return[&subject] {
             eprintln!("warning: no response from {subject}, so that trigger's dead letters are published");
-            self.denied.insert(subject);
         } else if error.api().and_then(|it| redrive::skip_after_return(it.err_code, "")).is_none() {
             return Err(error).context("return its original");
         }
