@@ -102,7 +102,8 @@ async def test_a_trigger_is_created_edited_and_deleted(node, page, sink):
 
     await refused(page, "Create trigger", {**fields, "Filters": "{"}, "Filters must be a JSON list")
     await refused(page, "Create trigger", {**fields, "Sink": "bus:none"}, "no such bus")
-    await act(page, "Create trigger", {**fields, "Retries": "0", "Start at": "1"})
+    delivery = {"Retries": "0", "During an outage": "Hold the events"}
+    await act(page, "Create trigger", {**fields, **delivery, "Start at": "1"})
     await refused(page, "Create trigger", fields, "already has a trigger of this name")
 
     await button(page, "Edit billing").click()
@@ -112,7 +113,7 @@ async def test_a_trigger_is_created_edited_and_deleted(node, page, sink):
     await node.send([event("a", "order.paid"), event("b", "order.sent")])
     (delivery,) = await sink.wait(1)
     assert (delivery.id, delivery.headers["authorization"]) == ("b", "Bearer s3cret")
-    assert (await node.get(path))["delivery"] == {"retry": 0}
+    assert (await node.get(path))["delivery"] == {"retry": 0, "onOutage": "hold"}
 
     await act(page, "Delete billing", confirm="billing")
     await expect(page.get_by_text("No triggers")).to_be_visible()

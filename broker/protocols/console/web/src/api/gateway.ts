@@ -22,7 +22,7 @@ export interface TriggerSpec {
   /** Knative's older form, which applies if there are no `filters`. */
   filter?: { attributes?: Record<string, string> };
   from?: string | Int;
-  delivery?: { retry?: Int; deadLetterSink?: string };
+  delivery?: { retry?: Int; deadLetterSink?: string; onOutage?: string };
   [other: string]: unknown;
 }
 

@@ -61,6 +61,14 @@ const FIELDS: Field[] = [
     read: (text, { delivery }) => ({ delivery: { ...delivery, retry: readLimit("Retries", text, COUNT) } }),
   },
   {
+    label: "During an outage",
+    options: { deadLetter: "Make dead letters", hold: "Hold the events" },
+    show: ({ delivery }) => delivery?.onOutage ?? "deadLetter",
+    read: (text, { delivery }) => ({
+      delivery: { ...delivery, onOutage: text === "hold" ? text : undefined },
+    }),
+  },
+  {
     label: "Dead-letter sink",
     placeholder: "the bus's DEAD_ stream",
     show: ({ delivery }) => delivery?.deadLetterSink ?? "",
