@@ -40,6 +40,17 @@ async def test_retries_take_no_slot_while_the_sink_accepts_others_also_after_a_r
     await until(lambda: ids(sink.received) >= set(range(604, 900)))
 
 
+async def test_a_sink_at_its_rate_limit_does_not_get_the_whole_backlog(node, sink):
+    sink.respond = lambda delivery: 429 if int(delivery.id) % 5 else 204
+    spec = {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF}
+    await node.create(TRIGGER, spec)
+
+    await node.send([event(n) for n in range(400)])
+
+    await until(lambda: len(ids(sink.received)) >= 325)
+    await consumer_has(node, lambda info, _: (info["num_ack_pending"], info["num_pending"]) == (260, 75))
+
+
 async def test_retries_that_hang_leave_requests_for_other_events(node, sink):
     attempts = collections.Counter()
 

@@ -4,7 +4,7 @@
 //! So the delivery count is only where a new dispatcher starts from, less what is recorded as [untried](super::untried). After a
 //! crash it may be too high, so it never by itself makes a dead letter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +34,9 @@ pub(super) struct Attempts {
     inherited: usize,
     /// The events that had failed when the sink last accepted one, less those that are done. They take no slot from others.
     extra_slots: usize,
+    /// The events in `counts` that wait because the sink is overloaded. They keep their slots, or a whole backlog would use up its
+    /// retries at a rate limit.
+    throttled: BTreeSet<u64>,
     /// What was left of the sink's pause at the last [`Self::limit`].
     pause: Option<Duration>,
     /// The limit after a pause. It starts at one, and grows with each attempt that ends without another pause.
@@ -68,6 +71,7 @@ impl Attempts {
             counts: BTreeMap::new(),
             inherited: 0,
             extra_slots: 0,
+            throttled: BTreeSet::new(),
             pause: None,
             window: usize::MAX,
             pauses_seen: 0,
@@ -99,6 +103,7 @@ impl Attempts {
         let unacked = info.num_ack_pending as usize;
         if unacked == 0 {
             self.counts.clear();
+            self.throttled.clear();
             self.journal.replies.clear();
             self.journal.outage.reset();
         }
@@ -133,7 +138,7 @@ impl Attempts {
     }
 
     pub(super) fn forget(&mut self, seq: u64) {
-        if self.counts.remove(&seq).is_some() {
+        if self.counts.remove(&seq).is_some() && !self.throttled.remove(&seq) {
             self.extra_slots = self.extra_slots.saturating_sub(1);
         }
         self.journal.outage.forget(seq);
@@ -157,19 +162,31 @@ impl Attempts {
                 let count = self.counts.entry(seq).or_default();
                 count.made += 1;
                 count.failure = Some(Arc::clone(failure));
+                if matches!(failure.status, Some(429 | 503)) {
+                    self.throttled.insert(seq);
+                } else {
+                    self.throttled.remove(&seq);
+                }
             }
-            Verdict::Retry(_) | Verdict::Postponed(_) | Verdict::Held(_) | Verdict::Paused => {
+            Verdict::Retry(_) | Verdict::Postponed(_) => {
+                self.counts.entry(seq).or_default();
+                self.throttled.insert(seq);
+            }
+            Verdict::Held(_) | Verdict::Paused => {
                 self.counts.entry(seq).or_default();
             }
         }
         if matches!(verdict, Verdict::Done | Verdict::Postponed(_) | Verdict::Paused) {
             self.journal.set_mark(seq, None);
         }
-        while self.counts.len() > COUNTS_MAX {
-            self.counts.pop_first();
+        while self.counts.len() > COUNTS_MAX
+            && let Some((oldest, _)) = self.counts.pop_first()
+        {
+            self.throttled.remove(&oldest);
         }
         if self.journal.outage.take_accepted() {
-            self.extra_slots = (self.counts.len() + self.inherited).min(TRIGGER_EXTRA_SLOTS_MAX);
+            let failing = self.counts.len().saturating_sub(self.throttled.len());
+            self.extra_slots = (failing + self.inherited).min(TRIGGER_EXTRA_SLOTS_MAX);
         }
         self.journal.set_extra_slots(self.extra_slots);
         if self.pause.is_none() {
