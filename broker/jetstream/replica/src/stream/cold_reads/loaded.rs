@@ -23,6 +23,8 @@ const WASTED_LOADS_MAX: u32 = 4;
 const LOAD_BYTES: usize = 512 << 10;
 /// Loads of contents double up to this many messages, and then grow by a quarter, so that little is read in vain.
 const DOUBLING_MAX: usize = 32;
+/// A scan that begins this many sequences behind the last load has jumped, so its loads start small again.
+const JUMP_MIN: u64 = 256;
 
 /// What a scan needs of each message.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
@@ -56,8 +58,8 @@ pub(super) struct Loaded {
     held_bytes: usize,
     attempts: u32,
     wasted_loads: u32,
-    /// The number of messages that were loaded for scans, by their `Detail`.
-    scanned: [usize; 2],
+    /// By `Detail`: where a scan begins that continues the last one, and the messages that were loaded since the last jump.
+    scanned: [(Range<u64>, usize); 2],
     /// Where the last scan with a miss began, and where its uncached sequences ended.
     last_scan: Option<(Seq, u64)>,
 }
@@ -139,7 +141,9 @@ impl Loaded {
                 let last_scan = self.last_scan.replace((from, seqs.end));
                 // How far a scan will go is unknown. Loads grow geometrically, which bounds the work of one that starts over.
                 let starts_over = last_scan.is_some_and(|(begun, _)| begun == from);
-                let done = self.scanned[detail as usize].max(if starts_over { visited } else { 0 });
+                let (near, scanned) = &self.scanned[detail as usize];
+                let scanned = if near.contains(&from.0) { *scanned } else { 0 };
+                let done = scanned.max(if starts_over { visited } else { 0 });
                 let len = match detail {
                     Detail::Outlines => 2 * done + 1,
                     Detail::Contents => (done + 1).min(DOUBLING_MAX).max(done / 4),
@@ -152,7 +156,8 @@ impl Loaded {
                         && (window.messages.len() >= len || window.text.len() >= bytes_max)
                 };
                 let window = Window::read(seqs, detail, is_full, disk);
-                self.scanned[detail as usize] += window.messages.len();
+                let near = from.0..window.seqs.end.0.saturating_add(JUMP_MIN);
+                self.scanned[detail as usize] = (near, scanned + window.messages.len());
                 let bytes = window.text.len() + window.messages.len() * size_of::<Message>();
                 self.windows.push(Held::new(window, bytes));
             }

@@ -179,3 +179,17 @@ fn a_long_count_continues_where_it_missed_a_message() {
         replica.try_read_messages(|machine, view| machine.count_or_scan(&filters, from, Some(&scan), view));
     assert_eq!(count.unwrap().ok(), Some(17_500));
 }
+
+#[test]
+fn loads_grow_only_while_scans_continue_each_other() {
+    let (replica, mut loaded) = (cold(8, 250).replica, Loaded::default());
+
+    let lengths = [1, 2, 5, 1000, 1500, 700].map(|seq| {
+        let (from, detail) = (Seq(seq), Detail::Outlines);
+        let uncached = Uncached { seqs: seq..seq + 1, is_block: false };
+        loaded.load(Miss::Scan { from, detail, visited: 0, uncached }, &MonitoredMessages(&replica));
+        loaded.window(from, detail).unwrap().next().unwrap().0 - seq
+    });
+
+    assert_eq!(lengths, [1, 3, 9, 1, 1, 1]);
+}
