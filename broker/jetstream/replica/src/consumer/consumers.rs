@@ -50,6 +50,8 @@ pub struct Consumers<H: Host> {
     handovers: AtomicUsize,
     /// Whether deliveries are suspended for good, because the node stops or rebuilds this leader.
     is_stopping: AtomicBool,
+    /// Whether the drivers were ended, so that one which is still being built must not start.
+    have_ended: AtomicBool,
     /// The previous leader's pins, if it has sent any.
     pub(super) inherited_pins: OnceLock<InheritedPins>,
     /// Whether a transfer has to look for pins and workers.
@@ -74,6 +76,7 @@ impl<H: Host> Consumers<H> {
             was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
             handovers: AtomicUsize::new(0),
+            have_ended: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             inherited_pins: OnceLock::new(),
             may_have_pins: AtomicBool::new(false),
@@ -301,6 +304,7 @@ impl<H: Host> Consumers<H> {
     pub fn end_drivers(&self, why: Ended) {
         // A stopping node may get here before it has noticed that its transfer succeeded.
         let why = if why == Ended::Stopped && self.is_handing_over() { Ended::LeadershipLost } else { why };
+        self.have_ended.store(true, Ordering::SeqCst);
         self.running.lock().clear();
         self.listeners.clear();
         let buffered = self.startup_buffer.lock().close();
@@ -373,12 +377,22 @@ impl<H: Host> Consumers<H> {
         if !self.cx.host.may_deliver(&replica) {
             return;
         }
-        let mut drivers = self.drivers.write();
+        // A deferred build waits for the disk, while other consumers and applied entries need the drivers.
+        let is_deferred = reason == StartReason::Deferred;
+        let locked = (!is_deferred).then(|| self.drivers.write());
         // A consumer that was deleted and recreated has had its old driver removed.
-        if drivers.contains_key(name) {
+        if locked.as_ref().is_some_and(|drivers| drivers.contains_key(name)) {
             return;
         }
-        match scanned.and_then(|known| Driver::build(self, &replica, name, reason, known)) {
+        let built = scanned.and_then(|known| Driver::build(self, &replica, name, reason, known));
+        let mut drivers = locked.unwrap_or_else(|| self.drivers.write());
+        if is_deferred && (drivers.contains_key(name) || self.have_ended.load(Ordering::SeqCst)) {
+            return;
+        }
+        match built {
+            Ok(Built::Driver(driver)) if is_deferred && driver.is_outdated(&replica) => {
+                self.build_after("count pending messages", name, reason, async { Ok(None) });
+            }
             Ok(Built::Driver(driver)) => {
                 drivers.insert(name.clone(), Arc::clone(&driver));
                 drop(drivers);

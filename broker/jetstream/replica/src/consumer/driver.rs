@@ -258,6 +258,13 @@ impl<H: Host> Driver<H> {
         })))
     }
 
+    /// Whether the consumer was deleted, reset or updated since this driver was built.
+    pub(super) fn is_outdated(&self, replica: &H::Replica) -> bool {
+        let dispatch = lock(&self.dispatch);
+        replica
+            .read(|machine, _| machine.consumer(&self.name).is_none_or(|ledger| !dispatch.is_current(ledger)))
+    }
+
     /// Starts the task if there is work already; otherwise sets the driver's timer.
     pub(super) fn begin(self: &Arc<Self>, replica: &H::Replica) {
         if self.represents_reader {
@@ -634,6 +641,10 @@ impl<H: Host> Driver<H> {
         let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
         let (mut steps, mut bytes) = (0, 0);
         let turn = replica.try_read_messages(|machine, view| {
+            // `end` waits for the dispatcher on the task that applies entries, so no further load may delay it.
+            if view.first_bounds().is_some() && self.has_ended() {
+                return Ok(Turn::More);
+            }
             if !is_counting {
                 dispatch.end_estimate();
             } else if !dispatch.is_estimated() {

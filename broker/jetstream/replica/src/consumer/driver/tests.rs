@@ -175,3 +175,16 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
     tasks::spawn("consumer progress", progress::run(collector, raft_term, replica, Arc::clone(&driver.cx)));
     wait_until("the message is delivered", || client.next().is_some()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_driver_is_outdated_if_its_consumer_was_recreated_during_the_build() {
+    let (host, replica, driver) = driver("").await;
+    let (now, name) = (replica.now(host.server.clock()), driver.name().clone());
+    let config = ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() };
+    assert!(!driver.is_outdated(&replica));
+
+    replica.commit(&StreamCommand::DeleteConsumer { now, name, incarnation: None }).await.unwrap();
+    assert!(driver.is_outdated(&replica));
+    replica.commit(&create_consumer(now, driver.name(), config)).await.unwrap();
+    assert!(driver.is_outdated(&replica));
+}
