@@ -30,6 +30,8 @@ pub struct Compactor {
     next: Seq,
     /// When the message at `next` was stored, if that is known.
     next_time: Timestamp,
+    /// What the current step has read, including its failed attempts. Otherwise it would never end on uncached messages.
+    step_bytes: u64,
     /// By the subject of its key, the message below `next` that was the newest when it was read.
     kept: Shards<(Box<[u8]>, u64)>,
     hasher: RandomState,
@@ -59,6 +61,7 @@ impl Compactor {
             key_rule,
             next,
             next_time,
+            step_bytes: 0,
             kept,
             hasher: RandomState::default(),
             unswept: 0,
@@ -87,7 +90,7 @@ impl Compactor {
         if key_rule != self.key_rule {
             *self = Self { key_rule, ..Self::new(self.policy.clone()) };
         }
-        let (before, Compaction { lag, tombstone_retention, .. }) = (self.next, &self.policy);
+        let Compaction { lag, tombstone_retention, .. } = &self.policy;
         let tombstone_age = Nanos(lag.0.saturating_add(tombstone_retention.0));
         if self.unswept == 0 && now.since(self.next_time) >= *lag {
             self.read(machine, view, now)?;
@@ -115,7 +118,8 @@ impl Compactor {
             self.aliased_live = self.aliased.len();
         }
         let count = self.removals.len().min(REMOVALS_MAX);
-        let has_moved = self.next != before || count > 0 || was_sweeping || self.unswept > 0;
+        let has_read = std::mem::take(&mut self.step_bytes) > 0;
+        let has_moved = has_read || count > 0 || was_sweeping || self.unswept > 0;
         Ok(has_moved.then(|| self.removals.drain(..count).map(|seq| (seq, seq)).collect()))
     }
 
@@ -125,7 +129,7 @@ impl Compactor {
         view: &dyn MessageView,
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
-        let (mut bytes, mut buffer) = (0, Vec::new());
+        let mut buffer = Vec::new();
         let stable = machine.committed_seq();
         // Readers may have got a tombstone only when the last transaction ended, so its retention counts from then.
         let released = machine.last_commit().max(machine.messages.transactions.holds.released_at);
@@ -133,12 +137,13 @@ impl Compactor {
         machine.scan_live((self.next, stable), view, &mut |seq, record| {
             self.next_time = record.timestamp;
             if now.since(record.timestamp) < self.policy.lag
-                || bytes >= REMOVAL_CHUNK_BYTES
+                || self.step_bytes >= REMOVAL_CHUNK_BYTES
                 || self.removals.len() >= REMOVALS_MAX
             {
                 return ControlFlow::Break(());
             }
-            (self.next, bytes) = (seq.next(), bytes + record.framed_bytes() as u64);
+            self.next = seq.next();
+            self.step_bytes += record.framed_bytes() as u64;
             let alias = self.policy.alias_of(&self.key_rule, &record, &mut buffer);
             let has_alias = alias.is_some();
             self.aliased.extend(alias.map(|alias| (alias.into(), seq.0)));

@@ -1,11 +1,13 @@
 use std::sync::Arc;
 
 use levee_broker_core::consumer::{Dispatch, Step};
+use levee_broker_core::stream::topic::Compactor;
 use levee_protocol::api::{AckPolicy, ConsumerConfig, DeliverPolicy, PullRequest, StreamConfig};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::record::BlockBuilder;
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::Compaction;
 use levee_storage::{MemoryDisk, Options, Storage};
 
 use super::*;
@@ -192,4 +194,15 @@ fn loads_grow_only_while_scans_continue_each_other() {
     });
 
     assert_eq!(lengths, [1, 3, 9, 1, 1, 1]);
+}
+
+#[test]
+fn a_step_of_compaction_ends_although_no_attempt_uses_up_its_budget() {
+    let (replica, lag) = (cold(48, 250).replica, Nanos::ZERO);
+    let mut compactor = Compactor::new(Compaction { key_prefix: "k.".into(), lag, tombstone_retention: lag });
+
+    let steps =
+        [(); 3].map(|()| replica.try_read_messages(|machine, view| compactor.step(machine, view, NOW)));
+
+    assert_eq!(steps.map(|step| step.unwrap().is_some()), [true, true, false]);
 }
