@@ -85,6 +85,11 @@ impl<T: CacheValue> BlockCache<T> {
         self.shard(space, index).lock().blocks.contains_key(&(space, index))
     }
 
+    /// Whether a block of this size is small enough to be cached.
+    pub(crate) fn admits(&self, bytes: usize) -> bool {
+        bytes + OVERHEAD_BYTES <= self.full_bytes
+    }
+
     pub(crate) fn insert(&self, space: Keyspace, index: u64, block: &T) {
         let bytes = cost(block);
         if bytes > self.full_bytes {

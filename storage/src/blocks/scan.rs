@@ -189,7 +189,8 @@ impl MessageStore {
                 break;
             }
             bytes += row.plain_size;
-            if !self.storage.cache().contains(space, row.log_index) {
+            let cache = self.storage.cache();
+            if cache.admits(row.plain_size as usize) && !cache.contains(space, row.log_index) {
                 missing.push(Arc::clone(row));
             }
         }
