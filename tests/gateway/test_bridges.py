@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from nats.js.errors import APIError
 from support import matrix
 from support.harness import TIMEOUT, event, free_port, take, until
-from support.mqtt_clients import PUBACK, V5, Paho, Raw
+from support.mqtt_clients import PUBACK, V5, Paho, Raw, packet, text
 from test_triggers import TRIGGERS, finished, leader_of
 
 MANUAL = Path(__file__).parents[2] / "deploy/docs/events.md"
@@ -73,6 +73,22 @@ async def test_a_bus_stores_each_message_once_and_subscribers_get_the_original(n
     assert json.loads((await answers.next_msg(TIMEOUT)).data) == {"stream": "BUS_b", "seq": 9}
     first = await live.next_msg(TIMEOUT)
     assert (first.reply, first.headers) == ("", {"Nmqtt-Pub": "1"})
+
+
+async def test_a_bus_keeps_the_order_across_qos_levels_and_may_refuse_qos_0(node):
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    await streams.add_stream(
+        name="S", subjects=["in.>"], max_msg_size=500, metadata={"levee.confirm_mqtt": "true"}
+    )
+    device = Raw.connected(node.mqtt, "device")
+    packets = [packet(0x30 | id % 2 << 1, text(f"in/{id}") + bytes([0, id])) for id in range(6)]
+    packets.insert(2, packet(0x30, text("in/large") + bytes(1000)))
+
+    device.socket.sendall(b"".join(packets))
+
+    for id in (1, 3, 5):
+        device.expect(PUBACK, id)
+    assert [message["subject"] for message in await node.messages("S")] == [f"in.{id}" for id in range(6)]
 
 
 @pytest.mark.slow

@@ -14,18 +14,20 @@ pub(crate) struct Confirmation {
     subject: Bytes,
     /// The response topic, which gets the PubAck as it does from any stream. May be empty.
     reply: Vec<u8>,
+    /// With QoS 0 it only keeps the order, and a refusal ends no connection.
+    pub(crate) qos: u8,
 }
 
 impl Confirmation {
     /// With an id, the write is repeated for a new leader, and stored once.
-    pub(crate) fn begin(message: MessageRef<'_>, id: &str) -> (Request, Self) {
+    pub(crate) fn begin(message: MessageRef<'_>, id: &str, qos: u8) -> (Request, Self) {
         let mut header = HeaderBuilder::from_block(message.header);
         if HeaderBlock(message.header).get(MSG_ID).is_none() {
             header.push(MSG_ID, id);
         }
         let [subject, payload] = [message.subject, message.payload].map(Bytes::copy_from_slice);
         let write = Request { subject: subject.clone(), header: header.finish().into(), payload };
-        (write, Self { subject, reply: message.reply.to_vec() })
+        (write, Self { subject, reply: message.reply.to_vec(), qos })
     }
 
     /// A conflict or a fence in the user's stream says nothing about the session, so it is a refusal like any other.

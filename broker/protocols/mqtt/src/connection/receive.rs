@@ -43,6 +43,8 @@ pub(super) struct Inbound {
     exchanges: BTreeMap<u16, Exchange>,
     /// The size of the unreleased messages.
     unreleased_bytes: usize,
+    /// The writes to buses that are in flight. While there are any, a QoS 0 message follows them, or it would overtake them.
+    pub(super) confirmations: usize,
     message_ids: u64,
     buffers: Buffers,
 }
@@ -157,7 +159,7 @@ impl Connection {
         if flags.retain || !self.held.is_empty() {
             return self.hold(message, flags, id);
         }
-        self.client.set_can_confirm(flags.qos > 0);
+        self.client.set_can_confirm(flags.qos > 0 || self.inbound.confirmations > 0);
         if !self.client.publish(message) {
             return reason::NOT_AUTHORIZED;
         }
@@ -189,7 +191,7 @@ impl Connection {
             match held {
                 Held::Publish(message, reservation) => {
                     let flags = Flags::parse(&message.header);
-                    self.client.set_can_confirm(flags.qos > 0);
+                    self.client.set_can_confirm(flags.qos > 0 || self.inbound.confirmations > 0);
                     self.client.publish_reserved(message.borrowed(), reservation);
                     self.stage_writes(message.borrowed(), &flags, Some(&message.id));
                 }
@@ -202,11 +204,12 @@ impl Connection {
     /// Stages the writes of the message that was just published.
     #[inline]
     fn stage_writes(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) {
-        if message::is_stored(self.client.destination(), flags) {
+        if self.client.must_confirm() || message::is_stored(self.client.destination(), flags) {
             let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
             let message = MessageRef { subject: self.client.destination(), ..message };
             if self.client.must_confirm() {
-                let (write, confirmation) = Confirmation::begin(message, &id);
+                let (write, confirmation) = Confirmation::begin(message, &id, flags.qos);
+                self.inbound.confirmations += 1;
                 self.writes.stage(Some(write), Then::Confirm(Box::new(confirmation)));
             }
             for write in message::writes(message, &id, self.account.store.now()) {
