@@ -1,5 +1,6 @@
 """Chains of publishes beside other publishers, and into partitions."""
 
+import json
 from itertools import chain
 
 import nats.js.errors
@@ -60,6 +61,27 @@ async def test_a_full_partition_holds_the_position_back(postgres, streams, conne
 
     stored = await read_partitions(streams, 3, 200)
     assert sorted(int(message.data) for message in chain(*stored)) == list(range(200))
+
+
+@pytest.mark.parametrize("bindings", [True, False])
+async def test_events_keep_their_order_wherever_the_bus_finds_their_key(
+    postgres, streams, connect, nodes, bindings
+):
+    await streams.add(metadata={"levee.partitions": "3"})
+    await nodes[0].create("/v1/buses/b", {"stream": "IN", "subject": "in.{type}", "bindings": bindings})
+    table = postgres.outbox("kind int, payload json")
+    # The first row does not show which of the two keys counts.
+    event = "json_build_object('specversion', '1.0', 'partitionkey', 'in.' || n % 11, 'data', n)"
+    postgres.execute(
+        f"INSERT INTO {table} (kind, payload) SELECT n % 7, {event} FROM generate_series(0, 299) n"
+    )
+    connect(postgres_outbox={"url": postgres.url, "table": table}, subject="in.{kind}")
+
+    stored = await read_partitions(streams, 3, 300)
+
+    numbers = [[json.loads(message.data)["data"] for message in partition] for partition in stored]
+    assert numbers == [sorted(partition) for partition in numbers]
+    assert sum("Nats-Expected-Last-Msg-Id" not in message.headers for message in chain(*stored)) < 100
 
 
 async def read_partitions(streams, partitions, total):

@@ -64,8 +64,10 @@ impl Batch {
 
     fn arrange(&mut self, layout: &Layout) {
         let mut lanes = BTreeMap::<_, Lane>::new();
+        let may_split = !self.lanes.iter().flatten().any(|message| layout.is_ambiguous(message));
         for message in self.lanes.drain(..).flatten() {
-            lanes.entry((message.partition, layout.destination(&message))).or_default().push_back(message);
+            let destination = layout.destination(&message).filter(|_| may_split);
+            lanes.entry((message.partition, destination)).or_default().push_back(message);
         }
         for mut lane in lanes.into_values() {
             lane.make_contiguous().sort_by_key(|message| message.offset);

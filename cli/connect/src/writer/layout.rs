@@ -30,13 +30,20 @@ struct Partitioned {
     subjects: Vec<String>,
     rule: KeyRule,
     count: usize,
+    /// Whether a bus with `bindings` uses it. Only the PubAck of a message for which that matters shows it.
+    has_event_keys: Option<bool>,
 }
 
 impl Layout {
     /// The stream and the index of a message's partition. `None` for a stream that is plain or unknown.
     pub(super) fn destination(&self, message: &Message) -> Option<(&str, u32)> {
         let stream = self.streams.iter().find(|stream| stream.captures(message))?;
-        Some((stream.name.as_str(), stream.index(message)))
+        Some((stream.name.as_str(), stream.index(message)?))
+    }
+
+    /// Whether a message has two possible keys, so that it is not known which others it has to follow.
+    pub(super) fn is_ambiguous(&self, message: &Message) -> bool {
+        self.streams.iter().any(|stream| stream.captures(message) && stream.index(message).is_none())
     }
 
     /// Learns from the stream in a message's PubAck. Returns whether predictions have changed.
@@ -75,9 +82,12 @@ impl Partitioned {
         let config = cx.client.with_timeout(LOOKUP_TIMEOUT).call(call::stream_info(name)).await?.config;
         ensure!(config.subject_transform.is_none(), "the stream transforms subjects");
         let (rule, count) = (KeyRule::of(&config), config.partition_count() as usize);
-        let stream = Self { name: name.to_owned(), subjects: config.subjects, rule, count };
+        let mut stream =
+            Self { name: name.to_owned(), subjects: config.subjects, rule, count, has_event_keys: None };
+        let [plain, of_event] = stream.candidates(message);
+        stream.has_event_keys = (plain != of_event).then_some(index == of_event);
         ensure!(
-            stream.captures(message) && stream.index(message) == index,
+            stream.captures(message) && stream.index(message) == Some(index),
             "a message went to another partition than its subject and key imply"
         );
         Ok(stream)
@@ -90,9 +100,23 @@ impl Partitioned {
         })
     }
 
-    fn index(&self, message: &Message) -> u32 {
-        let subject = message.subject.as_deref().unwrap_or_default();
-        self.rule.partition(subject.as_bytes(), &message.headers.for_publish(&message.id, None), self.count)
-            as u32
+    /// `None` if it depends on a rule that is not known yet.
+    fn index(&self, message: &Message) -> Option<u32> {
+        let [plain, of_event] = self.candidates(message);
+        match self.has_event_keys {
+            Some(true) => Some(of_event),
+            Some(false) => Some(plain),
+            None => (plain == of_event).then_some(plain),
+        }
+    }
+
+    /// The partition of a message without and with event keys.
+    fn candidates(&self, message: &Message) -> [u32; 2] {
+        let subject = message.subject.as_deref().unwrap_or_default().as_bytes();
+        let header = message.headers.for_publish(&message.id, None);
+        [
+            self.rule.partition(subject, &header, self.count) as u32,
+            self.rule.partition_of_event(subject, &header, &message.payload, self.count) as u32,
+        ]
     }
 }
