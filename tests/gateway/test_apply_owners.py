@@ -87,3 +87,19 @@ async def test_only_a_change_resumes_a_trigger_and_none_moves_it(node, sink):
 
     assert "the change resumes it" in output and "keeps its position" in output
     assert "Bearer new" in (await sink.wait(1))[0].headers.values()
+
+
+async def test_an_order_is_kept_or_its_change_is_refused_in_the_plan(node, sink):
+    await node.create("/v1/buses/orders/triggers/t", {"sink": sink.url})
+    metadata = {"name": "t", "annotations": {"kafka.eventing.knative.dev/delivery.order": "ordered"}}
+    spec = {"broker": "orders", "subscriber": {"uri": sink.url}}
+    manifest = node.config.with_name("knative.json")
+    manifest.write_text(json.dumps({"kind": "Trigger", "metadata": metadata, "spec": spec}))
+    ordered = {"sink": sink.url, "order": "key"}
+
+    assert "stays unordered" in await node.levee("apply", "-f", manifest)
+    assert "order can not be changed" in await node.levee(
+        *files(node, {"triggers": {"t": ordered}}), expect=1
+    )
+    await node.create("/v1/buses/orders/triggers/ordered", ordered)
+    assert "changes the keys" in await node.levee(*files(node, {"bindings": True}), "--dry-run", expect=1)

@@ -127,6 +127,11 @@ impl Apply {
         // Everything is planned before anything is changed.
         let (mut plan, mut steps) = (Plan::new(&client, &self).await, Vec::new());
         for (target, Described { spec, origin }) in &wanted {
+            let kept = plan
+                .without_imported_order(target, spec, origin)
+                .await
+                .map_err(|error| origin.explain(target, error))?;
+            let spec = kept.as_ref().unwrap_or(spec);
             let step = plan.add(target, spec).await.map_err(|error| origin.explain(target, error))?;
             let report = self.report(target, spec, &step)?;
             if self.dry_run { print(&report) } else { steps.push((target, origin, step, report)) }

@@ -48,6 +48,11 @@ impl Origin {
         Self { pointer: joined(&self.pointer, key), ..self.clone() }
     }
 
+    /// Whether it is below this key of its document.
+    pub(super) fn is_in_section(&self, section: &str) -> bool {
+        self.pointer.split('/').nth(1) == Some(section)
+    }
+
     /// Puts the file, the line and `what` before an error. An [`Invalid`] gets the line of its field.
     pub(super) fn explain(&self, what: impl fmt::Display, error: impl Into<anyhow::Error>) -> anyhow::Error {
         let error = error.into();

@@ -1,11 +1,12 @@
-//! What `apply` leaves as it is: a bus that the files only name, and the pause and the position of a trigger.
+//! What `apply` leaves as it is: a bus that the files only name, and the pause, the position and the order of a trigger.
 
 use levee_events::resource::secrets;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use serde_json::{Value, json};
 
 use super::Plan;
-use crate::apply::gateway;
+use crate::apply::origin::Origin;
+use crate::apply::{Target, gateway};
 
 impl Plan<'_> {
     /// The settings of a bus whose entry has none. `None` if the bus has to be created.
@@ -34,6 +35,31 @@ impl Plan<'_> {
         }
         self.buses.insert(name.to_owned(), bus);
         Ok(Some(settings))
+    }
+
+    /// The settings of an ordered Knative trigger that exists as an unordered one. Release 0.5.0 has imported them all so, and an
+    /// order can not be changed.
+    pub(in crate::apply) async fn without_imported_order(
+        &mut self,
+        target: &Target,
+        spec: &Value,
+        origin: &Origin,
+    ) -> anyhow::Result<Option<Value>> {
+        if !matches!(target, Target::Trigger { .. })
+            || origin.is_in_section("buses")
+            || spec["order"] != "key"
+        {
+            return Ok(None);
+        }
+        let before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
+        if before.is_none_or(|before| before["order"] == "key") {
+            return Ok(None);
+        }
+        self.notes
+            .push("it stays unordered despite its annotation; delete it to change its order".to_owned());
+        let mut settings = spec.as_object().cloned().unwrap_or_default();
+        settings.shift_remove("order");
+        Ok(Some(Value::Object(settings)))
     }
 
     /// Notes what happens to the pause and the position of a trigger that exists.

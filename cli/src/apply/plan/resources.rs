@@ -63,6 +63,15 @@ impl Plan<'_> {
                 &bus,
                 triggers.as_ref().and_then(Value::as_object).map_or(0, Map::len),
             )?;
+            let has_bindings = |spec: &Value| spec["bindings"].as_bool().unwrap_or_default();
+            let mut triggers = triggers.iter().filter_map(Value::as_object).flat_map(Map::values);
+            if before.is_some_and(has_bindings) != has_bindings(spec)
+                && triggers.any(|trigger| trigger["order"] == "key")
+            {
+                let detail =
+                    "this changes the keys of events, so first delete the triggers that order by key";
+                return Err(Invalid::at("bindings", detail).into());
+            }
         }
         match self.config_of(&bus.stream).await {
             Ok(existing) => self.stream_of_bus((name, &bus), old.as_ref(), existing).await?,
