@@ -41,9 +41,11 @@ impl LiveBus {
         }
     }
 
-    /// The stream may have other subjects than those of the bus.
-    pub(crate) fn has_subject(&self, stored: &[u8]) -> bool {
-        self.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), stored))
+    /// The stream may have other subjects than those of the bus. Schemas cover a topic's own subject only with `bindings`, because
+    /// release 0.5.0 has accepted any record there.
+    pub(crate) fn checks_subject(&self, stored: &[u8]) -> bool {
+        let checked = if self.options.bindings { &self.subjects[..] } else { &self.subjects[..1] };
+        checked.iter().any(|filter| subject::matches(filter.as_bytes(), stored))
     }
 
     /// The subjects that a user gets who may read those of the template. That permission may not cover a topic's own subject.

@@ -85,7 +85,7 @@ async fn check(node: &BusNode, messages: &Inbound) -> Result<(), ApiError> {
     for items in messages.items.chunks(CHUNK_EVENTS) {
         let mut events = Vec::new();
         for item in items {
-            if bus.has_subject(messages.subject(item)) {
+            if bus.checks_subject(messages.subject(item)) {
                 let message = Message {
                     stream: &bus.rules.stream,
                     seq: 0,
