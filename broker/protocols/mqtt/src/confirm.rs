@@ -1,7 +1,7 @@
 //! The write to a bus, or to another stream of the user's, that the acknowledgment of a publish waits for.
 
 use bytes::Bytes;
-use levee_protocol::api::{ApiError, PubAck};
+use levee_protocol::api::{ApiError, PubAck, code};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_router::MessageRef;
 use levee_router::local_client::{Received, Request, RequestError};
@@ -53,6 +53,12 @@ impl Confirmation {
             }
         })
     }
+}
+
+/// Whether the stream would refuse the message however often the client repeats it.
+pub(crate) fn is_too_large(error: &StoreError) -> bool {
+    let codes = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM];
+    matches!(error, StoreError::Refused(error) if codes.contains(&error.err_code))
 }
 
 /// Reads the response to any write.

@@ -319,11 +319,12 @@ impl Connection {
                 Then::Confirm(confirmation) => confirmation.end(&self.account.store, response),
                 _ => check_stored(response).map_err(StoreError::from),
             });
-            let is_required = !matches!(&then, Then::Confirm(confirmation) if confirmation.qos == 0);
             if matches!((&outcome, &then), (Some(Ok(())), Then::Send(_) | Then::Confirm(_))) {
                 self.account.request_failure.clear();
             }
-            if is_required && let Some(Err(error)) = outcome {
+            if let Some(Err(error)) = outcome
+                && !self.survives(&error, &then)
+            {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
                 (self.held, self.writes) = (Writes::new(), Writes::new());
                 return Err(error);
@@ -331,7 +332,7 @@ impl Connection {
             match then {
                 Then::Nothing => {}
                 Then::Confirm(_) => self.inbound.confirmations -= 1,
-                Then::Send(ack) => ack.put(self.output.ready(), self.version),
+                Then::Send(ack) => self.send_ack(ack),
                 Then::Complete(id) => self.complete_release(id),
                 Then::SendHeld => self.output.saved(),
             }

@@ -19,7 +19,7 @@ use levee_router::local_client::Request;
 use prost::Message as _;
 
 use super::{Connection, Then};
-use crate::confirm::Confirmation;
+use crate::confirm::{Confirmation, is_too_large};
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::headers::{self, Flags};
@@ -45,6 +45,8 @@ pub(super) struct Inbound {
     unreleased_bytes: usize,
     /// The writes to buses that are in flight. While there are any, a QoS 0 message follows them, or it would overtake them.
     pub(super) confirmations: usize,
+    /// Whether a bus has refused the message of the next PUBACK.
+    pub(super) is_refused: bool,
     message_ids: u64,
     buffers: Buffers,
 }
@@ -216,6 +218,24 @@ impl Connection {
                 self.writes.stage(Some(write), Then::Nothing);
             }
         }
+    }
+
+    /// Whether the connection goes on after a failed write. Only MQTT 5 can tell a client not to repeat a message.
+    pub(super) fn survives(&mut self, error: &StoreError, then: &Then) -> bool {
+        let Then::Confirm(confirmation) = then else { return false };
+        self.inbound.is_refused = confirmation.qos == 1 && self.version == Version::V5 && is_too_large(error);
+        if self.inbound.is_refused {
+            self.account.request_failure.record(error);
+        }
+        self.inbound.is_refused || confirmation.qos == 0
+    }
+
+    #[inline]
+    pub(super) fn send_ack(&mut self, mut ack: Ack) {
+        if ack.kind == kind::PUBACK && std::mem::take(&mut self.inbound.is_refused) {
+            ack.code = reason::QUOTA_EXCEEDED;
+        }
+        ack.put(self.output.ready(), self.version);
     }
 
     /// Stages a write or an acknowledgment behind those of all earlier publishes.
