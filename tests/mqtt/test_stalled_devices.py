@@ -41,3 +41,18 @@ def test_stalled_devices_pause_their_consumers_and_later_get_each_message_once(s
     for device in devices:
         device.ping()
     until(lambda: bound_consumers(nodes) == len(devices))
+
+
+def test_a_device_with_a_full_socket_outlasts_more_than_max_pending(start):
+    (node,) = start(top="max_pending: 2MB, write_deadline: '10m'", mqtt="ack_wait: '10m'")
+    device, publisher = (Raw.connected(node.mqtt, name) for name in ("device", "publisher"))
+    device.subscribe("firmware", 1)
+    parts = [bytes([n]) * 100_000 for n in range(100)]
+    for part in parts:
+        publisher.publish("firmware", part, 1)
+        publisher.expect(PUBACK, 1)
+
+    for part in parts:
+        _, id, payload = device.message()
+        assert payload == part
+        device.ack(PUBACK, id)

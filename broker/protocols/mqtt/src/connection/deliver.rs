@@ -18,6 +18,8 @@ use crate::window::{Arrival, Stage};
 
 /// Output after which the queue waits for a flush.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// QoS 0 messages that may join a congested socket's queue. Further ones wait in the inbox.
+const CONGESTED_LIVE_BYTES_MAX: usize = 64 << 10;
 /// What a queued message costs besides its bytes.
 const ENTRY_BYTES: usize = 256;
 
@@ -99,6 +101,12 @@ impl Queue {
         }
     }
 
+    fn holds_retained(&mut self) -> bool {
+        self.has_retained =
+            self.has_retained && self.entries.iter().any(|one| matches!(one.origin, Origin::Retained(_)));
+        self.has_retained
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -140,8 +148,10 @@ impl Connection {
             Box::pin(self.read_retained()).await.map_err(|error| self.account.failed(error))?;
         }
         if self.client.is_congested() {
+            self.drain_inbox();
             return Ok(false);
         }
+        self.output.live_bytes = 0;
         let now = self.account.store.now();
         let has_more = self.send_queued(now);
         // Retained messages come first, unless they wait for the client's acknowledgments.
@@ -152,7 +162,22 @@ impl Connection {
         Ok(false)
     }
 
+    /// The router also delivers a copy of each QoS 1 or 2 message, which is dropped. Those copies must not pile up while the
+    /// socket is congested.
+    fn drain_inbox(&mut self) {
+        let bytes_max = CONGESTED_LIVE_BYTES_MAX.min(self.client.limits().max_pending / 8);
+        if self.feed.is_some()
+            && self.output.live_bytes < bytes_max
+            && !self.has_retained_reads()
+            && !self.queue.holds_retained()
+        {
+            let now = self.account.store.now();
+            self.send_live(now);
+        }
+    }
+
     fn send_live(&mut self, now: Timestamp) {
+        let before = self.output.ready_bytes();
         let Self { client, subscriptions, output, session, queue, .. } = self;
         client.receive(|number, message| {
             let Some(subscription) = subscriptions.get(number) else { return };
@@ -177,6 +202,8 @@ impl Connection {
             };
             output.put(&delivery, now);
         });
+        let added = self.output.ready_bytes() - before;
+        self.output.live_bytes += added;
     }
 
     /// Returns whether it stopped for a flush.

@@ -32,6 +32,8 @@ pub(super) struct Output {
     version: Version,
     /// The client's Maximum Packet Size.
     pub(super) packet_bytes_max: usize,
+    /// The bytes of QoS 0 messages since the socket last had room.
+    pub(super) live_bytes: usize,
     ready: Vec<u8>,
     /// Waits for the save in flight, if there is one.
     saving: Option<Vec<u8>>,
@@ -48,6 +50,7 @@ impl Output {
         Self {
             version,
             packet_bytes_max,
+            live_bytes: 0,
             ready: Vec::new(),
             saving: None,
             held: Vec::new(),

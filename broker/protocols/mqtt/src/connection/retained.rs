@@ -69,7 +69,11 @@ impl Connection {
     }
 
     pub(super) fn wants_retained(&self) -> bool {
-        !self.retained.reads.is_empty() && self.queue.bytes() < QUEUED_BYTES_MAX
+        self.has_retained_reads() && self.queue.bytes() < QUEUED_BYTES_MAX
+    }
+
+    pub(super) fn has_retained_reads(&self) -> bool {
+        !self.retained.reads.is_empty()
     }
 
     /// Queues the next pages.
