@@ -196,7 +196,7 @@ impl Limits {
     }
 
     /// Evicts the oldest messages to enforce the stream-wide limits and `max_age`. Whatever a command adds is
-    /// offset by its end, but an existing excess is removed one chunk per command.
+    /// offset by its end, but an existing excess is removed one chunk per command. With such an excess, both wait for sweeps.
     pub(crate) fn enforce(
         &self,
         messages: &mut Messages,
@@ -246,9 +246,12 @@ impl Limits {
         }
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
             let is_portion = removals.is_chunk_full();
-            // An existing excess may be the very messages that a sweep is about to remove.
-            let may_shrink = || !is_portion && !messages.sweeps.has_removals();
-            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || may_shrink());
+            let exceeds = |size: u64, max: u64, before: u64| {
+                // An existing excess may be the very messages that a sweep is about to remove.
+                size > max
+                    && (size > before || !is_portion)
+                    && (before <= max || !messages.sweeps.has_removals())
+            };
             let is_large = exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before);
             let is_old = !is_portion && max_age.is_some_and(|age| first_time.plus(age) <= now);

@@ -159,6 +159,20 @@ fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
 }
 
 #[test]
+fn a_publish_during_a_purge_evicts_only_under_a_limit_that_was_in_effect() {
+    for (max_msgs, left) in [(20, 15), (60, 10)] {
+        let limited = configure(StreamConfig { max_msgs, ..started() });
+        let commands = [publish([2; 10], b""), publish([1; 50], b""), purge("s.1.x", 0, 0), limited];
+        let mut bench = stream(FeatureLevel::V6, &commands);
+
+        bench.apply(&publish([3; 5], b""));
+        finish(&mut bench);
+
+        assert_eq!(bench.machine.state().messages, left);
+    }
+}
+
+#[test]
 fn a_reset_reads_only_the_messages_that_it_passes() {
     let mut bench = stream(FeatureLevel::V6, &[interest(), consumer("one", "s.1.x"), fill()]);
     let name = ConsumerName::parse("one").unwrap();
