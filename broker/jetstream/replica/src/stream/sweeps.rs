@@ -33,15 +33,6 @@ impl Replica {
         }
     }
 
-    /// Returns when no sweep is putting the configuration into effect, or when this node cannot continue it.
-    #[doc(hidden)]
-    pub async fn adopted(&self) {
-        if self.is_sweeping() {
-            let poll = || self.read(|machine, _| !machine.is_adopting()).then_some(());
-            Box::pin(self.while_advancing(poll)).await;
-        }
-    }
-
     /// The reply to the entry at `index`, once its sweep has ended. The proposer of a configuration does not wait, because it
     /// also has the stream's role and replicas to look after.
     pub(super) async fn after_sweep(&self, index: u64, reply: Reply) -> Result<Reply, ProposeError> {
