@@ -81,7 +81,8 @@ pub async fn decided(host: &StreamHost, assignment: &StreamAssignment) -> Result
     Ok(info)
 }
 
-/// Like [`from_leaders`], but also waits for the sweeps that put these assignments into effect.
+/// Like [`from_leaders`], but also waits for the sweeps that put these assignments into effect. A stream whose sweep takes
+/// too long is left out.
 #[doc(hidden)]
 pub async fn adopted(
     host: &StreamHost,
@@ -98,11 +99,15 @@ pub async fn adopted(
         && streams.iter().all(|one| one.level >= FeatureLevel::V6);
     // A leader may also fall silent because it was replaced, so the next one is asked again.
     while std::mem::take(&mut may_sweep) {
-        while clock::monotonic() < began + SWEEP_TIMEOUT {
+        loop {
             let mut sweeping = BTreeMap::new();
             query_leaders(host, &wanted, (timeout, Detail::Sweeping), &mut sweeping).await;
             if sweeping.is_empty() {
                 break;
+            }
+            if clock::monotonic() >= began + SWEEP_TIMEOUT {
+                infos.retain(|group, _| !sweeping.contains_key(group));
+                return infos;
             }
             may_sweep = true;
             tokio::time::sleep(SWEEP_POLL_INTERVAL).await;
