@@ -403,7 +403,7 @@ async fn try_once(
 }
 
 /// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
-/// another node can handle the request.
+/// another node can handle the request. A purge or update may take long, provided that the peer responds and still leads.
 async fn relay_to_peer(
     jetstream: &JetStream,
     node: NodeId,
@@ -421,12 +421,25 @@ async fn relay_to_peer(
             HandlerNode::Unknown => false,
         })
     };
-    let mut answer = pin!(call(jetstream.nodes.peers(), node, caller, subject, body, hops));
+    let may_sweep = parse(jetstream, subject)
+        .is_some_and(|request| matches!(request.endpoint, Endpoint::StreamPurge | Endpoint::StreamUpdate));
+    let timeout = if may_sweep { peer_call::SWEEP_CALL_TIMEOUT } else { peer_call::CALL_TIMEOUT };
+    let begun = clock::monotonic();
+    let mut answer = pin!(call(jetstream.nodes.peers(), node, caller, subject, body, hops, timeout));
     loop {
         if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
             return answer;
         }
-        if jetstream.nodes.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER {
+        let is_responsive = jetstream.nodes.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER;
+        if begun.elapsed() >= peer_call::CALL_TIMEOUT {
+            drop(turn.take());
+            let handler =
+                parse(jetstream, subject).map(|request| handler_node(jetstream, caller.account, &request));
+            if !(is_responsive && matches!(handler, Some(HandlerNode::At(leader)) if leader == node)) {
+                return Err(CallError::Timeout);
+            }
+        }
+        if is_responsive {
             continue;
         }
         drop(turn.take());
@@ -788,6 +801,25 @@ mod tests {
         assert!(after < peer_call::CALL_TIMEOUT / 2, "they waited {after:?}");
         assert!(refused.is_some_and(|answer| envelope::is_failure(&answer)), "the next one is not there");
         assert!(begun.elapsed() < peer_call::CALL_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_relayed_purge_is_awaited_until_its_leader_falls_silent() {
+        let (jetstream, leader) = (lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
+        let stream = create(&jetstream.host, "S", leader);
+        jetstream.server.directory().adopt(stream.group, Some(&stream));
+        jetstream.server.directory().leads(stream.group, 1, leader);
+        jetstream.nodes.peers().meet_silent(leader, "n2", Bytes::new());
+        let (account, client) = (AccountName::global(), ClientInfo::default());
+        let mut purge = internal::exchange(&jetstream, (&account, &client), "$JS.API.STREAM.PURGE.S", b"");
+
+        for _ in 0..10 {
+            jetstream.nodes.peers().link(leader).unwrap().mark_received();
+            assert!(tokio::time::timeout(Duration::from_secs(1), &mut purge).await.is_err());
+        }
+
+        let response = tokio::time::timeout(peer_call::CALL_TIMEOUT, purge).await.unwrap();
+        assert!(envelope::is_failure(&response.unwrap()));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,6 +17,8 @@ use crate::JetStream;
 use crate::api::{Caller, HOPS_MAX, parse, try_once, waiting_get};
 
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a request whose response may follow a sweep. It is longer than an update waits for one.
+pub(super) const SWEEP_CALL_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// An API request. The response is the one for the client, or empty if the peer can't handle the request now.
 struct ApiRpc;
@@ -54,8 +56,9 @@ pub(super) async fn call(
     subject: &[u8],
     body: &[u8],
     hops: u8,
+    timeout: Duration,
 ) -> Result<Bytes, CallError> {
-    peers.call(node, ApiRpc, pack(caller, subject, body, hops), CALL_TIMEOUT).await
+    peers.call(node, ApiRpc, pack(caller, subject, body, hops), timeout).await
 }
 
 fn pack(caller: Caller<'_>, subject: &[u8], body: &[u8], hops: u8) -> PackedRequest {

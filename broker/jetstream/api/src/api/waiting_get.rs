@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::JetStream;
 use crate::api::direct_get::Served;
+use crate::api::peer_call::CALL_TIMEOUT;
 use crate::api::{
     Caller, LEADER_RETRY_INTERVAL, call, catch_up, direct_get, leader_wait, no_responders, parse, read_queue,
 };
@@ -76,7 +77,8 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
     let _turn = jetstream.server.permits().gets_in_flight.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
-    let answer = call(jetstream.nodes.peers(), leader, caller, get.subject(item), &frame, 0).await;
+    let answer =
+        call(jetstream.nodes.peers(), leader, caller, get.subject(item), &frame, 0, CALL_TIMEOUT).await;
     answer.is_ok_and(|taken| !taken.is_empty())
 }
 
