@@ -136,7 +136,7 @@ pub(super) async fn create_topics(user: &User, request: CreateTopicsRequest) -> 
 }
 
 /// `None` if the client sets no timeout. It then gets the outcome of one attempt.
-fn deadline(timeout_ms: i32) -> Option<Instant> {
+pub(super) fn deadline(timeout_ms: i32) -> Option<Instant> {
     let timeout = Duration::from_millis(u64::try_from(timeout_ms).ok().filter(|millis| *millis > 0)?);
     Some(clock::monotonic() + timeout.min(TIMEOUT_MAX))
 }

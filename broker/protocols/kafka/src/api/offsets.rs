@@ -20,6 +20,7 @@ use levee_protocol::api::site::Role;
 use levee_protocol::api::{Endpoint, PurgeRequest, call};
 use levee_protocol::ids::Seq;
 use levee_replica::log::{Log, Position};
+use tokio::time::Instant;
 
 use crate::error::{Code, Refusal};
 use crate::topic_config::items;
@@ -127,11 +128,12 @@ async fn epoch_end(
 }
 
 pub(super) async fn delete_records(user: &User, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let mut response = DeleteRecordsResponse::default();
+    let (mut response, deadline) =
+        (DeleteRecordsResponse::default(), super::admin::deadline(request.timeout_ms));
     for topic in request.topics {
         let name = &topic.name;
         let partitions = stream::iter(topic.partitions).map(|asked| async move {
-            let start = delete_below(user, name, asked.partition_index, asked.offset).await;
+            let start = delete_below(user, name, asked.partition_index, asked.offset, deadline).await;
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(asked.partition_index)
                 .with_error_code(Refusal::fields(&start).0)
@@ -146,7 +148,13 @@ pub(super) async fn delete_records(user: &User, request: DeleteRecordsRequest) -
 }
 
 /// Returns the new start of the log.
-async fn delete_below(user: &User, topic: &str, partition: i32, below: i64) -> Result<Seq, Refusal> {
+async fn delete_below(
+    user: &User,
+    topic: &str,
+    partition: i32,
+    below: i64,
+    deadline: Option<Instant>,
+) -> Result<Seq, Refusal> {
     let stream = stream_name(topic)?;
     user.require(Endpoint::StreamPurge, &[&stream])?;
     let log = user.log(&stream, partition)?;
@@ -160,11 +168,15 @@ async fn delete_below(user: &User, topic: &str, partition: i32, below: i64) -> R
         seq(below).filter(|below| *below <= last.next()).ok_or(Code::OffsetOutOfRange)?
     };
     if below > start.lowest {
-        user.call(&call::stream_purge(
-            &stream.config.name,
-            &PurgeRequest { seq: below.0, ..PurgeRequest::default() },
-        ))
-        .await?;
+        let request = PurgeRequest { seq: below.0, ..PurgeRequest::default() };
+        let purge = call::stream_purge(&stream.config.name, &request);
+        match user.call(&purge).await.map(drop) {
+            // A sweep is under way. A repeated purge ends when that does.
+            Err(refusal) if refusal.code == Code::RequestTimedOut && log.start().lowest > start.lowest => {
+                user.call_until(&purge, deadline).await?;
+            }
+            outcome => outcome?,
+        }
     }
     // It stays below the records of an open transaction.
     Ok(log.start().reported)
