@@ -25,7 +25,7 @@ from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3}
 JOBS |= dict.fromkeys(
-    ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded"], 1
+    ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
 
 
@@ -132,6 +132,25 @@ async def test_impaired_servers_are_named_while_streams_work(scraped, tmp_path):
         scenarios.create_task(a_slow_disk(scraped, faults, tmp_path / "slow-disk"))
         scenarios.create_task(a_broken_and_a_saturated_link(scraped, faults))
         scenarios.create_task(refused_and_slow_clients(scraped))
+
+
+async def test_a_lack_of_memory_is_shown_alike_and_ends(scraped):
+    watcher, node = scraped("memory")
+    node.launcher = ["env", "GOMEMLIMIT=16MiB"]
+    await run(node)
+    await node.api.create_stream("KEYS", "keys.>")
+    client = await node.nats()
+    for number in range(4000):
+        await client.publish(f"keys.{number}.{'x' * 3000}", b"")
+    await client.request("keys.last", b"", TIMEOUT)
+    await client.close()
+    await watcher.sees(memory_low="largest: KEYS")
+
+    await node.reload(levee="low_memory_refuses_subjects: true")
+    await watcher.sees(subjects_refused="so it refuses new subjects")
+
+    await node.api.jetstream("STREAM.DELETE.KEYS")
+    await watcher.sees_end("memory_low", "subjects_refused")
 
 
 async def leader_seen_by(node):
