@@ -61,9 +61,10 @@ impl Trace {
 
     /// Adds the servers' logs from now on. `LEVEE_SIM_LOG` selects them, as in `levee=debug,openraft=info`.
     pub(crate) fn capture_logs(self: &Arc<Self>, scheduler: &Arc<Scheduler>) {
-        // The detection of clock skew reads the machine's real uptime.
-        let filter = std::env::var("LEVEE_SIM_LOG")
-            .unwrap_or_else(|_| "levee=info,levee_cluster::clock_skew=off".to_owned());
+        // The detection of clock skew and the timing of locks read the machine's real clocks.
+        let filter = std::env::var("LEVEE_SIM_LOG").unwrap_or_else(|_| {
+            "levee=info,levee_cluster::clock_skew=off,levee_replica::stream::lock=off".to_owned()
+        });
         let filter: Targets = filter.parse().expect("LEVEE_SIM_LOG lists targets and levels");
         let logs = Logs { trace: Arc::clone(self), scheduler: Arc::clone(scheduler) };
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(logs).with(filter))
