@@ -13,7 +13,10 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   build:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     # The binary runs on this Debian and on newer systems.
     container: rust:1.95-bookworm
@@ -37,13 +40,16 @@ jobs:
       - run: tests/admin/installed target/files/*.deb
       - uses: actions/upload-artifact@v4
         with:
-          name: release
+          name: files-${{ runner.arch }}
           path: target/files
 
   # The binary that ships has other optimizations and another build of RocksDB than the one that CI tests.
   recovery:
     needs: [ci, build]
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     container:
       image: rust:1.95-bookworm
@@ -55,21 +61,52 @@ jobs:
       - uses: ./.github/actions/prepare-tests
       - uses: actions/download-artifact@v4
         with:
-          name: release
+          name: files-${{ runner.arch }}
           path: target/files
       - run: tar --extract --file target/files/*.tar.gz --directory target/files --strip-components 1
       - run: LEVEE_SUBJECT="$PWD/target/files/bin/levee" deploy/test --test recovery
 
+  image:
+    needs: build
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: files-${{ runner.arch }}
+          path: target/files
+      - run: docker build --file deploy/container/Containerfile --build-context package=target/files --tag levee .
+      - name: Check that a container becomes healthy
+        run: |
+          docker run --detach --publish 127.0.0.1:8222:8222 levee
+          curl --fail --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:8222/healthz
+      - name: Save the image for `docker load`
+        shell: bash
+        run: docker save levee | gzip >"target/$(basename target/files/*.tar.gz .tar.gz).image.tgz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ runner.arch }}
+          path: target/*.image.tgz
+
   draft:
     if: github.ref_type == 'tag'
-    needs: [ci, recovery]
+    needs: [ci, recovery, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: release
+          pattern: "{files,image}-*"
+          merge-multiple: true
+      # Each architecture has brought a list of its own files.
+      - run: sha256sum levee* >SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --draft --notes "See deploy/CHANGELOG.md." ./*
         env:
           GH_TOKEN: ${{ github.token }}

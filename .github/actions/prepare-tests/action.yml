@@ -15,13 +15,13 @@ runs:
         echo "CARGO_TARGET_DIR=$HOME/target" >>"$GITHUB_ENV"
     - uses: actions/cache@v4
       with:
-        key: crates-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'deploy/lib/environment') }}
+        key: crates-${{ runner.arch }}-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'deploy/lib/environment') }}
         path: |
           /usr/local/cargo/registry
           ~/target/release
     - uses: actions/cache@v4
       with:
-        key: tools-${{ hashFiles('.ci/*', 'deploy/test', 'deploy/lib/*', '**/requirements.txt', '**/go.sum', '**/pom.xml', '**/package-lock.json') }}
+        key: tools-${{ runner.arch }}-${{ hashFiles('.ci/*', 'deploy/test', 'deploy/lib/*', '**/requirements.txt', '**/go.sum', '**/pom.xml', '**/package-lock.json') }}
         path: |
           ~/.cache/go-build
           ~/.cache/levee
