@@ -242,6 +242,7 @@ fn application(sizes: &Sizes) -> Vec<Row> {
         Row::new(name, 3, Load::Application { streams, rate }).payload(512)
     };
     let rows = [
+        row("each at 1/s", Rate::Each(1)).long(),
         row("each at 4/s", Rate::Each(4)),
         row("each at 10/s", Rate::Each(10)).long(),
         row("highest rate", Rate::Highest).long(),

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
@@ -35,6 +35,9 @@ struct Options {
     /// Runs a hundredth of the messages, as a smoke test.
     #[arg(long, conflicts_with = "quick")]
     tiny: bool,
+    /// How long a run records latency. Default: 10, with --quick 1.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
+    latency_seconds: Option<u64>,
     /// Only rows whose name contains this, or starts with it after a `^`. Works in any mode and can be
     /// repeated.
     #[arg(long)]
@@ -187,11 +190,16 @@ impl Options {
     }
 
     fn effort(&self) -> Effort {
-        match (self.quick, self.tiny) {
+        let mut effort = match (self.quick, self.tiny) {
             (true, _) => Effort::QUICK,
             (_, true) => Effort::TINY,
             _ => Effort::FULL,
+        };
+        if let Some(seconds) = self.latency_seconds {
+            effort.latency = Effort::FULL.latency;
+            effort.latency.recorded = Duration::from_secs(seconds);
         }
+        effort
     }
 
     fn setting(&self, binaries: &Binaries) -> anyhow::Result<Setting> {

@@ -19,6 +19,8 @@ use crate::setup;
 
 /// Batch size of a pull request.
 const BATCH: u64 = 100;
+/// Even a short run records this many messages of each stream.
+const MESSAGES_MIN: f64 = 3.0;
 /// A rate is sustained if 99 of 100 acks and deliveries take less.
 const P99_MAX_US: f64 = 50_000.0;
 /// The search for the highest rate ends when it has bounded that within this factor.
@@ -52,7 +54,8 @@ pub fn run(
     // The first message of a stream and of a consumer costs more than the others.
     application.offer(1, Lasting { recorded: Duration::ZERO, ..lasting })?;
     if let Rate::Each(per_second) = rate {
-        return application.offer(per_second, Lasting { recorded: lasting.recorded * 4, ..lasting });
+        let recorded = lasting.recorded.max(Duration::from_secs_f64(MESSAGES_MIN / per_second as f64));
+        return application.offer(per_second, Lasting { recorded, ..lasting });
     }
     // At the lowest rate, a shorter period might record no message.
     let lasting = Lasting { recorded: lasting.recorded.max(Duration::from_secs(1)), ..lasting };

@@ -234,7 +234,7 @@ impl Effort {
     /// Full size, for reliable figures.
     pub const FULL: Self = Self {
         divide_by: 1,
-        latency: Lasting { warm: Duration::from_secs(2), recorded: Duration::from_secs(5) },
+        latency: Lasting { warm: Duration::from_secs(2), recorded: Duration::from_secs(10) },
         settle_within: Duration::from_secs(30),
         limit: Duration::from_secs(180),
     };
