@@ -112,6 +112,7 @@ impl Check {
         findings.extend(network::check(&config));
         findings.push(open_files(&config));
         findings.push(clock::check(&config));
+        findings.extend(config.missing_store_marker().map(|cause| Verdict::Failed.of("store", cause)));
         findings.extend(config.jetstream.iter().flat_map(disk::check));
         if let Some(settings) = &config.levee.tiering {
             findings.push(tiering::check(settings).await);

@@ -10,6 +10,7 @@ mod package;
 mod server;
 mod setup;
 mod status;
+mod store_marker;
 mod summary;
 mod support;
 mod systemd;

@@ -12,6 +12,9 @@ pub struct LaterOptions {
     /// `levee { low_memory_refuses_subjects }`: whether leaders refuse new subjects while the streams' state is near the limit of
     /// the server's memory. Default: no.
     pub low_memory_refuses_subjects: bool,
+    /// `levee { require_store_marker }`: whether the server refuses to start without a marker in `store_dir`. Set it if the store
+    /// has its own volume. Default: no.
+    pub require_store_marker: bool,
     /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
     /// nodes, because the leader that handles a request decides.
     pub strictness: Strictness,

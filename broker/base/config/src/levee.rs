@@ -163,6 +163,7 @@ fn read_key(
             return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
         }
         "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
+        "require_store_marker" => boolean(entry).map(|on| config.later_mut().require_store_marker = on),
         "tiering" => return tiering::read(config, entry, levee),
         _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
             Some(reader) => return (reader.read)(config, entry),

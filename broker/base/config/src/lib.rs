@@ -46,6 +46,7 @@ mod resources;
 mod routes;
 pub mod sharing;
 mod spelling;
+mod store_marker;
 pub mod stream_limits;
 pub mod super_cluster;
 pub mod tls;

@@ -144,6 +144,7 @@ impl Config {
                 ("levee.console", config.levee.console.name().to_owned()),
                 ("levee.log_format", config.log.format.to_string()),
                 ("levee.low_memory_refuses_subjects", config.later().low_memory_refuses_subjects.to_string()),
+                ("levee.require_store_marker", config.later().require_store_marker.to_string()),
                 ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
                 ("levee.scrub.rate", config.levee.scrub.rate.to_string()),
                 ("levee.metrics.max_streams", config.levee.metrics.max_streams.to_string()),

@@ -21,6 +21,9 @@ pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>
         tracing::warn!("{ignored}");
     }
     let Some(dir) = data_dir(config) else { return Ok(None) };
+    if let Some(reason) = config.missing_store_marker() {
+        return Err(levee_storage::Error::Open { dir, reason }.into());
+    }
     let (memory, caches) = (Memory::of_process().bytes() >> 20, config.levee.cache_bytes >> 20);
     tracing::info!("Memory: {memory} MiB, of which up to {caches} MiB are for the store's caches");
     let config = Arc::clone(config);
