@@ -34,6 +34,8 @@ pub use group::outbox::{Outbox, Urgency};
 pub use group::proposals::{Outcome, Proposal, ProposalCallback};
 pub use group::read_index::ReadIndex;
 pub use group::registry::{Groups, JoinMode};
+#[doc(hidden)]
+pub use group::unopened::{may_lack_entries, remove_unopened};
 pub use group::{Group, GroupStatus, ReplicaStatus};
 #[doc(hidden)]
 pub use health::NodeHealth;

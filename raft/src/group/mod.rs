@@ -11,6 +11,7 @@ pub(crate) mod read_index;
 pub(crate) mod registry;
 pub(crate) mod reset;
 mod transfer;
+pub(crate) mod unopened;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;

@@ -3,7 +3,7 @@
 //! Nodes know each other only by `routes`, start in any order, and must not form two clusters. The rules:
 //!
 //! 1. A store directory belongs to at most one cluster, identified by a random uid that is stored in it. A
-//!    node whose directory has a uid never bootstraps again.
+//!    node whose directory has a uid never bootstraps again. `early_start` has the one exception.
 //! 2. A node without a uid that meets an existing cluster waits for an invitation from its meta leader.
 //! 3. Otherwise, once the nodes without a uid are a majority of the configured nodes, the one with the lowest
 //!    name requests that the others adopt its uid. Adopting is a promise: it is synced before the response,
@@ -107,6 +107,10 @@ impl Membership {
         }
     }
 
+    pub(crate) fn save(&self, storage: &Storage) -> Result<(), levee_storage::Error> {
+        storage.put_node_row(ROW, &serde_json::to_vec(self).expect("plain data encodes"))
+    }
+
     /// The cluster this node is bound to.
     #[must_use]
     pub fn uid(&self) -> Option<&str> {
@@ -146,7 +150,7 @@ impl MembershipAdvert {
     }
 }
 
-/// The one place that changes this node's membership.
+/// The one place that changes a running node's membership.
 pub struct Bootstrap {
     node: NodeId,
     name: String,
@@ -243,8 +247,7 @@ impl Bootstrap {
     /// Stores a new membership. The first argument shows that the caller holds `changing`, which makes the
     /// check and the change atomic.
     fn set(&self, (): &mut (), membership: Membership) -> Result<(), levee_storage::Error> {
-        let row = serde_json::to_vec(&membership).expect("plain data encodes");
-        self.storage.put_node_row(ROW, &row)?;
+        membership.save(&self.storage)?;
         self.current.send_replace(membership);
         Ok(())
     }

@@ -10,6 +10,8 @@ pub mod checkpoint;
 pub mod directory;
 #[doc(hidden)]
 pub mod distances;
+#[doc(hidden)]
+pub mod early_start;
 pub mod identity;
 pub mod json_size;
 pub mod leader_wait;

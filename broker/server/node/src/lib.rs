@@ -200,8 +200,7 @@ impl Node {
 
 /// The id in the store, generated at the first start. A node without a store gets a new id at every start.
 fn node_id(storage: Option<&Storage>, config: &Config) -> Result<NodeId, StartError> {
-    let drawn = NodeId(Rng::new().draw() | 1);
-    let Some(storage) = storage else { return Ok(drawn) };
+    let Some(storage) = storage else { return new_node_id(None) };
     match storage.node_row(NODE_ID_ROW)? {
         Some(row) => {
             let bytes: [u8; 8] = row.as_slice().try_into().map_err(|_| {
@@ -210,11 +209,16 @@ fn node_id(storage: Option<&Storage>, config: &Config) -> Result<NodeId, StartEr
             })?;
             Ok(NodeId(u64::from_be_bytes(bytes)))
         }
-        None => {
-            storage.put_node_row(NODE_ID_ROW, &drawn.0.to_be_bytes())?;
-            Ok(drawn)
-        }
+        None => new_node_id(Some(storage)),
     }
+}
+
+fn new_node_id(storage: Option<&Storage>) -> Result<NodeId, StartError> {
+    let drawn = NodeId(Rng::new().draw() | 1);
+    if let Some(storage) = storage {
+        storage.put_node_row(NODE_ID_ROW, &drawn.0.to_be_bytes())?;
+    }
+    Ok(drawn)
 }
 
 fn routes(config: &Config) -> Vec<String> {

@@ -91,7 +91,8 @@ impl Node {
         base.export_spans()?;
         let tier = base.config.levee.tiering.as_ref().map(Tier::open).transpose()?.map(Arc::new);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
-        let Some(storage) = cancel.unless_stopped(store::open(verified)).await.transpose()? else {
+        let Some(storage) = cancel.unless_stopped(store::open(verified, &base.config)).await.transpose()?
+        else {
             return Ok(None);
         };
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use levee_config::Config;
 use levee_config::memory::{self, Memory};
 use levee_jetstream::JetStream;
-use levee_meta::Meta;
 use levee_meta::bootstrap::Membership;
+use levee_meta::{Meta, early_start};
 use levee_protocol::ids::GroupId;
 use levee_runtime::tasks;
 use levee_storage::{Options, Storage, Sync, VerifiedStore};
 
-use super::{StartError, node_id};
+use super::{StartError, new_node_id, node_id};
 
 /// Locks and checks the store without writing to it. `None` without JetStream.
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
@@ -35,9 +35,25 @@ pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>
 }
 
 /// Recovers, salvages, replaces or creates the store.
-pub(super) async fn open(verified: Option<VerifiedStore>) -> Result<Option<Arc<Storage>>, StartError> {
+pub(super) async fn open(
+    verified: Option<VerifiedStore>,
+    config: &Config,
+) -> Result<Option<Arc<Storage>>, StartError> {
     let Some(verified) = verified else { return Ok(None) };
-    Ok(Some(blocking(move || verified.open()).await?))
+    // A server without routes is the one that the others join.
+    let has_routes = config.cluster.as_ref().is_some_and(|cluster| !cluster.routes.is_empty());
+    blocking(move || {
+        let storage = verified.open()?;
+        if has_routes && early_start::unbind_if_unused(&storage)? {
+            tracing::info!(
+                "the store is that of a single server and has never held data, so it starts as a new one"
+            );
+            // Machines that were cloned after that start have the same id.
+            new_node_id(Some(&storage))?;
+        }
+        Ok(Some(storage))
+    })
+    .await
 }
 
 /// Reads the state that a node needs to start.
