@@ -24,6 +24,14 @@ groups:
           summary: "Server {{ $labels.instance }} does not respond to scrapes."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverdown
 
+      - alert: LeveePeerRefused
+        expr: max by (job, instance) (levee_problem{kind="peer_refused"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} and another server refuse each other, and may be separate clusters."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepeerrefused
+
       - alert: LeveeServersPartitioned
         expr: |
           levee_member_connected == 0

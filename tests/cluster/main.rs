@@ -7,6 +7,7 @@ mod advisories;
 mod balancing;
 mod certs;
 mod consumer_failover;
+mod early_start;
 mod failover;
 mod failover_log;
 mod first_start;

@@ -23,7 +23,7 @@ from support.harness import TIMEOUT, basic, event, free_port, nats_cli, until
 from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3}
+JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -132,6 +132,7 @@ async def test_impaired_servers_are_named_while_streams_work(scraped, tmp_path):
         scenarios.create_task(a_slow_disk(scraped, faults, tmp_path / "slow-disk"))
         scenarios.create_task(a_broken_and_a_saturated_link(scraped, faults))
         scenarios.create_task(refused_and_slow_clients(scraped))
+        scenarios.create_task(a_peer_with_another_store_or_cluster_name(scraped))
 
 
 async def test_a_lack_of_memory_is_shown_alike_and_ends(scraped):
@@ -249,6 +250,32 @@ async def a_broken_and_a_saturated_link(scraped, faults):
         await logs(near, "[WRN] problem link_saturated: server link3")
         link.delay_seconds = 0
         await watcher.sees_end("link_saturated")
+
+
+async def a_peer_with_another_store_or_cluster_name(scraped):
+    watcher, *nodes = scraped("apart")
+    first, second = nodes
+    for node in nodes:
+        node.configure([node])
+        await run(node)
+        await node.api.create_stream("OWN", "own")
+        node.kill()
+        node.configure(nodes)
+    await run(*nodes)
+    await watcher.sees(peer_refused="empty store directories")
+    assert (await watcher.status())[1] == 3
+
+    second.kill()
+    shutil.rmtree(second.store)
+    reword(second, "name: C,", "name: D,")
+    second.start()
+    await watcher.sees(peer_refused="need the same cluster name")
+
+    second.kill()
+    second.configure(nodes)
+    await run(second)
+    await watcher.sees_end("peer_refused")
+    await until(lambda: first.knows(2))
 
 
 async def shows_no_outage(watcher):

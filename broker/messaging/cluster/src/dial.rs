@@ -32,6 +32,8 @@ enum Ended {
     /// We dialed ourselves.
     Ourselves,
     Refused(String),
+    /// Logged like a refusal, but the server there may only hang.
+    TlsTimeout(String),
     Failed(String),
 }
 
@@ -60,7 +62,12 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
     let mut useless_since: Option<Instant> = None;
     let mut logged: Option<String> = None;
     loop {
-        match connect(&peers, &address).await {
+        let ended = connect(&peers, &address).await;
+        peers.record_dial(
+            &address,
+            if let Ended::Refused(reason) = &ended { Some(reason.as_str()) } else { None },
+        );
+        match ended {
             Ended::Broke => {
                 (backoff, useless_since, logged) = (BACKOFF_MIN, None, None);
             }
@@ -82,7 +89,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                 (backoff, useless_since, logged) = (SELF_REDIAL_INTERVAL, None, None);
             }
             Ended::Ourselves => return dial_others(&peers, &address).await,
-            Ended::Refused(reason) => {
+            Ended::Refused(reason) | Ended::TlsTimeout(reason) => {
                 useless_since.get_or_insert_with(clock::monotonic);
                 if logged.as_ref() != Some(&reason) {
                     tracing::error!("cluster route {address}: {reason}");
@@ -191,7 +198,10 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     };
     let (channel, certificate) = match peers.open_channel(address, endpoint).await {
         Ok(opened) => opened,
-        Err(error) if matches!(error.downcast_ref(), Some(TlsError::Mismatch(_) | TlsError::Timeout(_))) => {
+        Err(error) if matches!(error.downcast_ref(), Some(TlsError::Timeout(_))) => {
+            return Ended::TlsTimeout(error.to_string());
+        }
+        Err(error) if matches!(error.downcast_ref(), Some(TlsError::Mismatch(_))) => {
             return Ended::Refused(error.to_string());
         }
         Err(error) => return failed(&*error),
@@ -252,6 +262,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
         peers.state.lock().was_refused_by_member |= !identity.cluster_uid.is_empty();
         return Ended::Refused(welcome.refusal);
     }
+    peers.record_dial(address, None);
     let known: Vec<_> =
         identity.known.iter().map(|known| (NodeId(known.node), known.cluster_address.clone())).collect();
     let link = peers.register_peer(identity, dialed_address(address));

@@ -11,6 +11,7 @@ use levee_protocol::ids::NodeId;
 use super::Peers;
 use super::proto::Identity;
 use crate::refusal::PeerRefusal;
+use crate::refused::Refused;
 
 /// The uid for `survivors`, which now have `uids`. Two sets of survivors that recover apart get different ones.
 pub fn next_uid<'a>(uids: impl Iterator<Item = &'a str>, survivors: &BTreeSet<NodeId>) -> String {
@@ -64,7 +65,7 @@ impl Peers {
             server: old.server_name.clone(),
             recovered: new.server_name.clone(),
         };
-        compare(own, other).map_err(|mismatch| match mismatch {
+        let checked = compare(own, other).map_err(|mismatch| match mismatch {
             Mismatch::OtherCluster => PeerRefusal::OtherCluster {
                 server: other.server_name.clone(),
                 uid: other.cluster_uid.clone(),
@@ -85,7 +86,13 @@ impl Peers {
                 }
                 left_behind(own, other)
             }
-        })
+        });
+        // A server that was left behind stops by itself.
+        let split =
+            checked.as_ref().err().filter(|refusal| matches!(refusal, PeerRefusal::OtherCluster { .. }));
+        self.refused
+            .record(Refused::Store(other.server_name.clone()), split.map(ToString::to_string).as_deref());
+        checked
     }
 
     /// Waits until a peer shows that the cluster was recovered without this node. For a single caller. Cancel safe.

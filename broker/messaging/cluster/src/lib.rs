@@ -45,6 +45,7 @@ mod levels;
 mod outgoing;
 mod receive;
 mod refusal;
+mod refused;
 mod released;
 mod round_trip;
 pub mod routes;
@@ -217,6 +218,7 @@ pub struct Peers {
     next_connection: AtomicU64,
     events: broadcast::Sender<PeerEvent>,
     refusals: Refusals,
+    refused: refused::RefusedPeers,
     clocks: Clocks,
     configured: ArcSwap<Vec<String>>,
     credentials: ArcSwap<Credentials>,
@@ -326,6 +328,7 @@ impl Peers {
             next_connection: AtomicU64::new(1),
             events: broadcast::channel(256).0,
             refusals: Refusals::default(),
+            refused: refused::RefusedPeers::default(),
             clocks: Clocks::default(),
             configured: ArcSwap::from_pointee(config.routes.clone()),
             credentials: ArcSwap::default(),

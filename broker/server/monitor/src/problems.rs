@@ -149,6 +149,7 @@ impl Monitor {
                 found.push(kinds::CLIENTS_MISDIRECTED.of(affected, cause));
             }
         }
+        found.extend(self.peers.lasting_refusal().map(|cause| kinds::PEER_REFUSED.of(server(), cause)));
         if let Some(fault) = self.peers.clock_fault() {
             found.push(kinds::CLOCK_WRONG.of(server(), format!("its clock {fault}")));
         }

@@ -46,6 +46,8 @@ pub const TWO_ORIGINS: Kind = error("two_origins", "LeveeTwoOrigins");
 #[doc(hidden)]
 pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
 #[doc(hidden)]
+pub const PEER_REFUSED: Kind = error("peer_refused", "LeveePeerRefused");
+#[doc(hidden)]
 pub const STREAM_UNPROTECTED: Kind = warning("stream_unprotected", "LeveeStreamUnprotected");
 #[doc(hidden)]
 pub const CLIENTS_MISDIRECTED: Kind = warning("clients_misdirected", "LeveeClientsMisdirected");
