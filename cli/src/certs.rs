@@ -6,7 +6,7 @@
 
 mod authority;
 mod directory;
-mod names;
+pub(crate) mod names;
 mod renewal;
 mod snippet;
 
@@ -16,14 +16,14 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 
-pub(crate) use self::directory::{Directory, Existing};
+pub(crate) use self::directory::{Directory, Existing, write};
 pub(crate) use self::names::{Subject, hosts_in};
 pub(crate) use self::snippet::{quoted, tls_block};
 
 /// The validity of a server certificate unless `--days` is given.
 pub(crate) const DEFAULT_DAYS: u16 = 730;
 const CERTIFICATES_MAX: usize = 1000;
-const DEFAULT_SITE: &str = "main";
+pub(crate) const DEFAULT_SITE: &str = "main";
 const DEFAULT_SERVERS: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Write a certificate authority and server certificates for cluster routes and links.

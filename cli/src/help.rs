@@ -13,7 +13,7 @@ const COMMON_CONNECTION_FLAGS: [&str; 2] = ["server", "context"];
 
 /// The headings of `levee --help`, and the commands under each.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Commands to run servers", &["dev", "serve", "check", "certs"]),
+    ("Commands to run servers", &["dev", "init", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
         &["apply", "export", "option", "redrive", "trace", "tier", "connect", "migrate"],
@@ -45,6 +45,7 @@ const EXAMPLES: &[&str] = &[
     "levee dev start n1",
     "levee dev status",
     "levee export > streams.yaml",
+    "levee init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
     "levee man-pages /usr/local/share/man/man1",
     "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",
     "levee option list",

@@ -14,6 +14,7 @@ mod connection;
 mod dev;
 mod exit;
 mod help;
+mod init;
 mod log_file;
 mod logging;
 mod manual;
@@ -86,6 +87,7 @@ enum Command {
     Export(Box<apply::Export>),
     /// Write a certificate authority and server certificates for cluster routes and links.
     Certs(Box<certs::Certs>),
+    Init(Box<init::Init>),
     /// Run connectors for Kafka, Postgres and Redis.
     #[cfg(feature = "connect")]
     Connect(Box<connect::Connect>),
@@ -201,6 +203,7 @@ fn run_command() -> ExitCode {
         Some(Command::Export(export)) => export.run(),
         Some(Command::Backup(backup)) => backup.run(),
         Some(Command::Certs(certs)) => certs.run(),
+        Some(Command::Init(init)) => init.run(),
         Some(Command::Check(check)) => check.run(),
         Some(Command::Completions(completions)) => completions.run(),
         Some(Command::ManPages(pages)) => pages.run(),

@@ -4,6 +4,7 @@ mod certs;
 mod check;
 mod command;
 mod help;
+mod init;
 mod json_fields;
 mod mistakes;
 mod package;

@@ -29,9 +29,9 @@ pub(crate) struct Issued {
 }
 
 /// The paths of a certificate and its key.
-pub(super) struct Pair {
-    pub(super) certificate: PathBuf,
-    pub(super) key: PathBuf,
+pub(crate) struct Pair {
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
 }
 
 /// A directory with an authority and a subdirectory for each site. It need not exist yet.
@@ -75,11 +75,11 @@ impl Directory {
         Ok(Issued { is_new_authority, not_after, sites })
     }
 
-    pub(super) fn authority(&self) -> Pair {
+    pub(crate) fn authority(&self) -> Pair {
         Pair::named(&self.0, "ca")
     }
 
-    pub(super) fn pair(&self, subject: &Subject) -> Pair {
+    pub(crate) fn pair(&self, subject: &Subject) -> Pair {
         Pair::named(&self.0.join(&subject.site), &subject.server)
     }
 
@@ -181,7 +181,7 @@ impl Pair {
 }
 
 /// The file has its mode from the start. A replacement is atomic, because a running server may read the file at any time.
-fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> std::io::Result<()> {
+pub(crate) fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> std::io::Result<()> {
     let create = |path: &Path| {
         let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
         file.write_all(text.as_bytes())?;

@@ -65,12 +65,12 @@ pub(crate) fn hosts_in(certificate: &Certificate) -> Vec<String> {
 
 /// The value of `--server`.
 #[derive(Clone, Debug)]
-pub(super) struct Server {
-    pub(super) name: String,
-    pub(super) hosts: Vec<String>,
+pub(crate) struct Server {
+    pub(crate) name: String,
+    pub(crate) hosts: Vec<String>,
 }
 
-pub(super) fn site(text: &str) -> Result<String, String> {
+pub(crate) fn site(text: &str) -> Result<String, String> {
     if text.contains('.') || !is_dns_name(text) || text.eq_ignore_ascii_case("localhost") {
         return Err(
             "a site is one DNS label other than localhost: 1 to 63 letters, digits, - and _, not only digits"
@@ -80,7 +80,7 @@ pub(super) fn site(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn server(text: &str) -> Result<Server, String> {
+pub(crate) fn server(text: &str) -> Result<Server, String> {
     let (name, hosts) = match text.split_once('=') {
         Some((name, hosts)) => (name, hosts.split(',').map(host).collect::<Result<_, _>>()?),
         None => (text, Vec::new()),
