@@ -34,6 +34,31 @@ async fn messages(client: &Client) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_limit_that_is_lowered_during_a_purge_takes_effect_after_it() -> Result<()> {
+    let cluster = Cluster::one().await?;
+    let client = cluster.any_client().await?;
+    let mut config = json!({ "name": "S", "subjects": ["s.*"] });
+    api(&client, "STREAM.CREATE.S", &config).await?;
+    fill(&client, "s.kept", 1).await?;
+    fill(&client, "s.purged", 150).await?;
+    config["max_msgs"] = json!(900);
+
+    let purge = json!({ "filter": "s.purged" });
+    let update = async {
+        let has_begun = async || Ok((messages(&client).await? != 151_000).then_some(()));
+        wait_until("the purge has begun", PATIENCE, has_begun).await?;
+        let update = async || Ok(api(&client, "STREAM.UPDATE.S", &config).await.ok());
+        wait_until("the update is confirmed", PATIENCE, update).await
+    };
+    let (purged, info) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), update)?;
+
+    assert_eq!(purged["purged"], 150_000);
+    assert_eq!(info["config"]["max_msgs"], 900);
+    assert_eq!(info["state"]["first_seq"], 101);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_large_removal_has_ended_for_the_client_that_got_its_response() -> Result<()> {
     // A request that another server passes on has a timeout, which a busy machine would reach.
     let cluster = Cluster::one().await?;

@@ -127,13 +127,14 @@ impl StreamMachine {
         self.config().map_or(Ok(()), transaction::check)
     }
 
-    /// Whether a configuration must wait for the end of the open transactions, because it would act on their records. A
-    /// failover or a recovery never waits, since no transaction can end without it.
+    /// Whether a configuration must wait for the end of the open transactions, because it would act on their records, or for
+    /// a large removal. A failover or a recovery never waits, since no transaction can end without it.
     #[must_use]
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
         let refuses =
             || transaction::check(config).is_err() && !self.is_frozen() && config.standby_of().is_none();
-        self.has_unstable() && (refuses() || self.becomes_mirror(config)) && !self.missed_recovery(revision)
+        let awaits_transactions = self.has_unstable() && (refuses() || self.becomes_mirror(config));
+        (awaits_transactions || self.sweeps_before(config)) && !self.missed_recovery(revision)
     }
 
     /// The newest readable message of every subject that matches one of `filters`, ascending.

@@ -27,6 +27,8 @@ use crate::stream::{Replica, StreamHost};
 
 /// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(1);
+/// How often a postponed configuration looks for the end of a sweep.
+const SWEEP_RETRY: Duration = Duration::from_millis(20);
 /// How long new replicas may take to catch up before a warning is logged.
 const CATCH_UP_WARN_AFTER: Duration = Duration::from_secs(30);
 const MOVE_COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +62,7 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             continue;
         }
         let noted = revision == assignment.revision && level >= assignment.level;
-        // Only the configuration waits for open transactions. A fence or a change of replicas must not.
+        // Only the configuration waits for open transactions and sweeps. A fence or a change of replicas must not.
         let is_postponed =
             replica.read(|machine, _| machine.postpones(&assignment.config, assignment.revision));
         // Rare paths are boxed, because every led stream has one of these futures, mostly idle.
@@ -68,7 +70,7 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             (adopted && noted) || is_postponed || Box::pin(configure(&server, &replica, &assignment)).await;
         // On an almost full disk, a stream may move away even though its log cannot record the revision.
         if !(follows || (adopted && replica.read(|machine, _| role::is_adopted(machine, &assignment)))) {
-            // Leadership is ending, the disk is full or a transaction has just opened: retry while still the leader.
+            // Leadership is ending, the disk is full or it was just postponed: retry while still the leader.
             tokio::time::sleep(RETRY).await;
             continue;
         }
@@ -97,8 +99,9 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             continue;
         }
         if is_postponed || (has_arrived && !Box::pin(report_move_complete(&server, &assignment)).await) {
+            let retry = if is_postponed && replica.is_sweeping() { SWEEP_RETRY } else { RETRY };
             tokio::select! {
-                () = tokio::time::sleep(RETRY) => {}
+                () = tokio::time::sleep(retry) => {}
                 () = changed.notified() => {}
             }
             continue;

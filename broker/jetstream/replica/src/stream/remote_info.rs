@@ -112,7 +112,13 @@ pub async fn adopted(
             may_sweep = true;
             tokio::time::sleep(SWEEP_POLL_INTERVAL).await;
         }
-        infos.extend(from_leaders(host, wanted.clone(), timeout).await);
+        let asked = clock::monotonic();
+        infos = from_leaders(host, wanted.clone(), timeout).await;
+        // A configuration that has waited for one sweep may wait for another. A later update is reported without delay.
+        let differs =
+            |one: &&StreamAssignment| infos.get(&one.group).is_some_and(|info| info.config != one.config);
+        may_sweep |= (asked + PATIENCE_MAX..began + SWEEP_TIMEOUT).contains(&clock::monotonic())
+            && streams.iter().any(differs);
     }
     infos
 }
@@ -161,7 +167,7 @@ enum Detail {
     All,
     /// Only bytes and consumer count.
     Size,
-    /// Like `Size`, and only of the streams that a sweep is still bringing in line with their configuration. Feature level 6.
+    /// Like `Size`, and only of the streams whose configuration takes its full effect after a sweep. Feature level 6.
     Sweeping,
 }
 
@@ -381,8 +387,11 @@ async fn local_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(Gr
         return local_leader_infos(host, request).await;
     }
     let replicas = request.wanted.iter().filter_map(|(group, _)| host.replica(*group));
-    let replicas =
-        replicas.filter(|replica| !only_sweeping || replica.read(|machine, _| machine.is_adopting()));
+    let is_adopting = |replica: &Replica| {
+        let assignment = replica.assignment();
+        replica.read(|machine, _| machine.is_adopting() || machine.sweeps_before(&assignment.config))
+    };
+    let replicas = replicas.filter(|replica| !only_sweeping || is_adopting(replica));
     replicas.map(|replica| (replica.group_id(), request.detail.of(&host.server, &replica))).collect()
 }
 
@@ -406,9 +415,10 @@ async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> 
                     && replica.read(|machine, _| {
                         // A client that lowered a limit sees the resulting state, unless the removal takes
                         // long.
-                        machine.config() == Some(&assignment.config)
+                        let waits = machine.sweeps_before(&assignment.config);
+                        (waits || machine.config() == Some(&assignment.config))
                             && (*revision == 0 || role::is_adopted(machine, &assignment))
-                            && (is_last || *revision == 0 || !machine.is_shrinking())
+                            && (is_last || *revision == 0 || !(waits || machine.is_shrinking()))
                     });
                 adopted.then(|| (*group, request.detail.of(&host.server, &replica)))
             })

@@ -76,6 +76,16 @@ impl Limits {
         self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some()
     }
 
+    /// Whether `max_msgs` or `max_bytes` could evict a message that they would not under `other`.
+    pub(crate) fn evict_before(&self, other: &Self) -> bool {
+        let is_lower = |own: Option<u64>, others: Option<u64>| {
+            own.unwrap_or(u64::MAX)
+                < others.filter(|_| other.discard == DiscardPolicy::Old).unwrap_or(u64::MAX)
+        };
+        self.discard == DiscardPolicy::Old
+            && (is_lower(self.max_msgs, other.max_msgs) || is_lower(self.max_bytes, other.max_bytes))
+    }
+
     /// Whether the subject index should track every message of each subject.
     pub(crate) fn keep_history(&self) -> bool {
         self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))

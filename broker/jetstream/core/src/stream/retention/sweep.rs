@@ -8,6 +8,7 @@ mod step;
 
 use std::collections::VecDeque;
 
+use levee_protocol::api::StreamConfig;
 use levee_protocol::subject::Filter;
 
 pub(crate) use self::rows::StoredSweep;
@@ -15,6 +16,7 @@ use crate::consumer::Ledger;
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
+use crate::stream::retention::limits::Limits;
 use crate::stream::state::Settings;
 use crate::stream::view::ReadFailed;
 
@@ -176,6 +178,26 @@ impl StreamMachine {
     #[must_use]
     pub fn is_adopting(&self) -> bool {
         self.is_sweeping() && self.messages.sweeps.is_adopting()
+    }
+
+    /// Whether a configuration must wait for the sweeps, because it lowers a size limit. A standby or a backup would get the
+    /// limit without them, and evict messages that should stay.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sweeps_before(&self, config: &StreamConfig) -> bool {
+        let Some(settings) = self.settings.as_ref().filter(|_| self.is_sweeping()) else { return false };
+        self.messages.sweeps.has_removals()
+            && config.standby_of().is_none()
+            && Limits::of(config).evict_before(&settings.limits)
+    }
+
+    /// Whether the stream exceeds a size limit, and has a sweep that a copy of it would lack. One update that both begins interest
+    /// retention and lowers a limit leads there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_unswept_excess(&self) -> bool {
+        self.messages.sweeps.has_removals()
+            && self.settings.as_ref().is_some_and(|settings| settings.limits.are_exceeded(&self.messages))
     }
 
     /// Whether messages are left that a rollup has replaced.

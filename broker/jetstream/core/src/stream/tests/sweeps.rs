@@ -143,8 +143,7 @@ fn raising_the_history_of_a_bucket_reads_and_rewrites_nothing() {
 
 #[test]
 fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
-    let lowered = configure(StreamConfig { max_msgs: 8, ..started() });
-    for later in [purge("", 0, 8), purge("s.*.x", 0, 8), lowered] {
+    for later in [purge("", 0, 8), purge("s.*.x", 0, 8)] {
         for earlier in [rollup(1), purge("s.1.x", 0, 0)] {
             let commands = [publish([2; 10], b""), publish([1; 50], b""), earlier, later.clone()];
             let [whole, mut stepped] =
@@ -159,16 +158,29 @@ fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
 }
 
 #[test]
-fn a_publish_during_a_purge_evicts_only_under_a_limit_that_was_in_effect() {
-    for (max_msgs, left) in [(20, 15), (60, 10)] {
-        let limited = configure(StreamConfig { max_msgs, ..started() });
-        let commands = [publish([2; 10], b""), publish([1; 50], b""), purge("s.1.x", 0, 0), limited];
-        let mut bench = stream(FeatureLevel::V6, &commands);
+fn a_lower_size_limit_waits_for_the_sweeps_that_a_copy_would_lack() {
+    let refusing = StreamConfig { max_msgs: 100, discard: DiscardPolicy::New, ..started() };
+    let lowered = [
+        StreamConfig { max_msgs: 20, ..started() },
+        StreamConfig { max_bytes: 1000, ..started() },
+        StreamConfig { max_msgs: 100, ..started() },
+    ];
+    for config in lowered {
+        for removal in [purge("s.1.x", 0, 0), rollup(1)] {
+            let commands =
+                [configure(refusing.clone()), publish([2; 10], b""), publish([1; 50], b""), removal];
+            let mut bench = stream(FeatureLevel::V6, &commands);
+            assert!(!bench.machine.postpones(&started(), 1), "other updates do not wait");
 
-        bench.apply(&publish([3; 5], b""));
-        finish(&mut bench);
+            while bench.machine.is_sweeping() {
+                bench.apply(&configure(config.clone()));
+                assert_eq!(bench.machine.config(), Some(&refusing));
+                bench.apply(&TICK);
+            }
 
-        assert_eq!(bench.machine.state().messages, left);
+            assert_eq!(bench.apply(&configure(config.clone())).reply, Reply::Configured);
+            assert_eq!(bench.machine.first_seq(), Seq(1));
+        }
     }
 }
 
