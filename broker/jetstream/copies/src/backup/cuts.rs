@@ -76,6 +76,11 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
             // A new stream has a leader a moment before it has a configuration.
             machine.config().ok_or_else(ApiError::not_available)?;
             standby::check_whole(machine)?;
+            if machine.has_unswept_excess() {
+                return Err(ApiError::backup_cut_ended(
+                    "a large removal has yet to bring the stream within its limits",
+                ));
+            }
             if !takes_uncommitted && !machine.uncommitted().is_empty() {
                 return Err(ApiError::backup_cut_ended(
                     "the stream has open transactions, which need a later release of `levee backup`",

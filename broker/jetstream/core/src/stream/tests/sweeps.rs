@@ -228,6 +228,18 @@ fn a_purge_that_finds_the_queue_full_is_carried_out_at_once() {
     assert_eq!(bench.machine.state().messages, 350);
 }
 
+#[test]
+fn an_update_that_begins_interest_and_lowers_a_limit_is_not_copied_until_the_stream_fits() {
+    let both = configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: 50, ..started() });
+    let mut bench = stream(FeatureLevel::V6, &[consumer("one", "s.1.x"), fill(), both]);
+
+    while bench.machine.has_unswept_excess() {
+        bench.apply(&TICK);
+    }
+
+    assert_eq!((bench.machine.state().messages, bench.machine.first_seq()), (50, Seq(2)));
+}
+
 /// Commands whose results do not depend on how far an earlier sweep has come.
 fn overlapping() -> impl Strategy<Value = StreamCommand> {
     let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);
