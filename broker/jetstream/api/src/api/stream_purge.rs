@@ -17,11 +17,6 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     let led = cx.local_leader()?;
     let replica = &led.replica;
-    if request.keep > 0 && run_blocking(|| replica.read(|machine, _| machine.is_adopting())) {
-        // It would overtake the sweep for a limit per subject, and keep messages that this removes.
-        // The dispatcher retries only while the client waits: a later purge would remove what that has published since.
-        return Err(ApiError::not_available());
-    }
     let portions = run_blocking(|| replica.read(|machine, _| machine.chunked_purge(&request)));
     let purged = match portions {
         None => purge(cx, replica, request).await?,

@@ -48,6 +48,11 @@ impl Purge {
             // The newest messages may be aborted, and then fewer would be kept.
             return Err(ApiError::transactions_open("a purge that keeps messages"));
         }
+        if request.keep > 0 && messages.sweeps.is_adopting() {
+            // It would overtake the sweep for a limit per subject, and keep messages that this removes.
+            // The API retries only while the client waits: a later purge would remove what that has published since.
+            return Err(ApiError::not_available());
+        }
         let (filter, keep) = match request.filter.as_str() {
             "" => (Filter::everything(), request.keep),
             // A filter that does not parse matches no subject, so everything is kept.

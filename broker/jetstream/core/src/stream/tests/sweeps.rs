@@ -240,6 +240,17 @@ fn an_update_that_begins_interest_and_lowers_a_limit_is_not_copied_until_the_str
     assert_eq!((bench.machine.state().messages, bench.machine.first_seq()), (50, Seq(2)));
 }
 
+#[test]
+fn a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_effect() {
+    let mut bench = stream(FeatureLevel::V6, &[publish(2..8, b""), publish([1; 50], b""), limit(1)]);
+
+    assert_eq!(bench.apply(&purge("", 0, 3)).reply, Reply::Rejected(ApiError::not_available()));
+    finish(&mut bench);
+
+    assert_eq!(bench.apply(&purge("", 0, 3)).reply, Reply::Purged(4));
+    assert_eq!(live(&bench), [5, 6, 56].map(Seq));
+}
+
 /// Commands whose results do not depend on how far an earlier sweep has come.
 fn overlapping() -> impl Strategy<Value = StreamCommand> {
     let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);
