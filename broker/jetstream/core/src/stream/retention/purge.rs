@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use levee_protocol::api::{ApiError, PurgeRequest, StorageType, StreamConfig};
 use levee_protocol::subject::Filter;
 
-use super::sweep::Rule;
+use super::sweep::{Recount, Rule};
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
@@ -110,8 +110,8 @@ impl Purge {
             0 => end - 1,
             keep => messages.deleted.previous_outside(messages.start_of_newest(keep, messages.last) - 1),
         };
-        let is_deferred =
-            messages.is_slow_below(last + 1) && messages.sweeps.begin(rule(0), (messages.first, last));
+        let is_deferred = messages.is_slow_below(last + 1)
+            && messages.sweeps.begin(Rule::Truncate(Recount::new(last, 0)), (messages.first, last));
         if is_deferred {
             messages.skip_to(last);
         }

@@ -3,6 +3,7 @@
 //! The command only queues a range and a rule, which are replicated state. Each tick then takes the first sweep one step
 //! further, oldest messages first. A step is measured in live messages, so all replicas end it at the same sequence.
 
+mod recount;
 mod rows;
 mod step;
 
@@ -11,6 +12,7 @@ use std::collections::VecDeque;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::subject::Filter;
 
+pub(crate) use self::recount::Recount;
 pub(crate) use self::rows::StoredSweep;
 use crate::consumer::Ledger;
 use crate::stream::StreamMachine;
@@ -32,6 +34,8 @@ const RESULTS_MAX: usize = 4 * QUEUED_MAX;
 pub(crate) enum Rule {
     /// Those that match, but for the newest `keep`.
     Purge { filter: Filter, keep: u64 },
+    /// All of them, and the range begins with the stream. It turns into a `Purge` unless counting the others is quicker.
+    Truncate(Recount),
     /// Those of a subject.
     Rollup(Box<[u8]>),
     /// Those that no consumer needs; with a ledger, only those that it did need.
@@ -147,9 +151,12 @@ impl Messages {
     /// Whether `remove_below` would take long. It reads either the messages that go or those that stay, and lists every run.
     pub(crate) fn is_slow_below(&self, target: u64) -> bool {
         let (last, max) = (self.last.min(target.saturating_sub(1)), self.sweeps.whole_max());
-        self.exceeds_step((self.first, last))
-            && (self.count_from(target) > max
-                || self.deleted.gaps(self.first, last).zip(0..).any(|(_, earlier)| earlier == max))
+        self.exceeds_step((self.first, last)) && (self.count_from(target) > max || self.has_many_runs(last))
+    }
+
+    /// Whether the live messages up to `last` form more runs than one command should list.
+    fn has_many_runs(&self, last: u64) -> bool {
+        self.deleted.gaps(self.first, last).zip(0..).any(|(_, earlier)| earlier == self.sweeps.whole_max())
     }
 
     /// Leaves the messages of a subject up to `last` to a sweep, if they are many. Returns whether it did.
@@ -264,7 +271,7 @@ impl StreamMachine {
         let Sweeps { queue, results, .. } = &mut self.messages.sweeps;
         if sweep.next <= sweep.last.min(self.messages.last) {
             queue.push_front(sweep);
-        } else if matches!(sweep.rule, Rule::Purge { .. }) {
+        } else if matches!(sweep.rule, Rule::Purge { .. } | Rule::Truncate(_)) {
             results.truncate(RESULTS_MAX - 1);
             results.push_front((sweep.entry, sweep.removed));
         }

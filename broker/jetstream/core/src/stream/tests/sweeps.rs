@@ -251,6 +251,55 @@ fn a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_effect() {
     assert_eq!(live(&bench), [5, 6, 56].map(Seq));
 }
 
+#[test]
+fn a_purge_that_keeps_a_small_part_reads_only_that_in_bounded_steps() {
+    let mut bench = stream(FeatureLevel::V6, &[fill(), purge("", 0, 40)]);
+
+    for _ in 0..40 / (2 * STEP) {
+        bench.view.reads.set(0);
+        bench.apply(&TICK);
+        assert!(bench.view.reads.get() <= 2 * STEP + 1);
+    }
+
+    assert_eq!(bench.machine.swept_by(4), Some(360));
+    check_against_messages(&bench);
+}
+
+#[test]
+fn such_a_purge_has_the_same_result_whatever_interrupts_it() {
+    let delete = |seq| StreamCommand::DeleteMessage { now: NOW, seq: Seq(seq) };
+    let others = [
+        publish([1, 9], b""),
+        fill(),
+        delete(5),
+        delete(362),
+        delete(400),
+        limit(3),
+        rollup(1),
+        purge("", 0, 30),
+        purge("", 0, 0),
+        purge("", 395, 0),
+        purge("s.1.x", 0, 0),
+    ];
+    for other in others {
+        let commands = [fill(), delete(100), delete(380), purge("", 361, 0), TICK, TICK, other.clone()];
+        let [whole, mut straight, mut reloaded] =
+            [FeatureLevel::V5, FeatureLevel::V6, FeatureLevel::V6].map(|level| stream(level, &commands));
+        reloaded.view.keeps_removed = true;
+
+        while straight.machine.is_sweeping() {
+            reload(&mut reloaded);
+            assert_eq!(reloaded.apply(&TICK), straight.apply(&TICK), "{other:?}");
+        }
+
+        reload(&mut reloaded);
+        assert_eq!(reloaded.machine.all_rows(), straight.machine.all_rows(), "{other:?}");
+        assert_eq!(straight.machine.state(), whole.machine.state(), "{other:?}");
+        assert_eq!(straight.machine.log_start(), whole.machine.log_start(), "{other:?}");
+        check_against_messages(&straight);
+    }
+}
+
 /// Commands whose results do not depend on how far an earlier sweep has come.
 fn overlapping() -> impl Strategy<Value = StreamCommand> {
     let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);

@@ -4,7 +4,7 @@ use levee_protocol::command::Undecodable;
 use levee_protocol::subject::Filter;
 use prost::Message;
 
-use super::{Rule, Sweep, Sweeps};
+use super::{Recount, Rule, Sweep, Sweeps};
 use crate::consumer::Ledger;
 
 const PURGE: u32 = 1;
@@ -12,6 +12,7 @@ const ROLLUP: u32 = 2;
 const UNNEEDED: u32 = 3;
 const RELEASED: u32 = 4;
 const SUBJECT_LIMIT: u32 = 5;
+const TRUNCATE: u32 = 6;
 
 /// Fields are pinned: never renumber, add at the end.
 #[derive(Clone, PartialEq, Message)]
@@ -31,6 +32,9 @@ pub(crate) struct StoredSweep {
     entry: u64,
     #[prost(uint64, tag = "7")]
     removed: u64,
+    /// Up to here, the `keep` messages behind the range are counted.
+    #[prost(uint64, tag = "8")]
+    counted_through: u64,
 }
 
 impl Sweeps {
@@ -39,24 +43,27 @@ impl Sweeps {
             let Sweep { next, last, entry, removed, .. } = *sweep;
             let (rule, operand, keep) = match &sweep.rule {
                 Rule::Purge { filter, keep } => (PURGE, filter.as_bytes().to_vec(), *keep),
+                Rule::Truncate(recount) => (TRUNCATE, Vec::new(), recount.count),
                 Rule::Rollup(subject) => (ROLLUP, subject.to_vec(), 0),
                 Rule::Unneeded(None) => (UNNEEDED, Vec::new(), 0),
                 Rule::Unneeded(Some(ledger)) => (RELEASED, Ledger::encode(ledger), 0),
                 Rule::SubjectLimit => (SUBJECT_LIMIT, Vec::new(), 0),
             };
-            StoredSweep { rule, operand, keep, next, last, entry, removed }
+            let counted_through = if let Rule::Truncate(recount) = &sweep.rule { recount.through } else { 0 };
+            StoredSweep { rule, operand, keep, next, last, entry, removed, counted_through }
         };
         self.queue.iter().map(store).collect()
     }
 
     pub(crate) fn load(&mut self, stored: Vec<StoredSweep>) -> Result<(), Undecodable> {
-        for StoredSweep { rule, operand, keep, next, last, entry, removed } in stored {
+        for StoredSweep { rule, operand, keep, next, last, entry, removed, counted_through } in stored {
             let rule = match rule {
                 PURGE => {
                     let filter = Filter::parse(operand.as_slice());
                     let filter = filter.map_err(|_| Undecodable("a sweep has an invalid filter".into()))?;
                     Rule::Purge { filter, keep }
                 }
+                TRUNCATE => Rule::Truncate(Recount::new(counted_through, keep)),
                 ROLLUP => Rule::Rollup(operand.into()),
                 UNNEEDED => Rule::Unneeded(None),
                 RELEASED => Rule::Unneeded(Some(Box::new(Ledger::decode(&operand)?))),

@@ -21,7 +21,7 @@ const SEARCHED_PER_REMOVED: u64 = 8;
 type Found = Vec<(u32, IndexedMessage)>;
 
 impl StreamMachine {
-    /// Removes at most `count` messages, and narrows the sweep's range.
+    /// Removes at most `count` messages one by one, and narrows the sweep's range.
     pub(super) fn step(
         &mut self,
         (sweep, count): (&mut Sweep, u64),
@@ -29,12 +29,25 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        // A standby would get the whole removal in one entry, and read the kept messages in one piece.
+        if let Rule::Truncate(recount) = &sweep.rule
+            && (!self.standbys().is_empty() || !recount.is_viable(&self.messages, sweep.last))
+        {
+            sweep.rule = Rule::Purge { filter: Filter::everything(), keep: 0 };
+        }
         let messages = &mut self.messages;
         let (first, last) = (messages.next_live(sweep.next).unwrap_or(messages.last + 1), sweep.last);
         let searched = count * SEARCHED_PER_REMOVED;
         let ahead = |messages: &Messages, count| (first, last.min(seq_after(messages, first, count) - 1));
         let run = ahead(messages, count);
         let reached = match &mut sweep.rule {
+            Rule::Truncate(recount) => {
+                if recount.step(messages, last, reads, removals)? {
+                    last
+                } else {
+                    first - 1
+                }
+            }
             Rule::Purge { filter, keep: 0 } if *filter == Filter::everything() => {
                 messages.remove_run(run, &mut |_, _| true, reads, removals)?;
                 messages.log_start.truncate_below(run.1 + 1);
