@@ -16,6 +16,7 @@ use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::view::ReadFailed;
 use crate::consumer::ledger::Settled;
+use crate::consumer::settle::AckState;
 use crate::consumer::{Consumers, Ledger};
 
 /// Whether any consumer needs a message with this subject and sequence. Interest retention stores no other
@@ -53,7 +54,10 @@ pub(crate) fn settled(
     let Some(by) = consumers.get(by) else { return Ok(()) };
     let mut unwanted = |seq, subject: &[u8]| by.wants(subject) && !is_wanted(consumers, Seq(seq), subject);
     for run in &settled.spanned {
-        messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
+        let run = (run.first.0, run.last.0);
+        if !(policy == RetentionPolicy::Interest && defer_span(by, run, messages)) {
+            messages.remove_run(run, &mut unwanted, reads, removals)?;
+        }
     }
     // A work-queue message is done once the consumer that received it settles it, even if another would now
     // match. A copy does not take it from its worker.
@@ -64,6 +68,17 @@ pub(crate) fn settled(
         messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
     }
     Ok(())
+}
+
+/// Leaves a long run that a consumer has passed to a sweep. Returns whether it did. Unlike its deliveries, which
+/// `max_ack_pending` bounds, such a run can hold all the messages of other consumers.
+fn defer_span(by: &Ledger, (first, last): (u64, u64), messages: &mut Messages) -> bool {
+    let max = messages.sweeps.whole_max();
+    if last.saturating_sub(first) < max || messages.live_within(first, last) <= max {
+        return false;
+    }
+    let before = Ledger { ack_state: AckState::default(), ..by.clone() };
+    messages.sweeps.begin(Rule::Unneeded(Some(Box::new(before))), (first, last.min(messages.last)))
 }
 
 /// Removes the messages that were retained only for a consumer that was deleted or changed its filters. A

@@ -79,6 +79,9 @@ fn live(bench: &Bench) -> Vec<Seq> {
 fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
     let consumers = || vec![interest(), consumer("all", ""), consumer("one", "s.1.x")];
     let name = ConsumerName::parse("all").unwrap();
+    let created = stream(FeatureLevel::V6, &consumers()).machine;
+    let (.., idle) = delivering(&created, created.consumers.get(&name).unwrap(), NOW, 0);
+    let passed = vec![ConsumerProgress { through: Seq(300), ..idle }];
     let cases = [
         (vec![], limit(1)),
         (vec![], limit(3)),
@@ -94,6 +97,7 @@ fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
         (vec![], rollup(1)),
         (vec![consumer("one", "s.1.x")], interest()),
         (consumers(), consumer("all", "s.2.x")),
+        (consumers(), StreamCommand::Progress(Progress { now: NOW, consumers: passed })),
         (consumers(), StreamCommand::DeleteConsumer { now: NOW, name, incarnation: None }),
     ];
     for (mut setup, removal) in cases {
