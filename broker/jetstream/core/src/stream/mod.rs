@@ -375,8 +375,8 @@ impl StreamMachine {
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
         let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
-        let shrinks =
-            if is_aborting || self.is_sweeping() { Some(Timestamp::ZERO) } else { self.shrinks_at() };
+        let is_unfinished = is_aborting || self.is_sweeping() || self.expiries.sweep_from.is_some();
+        let shrinks = if is_unfinished { Some(Timestamp::ZERO) } else { self.shrinks_at() };
         let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
         let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
         let forgotten = self.window.empty_at(settings.duplicate_window);

@@ -200,6 +200,9 @@ struct StateValue {
     /// Feature level 6.
     #[prost(message, repeated, tag = "40")]
     sweeps: Vec<StoredSweep>,
+    /// Feature level 6.
+    #[prost(sint64, optional, tag = "41")]
+    expiries_sweep_from: Option<i64>,
 }
 
 impl StreamMachine {
@@ -306,6 +309,7 @@ impl StreamMachine {
         for (key, value) in pages {
             self.window.load_row(key, value)?;
         }
+        self.expiries.sweep_from = state.expiries_sweep_from;
         self.expiries.loaded();
         self.window.loaded(state.window_next)
     }
@@ -350,6 +354,7 @@ impl StreamMachine {
             restored_to: self.restored_to,
             revision: self.revision,
             sweeps: self.messages.sweeps.stored(),
+            expiries_sweep_from: self.expiries.sweep_from,
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
             age_holds: self.messages.transactions.holds.age.clone(),

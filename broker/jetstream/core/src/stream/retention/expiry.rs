@@ -40,6 +40,8 @@ pub(crate) struct Expiries {
     current: Option<(i64, Vec<Entry>)>,
     /// Entries in all slots.
     pub(crate) count: u64,
+    /// The slot at which an unfinished sweep continues. Stored in the state row.
+    pub(crate) sweep_from: Option<i64>,
     dirty: BTreeSet<i64>,
     /// Slot and page of rows that may be obsolete because their slot was removed or shrank.
     obsolete_rows: BTreeSet<(i64, u32)>,
@@ -162,17 +164,26 @@ impl Expiries {
         }
     }
 
-    /// Drops stale entries once there are at least twice as many entries as live messages.
+    /// Drops stale entries once there are at least twice as many entries as live messages. From feature level 6 on, a call stops
+    /// after the slot that completes a step, and the next publish or tick continues.
     pub(crate) fn sweep(&mut self, messages: &Messages) {
-        if self.count < SWEEP_MIN || self.count / 2 < messages.count {
+        if self.sweep_from.is_none() && (self.count < SWEEP_MIN || self.count / 2 < messages.count) {
             return;
         }
-        let mut count = 0;
-        for (number, slot) in &mut self.slots {
+        let mut left = if messages.sweeps.is_enabled { messages.sweeps.step } else { u64::MAX };
+        let mut emptied = Vec::new();
+        for (number, slot) in self.slots.range_mut(self.sweep_from.take().unwrap_or(i64::MIN)..) {
+            if left == 0 {
+                self.sweep_from = Some(*number);
+                break;
+            }
             let before = slot.entries.len();
+            left = left.saturating_sub(before as u64);
             slot.entries.retain(|entry| messages.is_live(entry.seq));
             slot.update_lead_max();
-            count += slot.entries.len() as u64;
+            self.count -= (before - slot.entries.len()) as u64;
+            self.current.take_if(|(current, _)| *current == *number);
+            emptied.extend(slot.entries.is_empty().then_some(*number));
             if slot.entries.len() < before {
                 // Lists all pages, because the slot's length at the next checkpoint is not known yet.
                 self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (*number, page)));
@@ -180,8 +191,9 @@ impl Expiries {
                 self.dirty.insert(*number);
             }
         }
-        self.slots.retain(|_, slot| !slot.entries.is_empty());
-        (self.count, self.current) = (count, None);
+        for number in emptied {
+            self.slots.remove(&number);
+        }
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {

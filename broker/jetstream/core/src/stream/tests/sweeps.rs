@@ -304,6 +304,26 @@ fn such_a_purge_has_the_same_result_whatever_interrupts_it() {
     }
 }
 
+#[test]
+fn the_ttls_of_replaced_messages_are_dropped_one_slot_at_a_time() {
+    let mut bench = stream(FeatureLevel::V6, &[limit(1)]);
+    for hours in 1..=11 {
+        bench.apply(&publish(0..100, format!("NATS/1.0\r\nNats-TTL: {hours}h\r\n\r\n").as_bytes()));
+    }
+
+    for slots in (1..=10).rev() {
+        reload(&mut bench);
+        assert_eq!(
+            (bench.machine.expiries.count, bench.machine.next_tick()),
+            (100 * slots, Some(Timestamp::ZERO))
+        );
+        bench.apply(&TICK);
+    }
+
+    assert_eq!(bench.machine.expiries.count, 100);
+    assert!(bench.machine.next_tick() > Some(NOW));
+}
+
 /// Commands whose results do not depend on how far an earlier sweep has come.
 fn overlapping() -> impl Strategy<Value = StreamCommand> {
     let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);
