@@ -429,7 +429,10 @@ impl StreamMachine {
         } else if has_lower_bounds {
             settings.sources.clone()
         } else {
-            self.sources.unknown(settings)
+            let mut unknown = self.sources.unknown(settings);
+            // A source that has never delivered was searched for when it was added. Each update would read the stream again.
+            unknown.retain(|key| self.level < FeatureLevel::V6 || !before.sources.contains(key));
+            unknown
         };
         let last = if expire || schedule { self.messages.last } else { unknown_to };
         if self.messages.count == 0 || !(expire || schedule || !sources.is_empty()) {

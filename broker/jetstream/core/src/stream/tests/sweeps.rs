@@ -1,5 +1,6 @@
 //! Sweeps take bounded steps, survive reloads, and end where one command at feature level 5 does.
 
+use levee_protocol::api::StreamSource;
 use levee_protocol::command::site::{Fence, SiteCommand};
 
 use super::*;
@@ -322,6 +323,21 @@ fn the_ttls_of_replaced_messages_are_dropped_one_slot_at_a_time() {
 
     assert_eq!(bench.machine.expiries.count, 100);
     assert!(bench.machine.next_tick() > Some(NOW));
+}
+
+#[test]
+fn a_former_mirror_searches_for_the_position_of_a_silent_source_once() {
+    let source = StreamSource { name: "O".into(), ..StreamSource::default() };
+    let mirror = configure(StreamConfig { mirror: Some(source.clone()), ..started() });
+    let sourcing = configure(StreamConfig { sources: vec![source], ..started() });
+    let mut bench = stream(FeatureLevel::V6, &[fill(), mirror, limit(-1)]);
+
+    for reads in [400, 0] {
+        bench.view.reads.set(0);
+        bench.apply(&sourcing);
+
+        assert_eq!(bench.view.reads.get(), reads);
+    }
 }
 
 /// Commands whose results do not depend on how far an earlier sweep has come.
