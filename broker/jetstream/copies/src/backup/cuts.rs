@@ -7,8 +7,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_broker_core::stream::{ReadFailed, StreamMachine};
 use levee_meta::unavailable;
-use levee_protocol::api::backup::{Messages, Page, ReadRequest};
+use levee_protocol::api::backup::{Base, Messages, Page, ReadRequest};
 use levee_protocol::api::{ApiError, StreamState};
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
@@ -71,27 +72,23 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
         .map_err(|error| unavailable::because("confirming a leader for a backup", error))?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
     let takes_uncommitted = request.takes_uncommitted;
-    let begun = tasks::offload(move || {
-        stream.read(|machine, view| {
-            // A new stream has a leader a moment before it has a configuration.
-            machine.config().ok_or_else(ApiError::not_available)?;
-            standby::check_whole(machine)?;
-            if machine.has_unswept_excess() {
-                return Err(ApiError::backup_cut_ended(
-                    "a large removal has yet to bring the stream within its limits",
-                ));
-            }
-            if !takes_uncommitted && !machine.uncommitted().is_empty() {
-                return Err(ApiError::backup_cut_ended(
-                    "the stream has open transactions, which need a later release of `levee backup`",
-                ));
-            }
-            let (cut, state) = (machine.backup_cut(base.as_ref(), view), machine.state());
-            let unread = StreamState { first_seq: state.first_seq.max(cut.from), ..state };
-            let cursor = ArchiveCursor::begin(&stream, &unread);
-            cursor.follow_manifest(machine);
-            Ok((cut.pages, cursor))
-        })
+    let begun = tasks::offload(move || -> Result<_, ApiError> {
+        let after = |base: Option<&Base>| {
+            stream.try_read_messages(|machine, view| -> Result<_, ReadFailed> {
+                if let Err(refusal) = check(machine, takes_uncommitted) {
+                    return Ok(Err(refusal));
+                }
+                let (draft, state) = (machine.backup_draft(base, view)?, machine.state());
+                let unread = StreamState { first_seq: state.first_seq.max(draft.first_unread()), ..state };
+                let cursor = ArchiveCursor::begin(&stream, &unread);
+                cursor.follow_manifest(machine);
+                Ok(Ok((draft, cursor)))
+            })
+        };
+        // A base that cannot be verified is not continued.
+        let (draft, cursor) =
+            after(base.as_ref()).or_else(|_| after(None)).map_err(ApiError::backup_cut_ended)??;
+        Ok((draft.finish().pages, cursor))
     });
     let (head, cursor) =
         begun.await.map_err(|error| unavailable::because("reading a stream for a backup", error))??;
@@ -106,6 +103,24 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
         cuts.0.lock().retain(|other, cut| *other != key || cut.id != id);
         drop(permit);
     });
+    Ok(())
+}
+
+/// Why the stream's present state would not be restored correctly.
+fn check(machine: &StreamMachine, takes_uncommitted: bool) -> Result<(), ApiError> {
+    // A new stream has a leader a moment before it has a configuration.
+    machine.config().ok_or_else(ApiError::not_available)?;
+    standby::check_whole(machine)?;
+    if machine.has_unswept_excess() {
+        return Err(ApiError::backup_cut_ended(
+            "a large removal has yet to bring the stream within its limits",
+        ));
+    }
+    if !takes_uncommitted && !machine.uncommitted().is_empty() {
+        return Err(ApiError::backup_cut_ended(
+            "the stream has open transactions, which need a later release of `levee backup`",
+        ));
+    }
     Ok(())
 }
 

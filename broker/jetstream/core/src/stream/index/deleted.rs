@@ -28,7 +28,7 @@ const LISTED_MAX: u16 = 200;
 const LACKING_MAX: u16 = 6;
 
 /// A set of removed sequences, or of others that are dense enough for bitmap pages.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DeletedSet {
     /// The kind of its checkpoint rows.
     kind: RowKind,
@@ -42,7 +42,7 @@ pub(crate) struct DeletedSet {
     obsolete_rows: BTreeSet<u64>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Page {
     /// `None` if all offsets except those in `lacking` are in the set.
     bits: Option<Box<[u64; WORDS]>>,
@@ -53,7 +53,7 @@ struct Page {
     has_row: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Run {
     /// The last page of the run.
     last: u64,

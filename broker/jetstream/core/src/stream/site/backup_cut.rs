@@ -1,15 +1,17 @@
 //! What a backup takes from a stream at one commit, besides its messages.
 
+use std::ops::ControlFlow;
+
 use levee_protocol::api::backup::{Base, CutHead, Page, ShrunkRange};
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::OriginState;
+use levee_protocol::feed::{OriginState, RemovedId};
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
 use prost::Message;
 
-use crate::feed::standby::time_of;
-use crate::stream::{MessageView, StreamMachine};
+use crate::stream::index::deleted::DeletedSet;
+use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// A page is closed at this size.
 const PAGE_BYTES: usize = 256 << 10;
@@ -22,25 +24,81 @@ pub struct BackupCut {
     pub from: Seq,
 }
 
+/// A [`BackupCut`] before its ranges are listed and its pages encoded, which needs no lock on the stream.
+#[doc(hidden)]
+pub struct BackupDraft {
+    cut: BackupCut,
+    shrunk: Vec<Shrunk>,
+    /// The stream's first sequence, and its removed ones if a range has shrunk.
+    first: u64,
+    deleted: DeletedSet,
+    consumer_pages: Vec<Vec<u8>>,
+    removed_ids: Vec<RemovedId>,
+}
+
+/// The index and bounds of a range that has lost messages.
+type Shrunk = (u32, u64, u64);
+
+impl BackupDraft {
+    /// The first sequence that the reader lacks.
+    #[must_use]
+    pub fn first_unread(&self) -> Seq {
+        self.cut.from
+    }
+
+    /// Encodes the remaining pages.
+    #[must_use]
+    pub fn finish(self) -> BackupCut {
+        let Self { mut cut, shrunk, first, deleted, consumer_pages, removed_ids } = self;
+        let ranges = shrunk.into_iter().map(|(index, from, last)| ShrunkRange {
+            index,
+            live: deleted.gaps(from.max(first), last).collect(),
+        });
+        add_pages(&mut cut.pages, ranges, |page| &mut page.shrunk);
+        cut.pages.extend(consumer_pages);
+        add_pages(&mut cut.pages, removed_ids.into_iter(), |page| &mut page.removed_ids);
+        cut
+    }
+}
+
 impl StreamMachine {
     /// Describes the stream for a reader that has `base`.
     #[must_use]
     pub fn backup_cut(&self, base: Option<&Base>, view: &dyn MessageView) -> BackupCut {
-        let continued = base.and_then(|base| Some((base.through, self.shrunk_ranges(base, view)?)));
-        let first =
+        self.backup_draft(base, view).unwrap_or_else(|_| self.draft_after(None)).finish()
+    }
+
+    /// The first half of [`Self::backup_cut`]. Fails if the message that identifies `base` cannot be read.
+    #[doc(hidden)]
+    pub fn backup_draft(
+        &self,
+        base: Option<&Base>,
+        view: &dyn MessageView,
+    ) -> Result<BackupDraft, ReadFailed> {
+        let continued = match base.and_then(|base| Some((base, self.shrunk_ranges(base)?))) {
+            Some((base, shrunk)) if self.ends_like(base, view)? => Some((base.through, shrunk)),
+            Some(_) | None => None,
+        };
+        Ok(self.draft_after(continued))
+    }
+
+    fn draft_after(&self, continued: Option<(u64, Vec<Shrunk>)>) -> BackupDraft {
+        let head =
             Page { head: Some(self.cut_head()), continues_base: continued.is_some(), ..Page::default() };
         let (through, shrunk) = continued.unwrap_or_default();
-        let mut pages = vec![first.to_response()];
-        let ranges = shrunk
-            .into_iter()
-            .map(|(index, first, last)| ShrunkRange { index, live: self.live_runs(first, last).collect() });
-        add_pages(&mut pages, ranges, |page| &mut page.shrunk);
+        let (messages, mut consumer_pages) = (&self.messages, Vec::new());
         let consumers = self.replicated_consumers().filter_map(|name| self.replicated_consumer(name));
-        add_pages(&mut pages, consumers, |page| &mut page.consumers);
+        add_pages(&mut consumer_pages, consumers, |page| &mut page.consumers);
         let (is_live, with_batches) = (|seq| self.is_live(Seq(seq)), self.level >= FeatureLevel::V4);
-        let removed_ids = self.carried().removed_ids(0..=u64::MAX, is_live, with_batches);
-        add_pages(&mut pages, removed_ids.into_iter(), |page| &mut page.removed_ids);
-        BackupCut { pages, from: Seq(through).next() }
+        let removed_to = if messages.deleted.is_empty() { messages.first } else { u64::MAX };
+        BackupDraft {
+            cut: BackupCut { pages: vec![head.to_response()], from: Seq(through).next() },
+            first: messages.first,
+            deleted: if shrunk.is_empty() { DeletedSet::default() } else { messages.deleted.clone() },
+            shrunk,
+            consumer_pages,
+            removed_ids: self.carried().removed_ids(0..=removed_to, is_live, with_batches),
+        }
     }
 
     fn cut_head(&self) -> CutHead {
@@ -73,36 +131,40 @@ impl StreamMachine {
     /// The index and bounds of each range that has lost messages. `None` if the base's sequences may mean other messages now.
     ///
     /// A stream can go back in time without a new history, as when its store is replaced by an older copy. It then ends too
-    /// early, has more messages in a range, or has a message that is newer than all in the base. If the base is of a copy that
-    /// ran beside it, its message at the base's end has another time, which may be earlier.
-    fn shrunk_ranges(&self, base: &Base, view: &dyn MessageView) -> Option<Vec<(u32, u64, u64)>> {
+    /// early, has more messages in a range, or fails [`Self::ends_like`].
+    fn shrunk_ranges(&self, base: &Base) -> Option<Vec<Shrunk>> {
         // Equal counts mean equal messages only while the base's history lasts.
         let has_ended = self.lineage().locate(&base.lineage.position(u64::MAX)) != Verdict::Valid;
         if has_ended || base.through > self.messages.last {
             return None;
         }
-        let (mut shrunk, mut first, mut newest) = (Vec::new(), 1, None);
+        let (mut shrunk, mut first) = (Vec::new(), 1);
         for (index, range) in (0..).zip(&base.ranges) {
             if range.last < first || range.last > base.through {
                 return None;
             }
-            let mut messages = 0;
-            for (from, to) in self.live_runs(first, range.last) {
-                (messages, newest) = (messages + to - from + 1, Some(to));
-            }
+            let messages = self.messages.live_within(first, range.last);
             if messages > range.messages {
                 return None;
             }
             shrunk.extend((messages < range.messages).then_some((index, first, range.last)));
             first = range.last + 1;
         }
-        let is_known = |seq: u64| {
-            let is_end = seq + 1 == first;
-            time_of(Seq(seq), view)
-                .is_some_and(|time| time.0 == base.newest || (time.0 < base.newest && !is_end))
-        };
-        (self.live_runs(first, base.through).next().is_none() && newest.is_none_or(is_known))
-            .then_some(shrunk)
+        (self.messages.live_within(first, base.through) == 0).then_some(shrunk)
+    }
+
+    /// Whether the newest live message in the base's ranges can be one of the base. In a stream that went back it may be newer
+    /// than all of those. If the base is of a copy that ran beside the stream, its last message has another time.
+    fn ends_like(&self, base: &Base, view: &dyn MessageView) -> Result<bool, ReadFailed> {
+        let end = Seq(base.ranges.last().map_or(0, |range| range.last));
+        let Some((_, newest)) = self.live_within((Seq(1), end)) else { return Ok(true) };
+        let mut is_known = false;
+        view.outlines(newest, &mut |_, record| {
+            is_known =
+                record.timestamp.0 == base.newest || (record.timestamp.0 < base.newest && newest != end);
+            ControlFlow::Break(())
+        })?;
+        Ok(is_known)
     }
 }
 
@@ -132,6 +194,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::feed::standby::time_of;
     use crate::testing::Bench;
 
     const NOW: Timestamp = Timestamp(1_000_000_000_000);
@@ -150,11 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn only_ranges_that_lost_messages_are_listed() {
+    fn only_ranges_that_lost_messages_before_the_cut_are_listed() {
         let (mut bench, base) = stream();
         bench.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(3) });
 
-        let cut = bench.machine.backup_cut(Some(&base), &bench.view);
+        let draft = bench.machine.backup_draft(Some(&base), &bench.view).unwrap();
+        bench.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(4) });
+        let cut = draft.finish();
 
         let page = Page::from_response(&cut.pages[1].clone().into()).unwrap();
         assert_eq!(page.shrunk, [ShrunkRange { index: 1, live: [(4, 4)].into_iter().collect() }]);
