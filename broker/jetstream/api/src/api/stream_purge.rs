@@ -22,7 +22,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         None => purge(cx, replica, request).await?,
         Some(mut portions) => {
             let looked = run_blocking(|| -> Result<(), ReadFailed> {
-                while !replica.read(|machine, view| portions.scan_step(machine, view))? {}
+                while !replica.try_read_messages(|machine, view| portions.scan_step(machine, view))? {}
                 Ok(())
             });
             if let Err(error) = looked {

@@ -147,10 +147,13 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
     let (account, mut rng) = (&replica.assignment().account, Rng::new());
     // Collected first, because a publish must not start under the stream's lock.
     let (mut copies, mut bytes, mut oldest) = (Vec::new(), 0, None);
-    let read: Result<(), String> = replica.read(|machine, view| {
+    // An attempt that has to wait for the disk ends, and the next one continues here.
+    let (mut next, mut found) = (from, 0);
+    let read: Result<(), String> = replica.try_read_messages(|machine, view| {
         let Some(composition) = machine.composition() else { return Ok(()) };
-        let (local, mut found) = (from.max(machine.tier().last().next()), 0);
+        let local = next.max(machine.tier().last().next());
         let scanned = view.scan(local, &mut |seq, record| {
+            next = seq.next();
             bytes += record.subject.len() + record.header.len() + record.payload.len();
             if machine.is_live(seq) {
                 found += 1;
