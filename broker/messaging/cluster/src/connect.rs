@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use levee_protocol::ids::NodeId;
 use levee_raft::AddressBook;
 use levee_raft::transport::Connecting;
-use levee_runtime::net::tcp::TcpStream;
+use levee_runtime::net::tcp;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
@@ -54,7 +54,7 @@ impl Peers {
             let socket = tokio::time::timeout(timeout, connector(address)).await??;
             return Ok((endpoint.connect_with_connector(Established(Some(socket))).await?, None));
         };
-        let socket = tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
+        let socket = tcp::connect(address, timeout).await?;
         socket.set_nodelay(true)?;
         let (stream, certificate) = tls.connect(socket, address).await?;
         Ok((endpoint.connect_with_connector(Established(Some(stream))).await?, Some(certificate)))

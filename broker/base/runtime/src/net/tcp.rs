@@ -163,6 +163,24 @@ fn source_to(ip: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// Connects to the first address of `target` that accepts within `timeout`. The lookup has only the resolver's own time limit:
+/// while the first name server is down, every lookup takes seconds and then succeeds.
+#[doc(hidden)]
+pub async fn connect(target: impl tokio::net::ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let addresses: Vec<SocketAddr> = tokio::net::lookup_host(target).await?.collect();
+    let mut failure = io::Error::other("the name has no address");
+    for address in addresses {
+        match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            // A refusal would be taken for the end of the process, which may run at the address that was silent.
+            Ok(Err(_)) if failure.kind() == io::ErrorKind::TimedOut => {}
+            Ok(Err(error)) => failure = error,
+            Err(elapsed) => failure = elapsed.into(),
+        }
+    }
+    Err(failure)
+}
+
 /// Resolves `host:port`, omitting this machine's addresses.
 pub async fn resolve_non_local(name: &str) -> Vec<SocketAddr> {
     let found = tokio::net::lookup_host(name).await.into_iter().flatten();

@@ -103,9 +103,8 @@ impl Dialer {
     /// Connects and runs the handshake. The error is for the log.
     async fn open(&mut self, url: &LeafUrl) -> Result<Link, HandshakeError> {
         let time_limit = self.remote.dial_timeout.unwrap_or_else(|| self.links.settings().leaf.dial_timeout);
-        let dialed =
-            timeout(time_limit, TcpStream::connect((url.address.host.as_str(), url.address.port))).await;
-        let stream = dialed.map_err(|_| HandshakeError::DialTimeout)??;
+        let dialed = tcp::connect((url.address.host.as_str(), url.address.port), time_limit).await;
+        let stream = dialed.map_err(HandshakeError::of_dial)?;
         let (mut connection, hello) = self.greet(stream, url).await?;
         if hello.client_id == 0 || hello.leafnode_urls.is_none() {
             return Err(HandshakeError::WrongPort);

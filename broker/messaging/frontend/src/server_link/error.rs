@@ -73,6 +73,12 @@ pub(crate) enum HandshakeError {
     Signature(nkeys::error::Error),
 }
 
+impl HandshakeError {
+    pub(crate) fn of_dial(error: std::io::Error) -> Self {
+        if error.kind() == std::io::ErrorKind::TimedOut { Self::DialTimeout } else { error.into() }
+    }
+}
+
 pub(crate) fn parse_info<T: DeserializeOwned>(json: Span, buf: &[u8]) -> Result<T, HandshakeError> {
     serde_json::from_slice(json.of(buf)).map_err(HandshakeError::InvalidInfo)
 }

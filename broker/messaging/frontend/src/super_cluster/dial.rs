@@ -7,7 +7,7 @@ use levee_config::Listen;
 use levee_config::super_cluster::RemoteCluster;
 use levee_protocol::wire::encode;
 use levee_runtime::clock;
-use levee_runtime::net::tcp::{self, HANDSHAKE_TIMEOUT, TcpStream};
+use levee_runtime::net::tcp::{self, HANDSHAKE_TIMEOUT};
 use levee_runtime::rng::Rng;
 use rand::seq::SliceRandom as _;
 use tokio::time::timeout;
@@ -124,8 +124,8 @@ impl Dialer<'_> {
     }
 
     async fn open(&self, address: &Listen) -> Result<(Connection, Info), HandshakeError> {
-        let dialed = timeout(DIAL_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
-        let stream = dialed.map_err(|_| HandshakeError::DialTimeout)??;
+        let dialed = tcp::connect((address.host.as_str(), address.port), DIAL_TIMEOUT).await;
+        let stream = dialed.map_err(HandshakeError::of_dial)?;
         let (remote_address, settings) = (tcp::canonical(stream.peer_addr()?), self.gateway.settings());
         let dial_tls = settings.dial_tls(self.remote);
         let (halves, cipher) = match &dial_tls {
