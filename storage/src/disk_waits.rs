@@ -4,13 +4,17 @@
 //! that cache. RocksDB does not tell, so its reads count as waits only while the disk is slow.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::WriteProgress;
 
 /// Runs its argument, which blocks, on the calling thread. Any thread may call it.
 pub type Hook = fn(&mut dyn FnMut());
 
 static HOOK: OnceLock<Hook> = OnceLock::new();
 static IS_SLOW: AtomicBool = AtomicBool::new(false);
+static READS_BEGUN: AtomicU64 = AtomicU64::new(0);
+static READS_FINISHED: AtomicU64 = AtomicU64::new(0);
 
 /// Sets the hook of all stores in this process. The first one stays.
 pub fn set_hook(hook: Hook) {
@@ -20,6 +24,24 @@ pub fn set_hook(hook: Hook) {
 /// Records whether the disk is so slow that one read could hold up other tasks noticeably.
 pub fn set_slow(is_slow: bool) {
     IS_SLOW.store(is_slow, Ordering::Relaxed);
+}
+
+/// The value log's reads in this process that missed the page cache. Unlike writes, they finish only roughly in order.
+#[doc(hidden)]
+#[must_use]
+pub fn read_progress() -> WriteProgress {
+    WriteProgress {
+        queued: READS_BEGUN.load(Ordering::Relaxed),
+        finished: READS_FINISHED.load(Ordering::Relaxed),
+    }
+}
+
+/// Runs a read that counts in [`read_progress`].
+pub(crate) fn counted<T>(read: impl FnOnce() -> T) -> T {
+    READS_BEGUN.fetch_add(1, Ordering::Relaxed);
+    let result = read();
+    READS_FINISHED.fetch_add(1, Ordering::Relaxed);
+    result
 }
 
 /// Runs a read that waits for the disk.

@@ -36,6 +36,7 @@ use crate::election::state::{Election, LeaderLoss};
 use crate::election::suspects::Suspects;
 use crate::group::registry::Groups;
 use crate::group::{GroupCore, Stopping};
+use crate::health::Probe;
 use crate::health::leaders::CAMPAIGN_DEFERRAL;
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::messages::{Failure, Kind, response_frame};
@@ -206,11 +207,10 @@ impl Groups {
             let answer = futures::future::try_join_all((0..self.transport.log_connections()).map(call));
             let (health, sent_at, limit) =
                 (Arc::clone(&self.health), Instant::now(), self.config.append_timeout);
+            let is_behind_backlog = self.windows.has_backlog(member);
             spawn("time a link", async move {
-                // A timeout is a long round trip too, unlike a lost connection.
-                if !matches!(tokio::time::timeout(limit, answer).await, Ok(Err(_))) {
-                    health.record_round_trip(member, sent_at);
-                }
+                let is_answered = matches!(tokio::time::timeout(limit, answer).await, Ok(Ok(_)));
+                health.record_round_trip(member, Probe { sent_at, is_behind_backlog, is_answered });
             });
         }
     }

@@ -77,7 +77,7 @@ pub struct Groups {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) snapshots: Arc<Snapshots>,
-    windows: Arc<Windows>,
+    pub(crate) windows: Arc<Windows>,
     /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,

@@ -2,6 +2,7 @@
 //!
 //! The delay is the age of the oldest unfinished write. It includes the wait in the queue, so it covers slow syncs, a
 //! throttled volume and a hung disk alike. Pure: the elapsed time and the writer's progress come in as arguments.
+//! A second monitor measures reads in the same way, without probes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -99,6 +100,11 @@ impl DiskMonitor {
     /// Whether the disk is slow while those of most peers are not.
     pub(super) fn is_outlier(&self) -> bool {
         self.now < self.outlier.until
+    }
+
+    /// Whether it is an outlier, and was still late in the last few seconds.
+    pub(super) fn is_late_outlier(&self) -> bool {
+        self.is_outlier() && self.delay() >= LATE
     }
 }
 

@@ -23,6 +23,16 @@ pub(super) struct Voter {
     pub(super) is_unreadable: bool,
     /// The running nodes that it does not reach, also outside the group: their clients could not use it as the leader.
     pub(super) broken_links: BTreeSet<NodeId>,
+    pub(super) saturated_links: BTreeSet<NodeId>,
+    pub(super) has_slow_reads: bool,
+}
+
+impl Voter {
+    /// One saturated link does not count, because the fault may be at its other end.
+    pub(super) fn is_impaired(&self) -> bool {
+        self.saturated_links.len() > 1
+            || Self { saturated_links: BTreeSet::new(), ..self.clone() } != Self::default()
+    }
 }
 
 /// The entries that a node has the disk space to propose, best first.
@@ -60,6 +70,15 @@ pub(super) enum Impairment {
     SlowDisk,
     Unreadable,
     BrokenLink,
+    SaturatedLinks,
+    SlowReads,
+}
+
+impl Impairment {
+    /// Whether it only delays clients, and may be [remembered](super::distrust) long after its end.
+    pub(super) fn is_mild(self) -> bool {
+        matches!(self, Self::SaturatedLinks | Self::SlowReads)
+    }
 }
 
 /// The result for one voter.
@@ -80,7 +99,8 @@ impl Verdict {
 
     /// Whether it would fail all clients as the leader, and not only those behind a broken link.
     pub(super) fn must_not_lead(&self) -> bool {
-        self.impairment.is_some_and(|impairment| impairment != Impairment::BrokenLink)
+        self.impairment
+            .is_some_and(|impairment| impairment != Impairment::BrokenLink && !impairment.is_mild())
     }
 }
 
@@ -113,6 +133,9 @@ struct Rank {
     is_slow: bool,
     is_unreadable: bool,
     broken_links: usize,
+    /// Whether each of its quorums needs a saturated link.
+    is_saturated: bool,
+    has_slow_reads: bool,
 }
 
 impl Rank {
@@ -126,11 +149,18 @@ impl Rank {
             .into_iter()
             .find(|writes| has_quorum(&|voter| voter.writes <= *writes))
             .unwrap_or(Writes::Nothing);
+        let is_near = |id| {
+            voters.contains_key(&id)
+                && !leader.broken_links.contains(&id)
+                && !leader.saturated_links.contains(&id)
+        };
         Self {
             writes,
             is_slow: !has_quorum(&|voter| voter.writes <= writes && !voter.is_slow),
             is_unreadable: leader.is_unreadable,
             broken_links: leader.broken_links.len(),
+            is_saturated: !configs.iter().all(|config| is_quorum_of(config, is_near)),
+            has_slow_reads: leader.has_slow_reads,
         }
     }
 
@@ -141,8 +171,12 @@ impl Rank {
             Impairment::SlowDisk
         } else if self.is_unreadable != better.is_unreadable {
             Impairment::Unreadable
-        } else {
+        } else if self.broken_links != better.broken_links {
             Impairment::BrokenLink
+        } else if self.is_saturated != better.is_saturated {
+            Impairment::SaturatedLinks
+        } else {
+            Impairment::SlowReads
         }
     }
 }
@@ -165,6 +199,8 @@ mod tests {
             is_slow: words.contains("slow"),
             is_unreadable: words.contains("corrupt"),
             broken_links: links_of(id),
+            saturated_links: BTreeSet::new(),
+            has_slow_reads: words.contains("reads"),
         };
         let alive = (1..)
             .zip(voters)
@@ -206,6 +242,14 @@ mod tests {
             assert!(fitter(&["slow", "fit", third], &[]).is_empty(), "{third}");
         }
         assert!(fitter(&["slow", "fit", "fit"], &[[2, 3]]).is_empty());
+    }
+
+    #[test]
+    fn a_replica_with_slow_reads_yields_only_to_one_that_is_well() {
+        assert_eq!(fitter(&["reads", "reads", "fit"], &[]), [3]);
+        assert!(!verdict(1, &["reads", "fit", "fit"], &[]).must_not_lead());
+
+        assert!(fitter(&["reads", "reads", "corrupt"], &[]).is_empty());
     }
 
     #[test]

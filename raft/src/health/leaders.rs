@@ -17,6 +17,8 @@ use crate::runtime::tasks::spawn;
 /// Node heartbeats for which a leader must have had a fitter successor before it steps down. Disks often fill
 /// together, and the reports of the other nodes lag by one heartbeat.
 const CONFIRMATIONS: u32 = 3;
+/// The same for a mild impairment. Links are timed once a second, so nodes notice a common delay seconds apart.
+const MILD_CONFIRMED_AFTER: Duration = Duration::from_secs(5);
 /// How long a leader that cannot serve waits for a transfer before it leaves its followers to elect.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an impaired voter lets fitter ones campaign first. They may be unable to win, if its log is the
@@ -24,22 +26,29 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const CAMPAIGN_DEFERRAL: Duration = Duration::from_secs(5);
 
 impl Groups {
-    /// Makes impaired leaders step down. Called once per node heartbeat; `due` holds each group's deadline.
-    pub(crate) fn step_down_impaired(&self, due: &mut BTreeMap<GroupId, Instant>) {
+    /// Makes impaired leaders step down. Called once per node heartbeat; `due` holds each group's deadline, by
+    /// whether the impairment is mild, so that a worse one does not inherit the longer wait.
+    pub(crate) fn step_down_impaired(&self, due: &mut BTreeMap<(GroupId, bool), Instant>) {
         let earlier = std::mem::take(due);
         let is_impaired = self.is_impaired(self.node());
         let unreadable = self.health.state.lock().unreadable.clone();
         if !is_impaired && unreadable.is_empty() {
             return;
         }
-        let (now, delay) = (Instant::now(), self.config.heartbeat * CONFIRMATIONS);
+        let now = Instant::now();
         for group in self.groups_where(|id| is_impaired || unreadable.contains_key(&id)) {
             let Some((successor, impairment)) = group.fitter_successor() else { continue };
-            let at = earlier.get(&group.id()).copied().unwrap_or(now + delay);
-            if now < at {
-                due.insert(group.id(), at);
+            let delay = if impairment.is_mild() {
+                MILD_CONFIRMED_AFTER
             } else {
-                due.insert(group.id(), now + 2 * self.config.quorum_lost_after + delay);
+                self.config.heartbeat * CONFIRMATIONS
+            };
+            let key = (group.id(), impairment.is_mild());
+            let at = earlier.get(&key).copied().unwrap_or(now + delay);
+            if now < at {
+                due.insert(key, at);
+            } else {
+                due.insert(key, now + 2 * self.config.quorum_lost_after + delay);
                 spawn("stepping down", group.step_down(successor, impairment));
             }
         }
@@ -72,7 +81,7 @@ impl Group {
     /// broken link.
     #[must_use]
     pub fn is_fit_to_lead(&self, node: NodeId) -> bool {
-        self.0.judge(node, None).impairment.is_none()
+        self.0.judge(node, None).impairment.is_none_or(Impairment::is_mild)
     }
 
     /// Whether this leader expects a transfer to `node` to succeed at once, and that node to keep the leadership.
@@ -94,7 +103,9 @@ impl Group {
             return None;
         }
         let own = core.judge(core.node, None);
-        let (impairment, status) = (own.impairment?, self.status());
+        let impairment =
+            own.impairment.filter(|impairment| !impairment.is_mild() || core.health.is_delayed())?;
+        let status = self.status();
         // A leader that serves no client does not wait for the best successor.
         let is_ready = |node| {
             if own.must_not_lead() {
@@ -113,14 +124,18 @@ impl Group {
             Impairment::SlowDisk => "has a slow disk",
             Impairment::Unreadable => "cannot read its data",
             Impairment::BrokenLink => "does not reach all servers",
+            Impairment::SaturatedLinks => "has saturated links",
+            Impairment::SlowReads => "reads its disk slowly",
         };
         tracing::info!(group = %self.0.id, %successor, "the leader {reason} and steps down");
         let transfer = self.transfer(successor);
+        let timeout =
+            if impairment.is_mild() { 2 * self.0.config.quorum_lost_after } else { TRANSFER_TIMEOUT };
         if impairment == Impairment::BrokenLink {
             if let Err(error) = transfer.await {
                 tracing::debug!("the leader has not stepped down: {error}");
             }
-        } else if !matches!(tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await, Ok(Ok(()))) {
+        } else if !matches!(tokio::time::timeout(timeout, transfer).await, Ok(Ok(()))) {
             self.0.resign(raft_term);
         }
     }

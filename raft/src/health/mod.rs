@@ -4,6 +4,7 @@
 //! decides from those which replicas should lead, and [`leaders`] applies that to the groups.
 
 mod disk;
+mod distrust;
 mod fitness;
 pub(crate) mod leaders;
 mod link;
@@ -15,13 +16,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::Storage;
+use levee_storage::{Storage, WriteProgress, disk_waits};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::disk::DiskMonitor;
+use self::distrust::Distrust;
 use self::fitness::{Voter, Writes};
 use self::link::LinkMonitor;
+pub(crate) use self::link::Probe;
 pub use self::report::NodeHealth;
 pub(crate) use self::report::{ACCEPTS_NONE, PROPOSES_NONE};
 use self::report::{Report, UNREADABLE_MAX, shortage};
@@ -40,6 +43,8 @@ pub(crate) struct Health {
 #[derive(Default)]
 struct State {
     disk: DiskMonitor,
+    reads: DiskMonitor,
+    slow_reads: Distrust,
     own: Arc<NodeHealth>,
     unreadable: BTreeMap<GroupId, Unreadable>,
     peers: BTreeMap<NodeId, Peer>,
@@ -73,7 +78,14 @@ impl Health {
         let mut delays: Vec<_> = reports.iter().map(|report| report.disk_delay).collect();
         delays.sort_unstable();
         let needs_probe = state.disk.observe(step, progress, &delays);
+        // Followers hardly read, so the peers' writes are the measure for reads too.
+        state.reads.observe(step, [disk_waits::read_progress(), WriteProgress::default()], &delays);
+        if state.reads.is_late_outlier() {
+            state.slow_reads.on_fault(now);
+        }
         let mut own = NodeHealth {
+            read_delay: state.reads.slowness(),
+            has_slow_reads: state.slow_reads.holds(now),
             disk_delay: state.disk.delay(),
             slow_disk: state.disk.slowness(),
             is_disk_outlier: state.disk.is_outlier(),
@@ -82,13 +94,16 @@ impl Health {
         for member in members {
             let link = &mut state.peers.entry(*member).or_default().link;
             link.set_witnessed(reports.iter().any(|report| report.reached.contains(member)), now);
+            if link.distrust.holds(now) {
+                own.saturated_links.insert(*member);
+            }
             if link.responds(now, &self.config) {
                 own.reached.insert(*member);
             } else if link.is_broken(now, &self.config) {
                 own.broken_links.insert(*member);
             }
         }
-        levee_storage::disk_waits::set_slow(own.disk_delay >= self.config.heartbeat);
+        disk_waits::set_slow(own.disk_delay.max(state.reads.delay()) >= self.config.heartbeat);
         state.own = Arc::new(own);
         drop(state);
         if needs_probe {
@@ -112,9 +127,15 @@ impl Health {
         self.is_any_full.store(state.peers.values().any(|peer| peer.report.shortage > 0), Ordering::Relaxed);
     }
 
-    /// Records the end of a request that was queued behind the entries for a peer at `sent_at`.
-    pub(crate) fn record_round_trip(&self, node: NodeId, sent_at: Instant) {
-        self.state.lock().peers.entry(node).or_default().link.on_round_trip(sent_at, Instant::now());
+    /// Records the end of a probe.
+    pub(crate) fn record_round_trip(&self, node: NodeId, probe: Probe) {
+        self.state.lock().peers.entry(node).or_default().link.on_round_trip(probe, Instant::now());
+    }
+
+    /// Whether this node has slow reads or a saturated link now, and not only a record of them.
+    fn is_delayed(&self) -> bool {
+        let (state, now) = (self.state.lock(), Instant::now());
+        state.reads.is_late_outlier() || state.peers.values().any(|peer| peer.link.saturation(now).is_some())
     }
 
     /// Whether any other node is short of disk space. Called for every message block.
@@ -168,8 +189,11 @@ impl Health {
             if reporter == node {
                 voter.is_slow = measured.is_disk_outlier;
                 voter.broken_links.extend(&measured.broken_links);
-            } else if measured.broken_links.contains(&node) {
-                voter.broken_links.insert(reporter);
+                voter.saturated_links.extend(&measured.saturated_links);
+                voter.has_slow_reads = measured.has_slow_reads;
+            } else {
+                voter.broken_links.extend(measured.broken_links.contains(&node).then_some(reporter));
+                voter.saturated_links.extend(measured.saturated_links.contains(&node).then_some(reporter));
             }
         }
         voter
@@ -200,10 +224,10 @@ impl Groups {
         self.health.of(node)
     }
 
-    /// Whether a node is short of disk space, has a much slower disk than its peers, or has a broken link.
+    /// Whether a node is short of disk space, has a much slower disk than its peers, or has broken or saturated links.
     #[must_use]
     pub fn is_impaired(&self, node: NodeId) -> bool {
-        self.health.voter(&self.storage, node, None) != Voter::default()
+        self.health.voter(&self.storage, node, None).is_impaired()
     }
 
     /// The peers whose responses have been late for seconds, each with its last round trip.

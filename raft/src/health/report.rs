@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! head    := empty | shortage unreadable-group*
-//! payload := delay-ms slow-delay-ms is-outlier reached-nodes broken-links
+//! payload := delay-ms slow-delay-ms is-outlier reached-nodes broken-links [read-delay-ms has-slow-reads saturated-links]
 //! ```
 //!
-//! The first release reads only the shortage, and releases up to feature level 4 neither send nor read the payload.
+//! The first release reads only the shortage, and releases up to feature level 4 neither send nor read the payload. Level 5
+//! neither sends nor reads the part in brackets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,6 +46,12 @@ pub struct NodeHealth {
     pub(super) reached: BTreeSet<NodeId>,
     /// The peers that do not, although a third node reaches them.
     pub broken_links: BTreeSet<NodeId>,
+    /// The delay of its late reads, while they count as slow.
+    pub read_delay: Option<Duration>,
+    /// Whether its reads have lately been much slower than its peers' disks.
+    pub(super) has_slow_reads: bool,
+    /// The peers to which its link has lately been saturated, other than by its own entries.
+    pub(super) saturated_links: BTreeSet<NodeId>,
 }
 
 impl NodeHealth {
@@ -56,6 +63,9 @@ impl NodeHealth {
         out.put_flag(self.is_disk_outlier);
         out.put_nodes(self.reached.iter().copied());
         out.put_nodes(self.broken_links.iter().copied());
+        out.put_number(u64::try_from(self.read_delay.unwrap_or_default().as_millis()).unwrap_or(u64::MAX));
+        out.put_flag(self.has_slow_reads);
+        out.put_nodes(self.saturated_links.iter().copied());
         out.freeze()
     }
 
@@ -63,13 +73,20 @@ impl NodeHealth {
     fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let delay = |millis| Duration::from_millis(millis).min(DELAY_MAX);
-        Ok(Self {
+        let mut health = Self {
             disk_delay: delay(reader.number()?),
             slow_disk: Some(delay(reader.number()?)).filter(|delay| !delay.is_zero()),
             is_disk_outlier: reader.flag()?,
             reached: reader.nodes()?,
             broken_links: reader.nodes()?,
-        })
+            ..Self::default()
+        };
+        if !reader.is_at_end() {
+            health.read_delay = Some(delay(reader.number()?)).filter(|delay| !delay.is_zero());
+            health.has_slow_reads = reader.flag()?;
+            health.saturated_links = reader.nodes()?;
+        }
+        Ok(health)
     }
 }
 
@@ -128,6 +145,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_measurements_of_level_5_are_read() {
+        let expected = NodeHealth { disk_delay: Duration::from_millis(7), ..NodeHealth::default() };
+
+        assert_eq!(NodeHealth::decode(&[7, 0, 0, 0, 0]).unwrap(), expected);
+    }
+
+    #[test]
     fn a_report_round_trips_and_keeps_the_head_of_earlier_releases() {
         let disk = MemoryDisk::new();
         disk.set_free(Some(0));
@@ -137,6 +161,9 @@ mod tests {
             is_disk_outlier: true,
             reached: [NodeId(1), NodeId(2)].into(),
             broken_links: [NodeId(u64::MAX)].into(),
+            read_delay: Some(Duration::from_secs(2)),
+            has_slow_reads: true,
+            saturated_links: [NodeId(2)].into(),
         };
         let report = Report {
             shortage: shortage(&Storage::in_memory(disk)),

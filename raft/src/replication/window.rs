@@ -19,6 +19,8 @@ const OLD_BYTES: u32 = 16 << 20;
 const NEW_BYTES: u32 = 24 << 20;
 /// A smaller request with new entries is not counted, so quiet groups never wait for busy ones.
 const COUNTED_BYTES_MIN: usize = 32 << 10;
+/// The bytes in flight that can keep a thin link busy for a noticeable time.
+const BACKLOG_BYTES_MIN: usize = 512 << 10;
 
 /// The windows of the other nodes, by node and by whether they are for old entries.
 #[derive(Debug, Default)]
@@ -42,6 +44,15 @@ impl Windows {
         let empty = || Arc::new(Semaphore::new(size as usize));
         let window = Arc::clone(self.0.lock().entry((target, is_old)).or_insert_with(empty));
         window.acquire_many_owned(u32::try_from(bytes).unwrap_or(size).min(size)).await.ok()
+    }
+
+    /// Whether many bytes are in flight to a node.
+    pub(crate) fn has_backlog(&self, target: NodeId) -> bool {
+        let windows = self.0.lock();
+        [(true, OLD_BYTES), (false, NEW_BYTES)].into_iter().any(|(is_old, size)| {
+            let window = windows.get(&(target, is_old));
+            window.is_some_and(|window| window.available_permits() + BACKLOG_BYTES_MIN <= size as usize)
+        })
     }
 }
 
@@ -73,6 +84,7 @@ mod tests {
 
         let oversized = admit(2, 5, 20 << 20).flatten().unwrap();
 
+        assert!(windows.has_backlog(NodeId(2)) && !windows.has_backlog(NodeId(3)));
         assert!(admit(2, 99, 1).is_none());
         assert!(admit(2, 100, 1).is_some() && admit(3, 99, 1).is_some());
         let _flood = admit(2, 100, 30 << 20).flatten().unwrap();

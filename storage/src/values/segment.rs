@@ -191,8 +191,8 @@ impl Segment {
         if self.is_read_directly(place)
             && let Some(direct) = self.direct.get_or_init(|| open_direct(&self.path).ok())
         {
-            match disk_waits::certain(|| read_aligned(direct, place.offset, place.len as usize, &self.memory))
-            {
+            let read = || read_aligned(direct, place.offset, place.len as usize, &self.memory);
+            match disk_waits::certain(|| disk_waits::counted(read)) {
                 Err(error) if is_refused(&error) => {}
                 read => return read,
             }
@@ -205,7 +205,7 @@ impl Segment {
         let cached = preadv2(&self.file, &mut [IoSliceMut::new(value)], offset, ReadWriteFlags::NOWAIT);
         let read = || {
             on_miss();
-            self.file.read_exact_at(value, offset)
+            disk_waits::counted(|| self.file.read_exact_at(value, offset))
         };
         match cached {
             Ok(bytes) if bytes == wanted => Ok(()),

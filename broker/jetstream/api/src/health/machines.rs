@@ -100,6 +100,9 @@ pub(super) fn add_disks(jetstream: &JetStream, found: &mut Vec<Problem>) {
         if let Some(delay) = health.slow_disk {
             let cause = format!("its disk is slow: a synced write takes {} ms", delay.as_millis());
             found.push(kinds::DISK_SLOW.of(server(), cause));
+        } else if let Some(delay) = health.read_delay {
+            let cause = format!("its disk is slow: a read takes {} ms", delay.as_millis());
+            found.push(kinds::DISK_SLOW.of(server(), cause));
         }
         if health.is_disk_outlier {
             let cause = "its disk is much slower than the others, so it gives up its leaderships; stop no other server";
