@@ -38,6 +38,7 @@ use crate::group::registry::Groups;
 use crate::group::{GroupCore, Stopping};
 use crate::health::Probe;
 use crate::health::leaders::CAMPAIGN_DEFERRAL;
+use crate::health::stalls::Stalls;
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::messages::{Failure, Kind, response_frame};
 use crate::runtime::tasks::{poll_once, spawn};
@@ -85,6 +86,7 @@ impl ElectionTriggers {
 pub(crate) async fn run(groups: Weak<Groups>) {
     let mut vacancies = HashMap::new();
     let mut step_downs = BTreeMap::new();
+    let mut stalls = Stalls::default();
     let mut members = BTreeSet::new();
     let mut stopped = Vec::new();
     let mut round = 0u32;
@@ -112,6 +114,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             );
         }
         node.health.measure(&node.storage, &members, step);
+        stalls.advance(step);
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
             // This node may lead one of them again before the next scan.
@@ -130,8 +133,9 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             node.on_peer_up(peer);
         }
         node.send_group_heartbeats(round);
-        if round.is_multiple_of(rounds(Duration::from_secs(1))) {
+        if round.is_multiple_of(rounds(Duration::from_secs(1))) && !members.is_empty() {
             node.time_links(&members);
+            stalls.check(&node);
         }
         let is_calm = !is_majority_lost && !members.iter().any(|member| node.peers.has_failed(*member));
         let calm_every = healthy_scan_every(&node.config);

@@ -267,7 +267,9 @@ impl Election {
 
     /// Whether this node is the known leader, but has given that up.
     pub(crate) fn has_abandoned(&self, seen: &Leadership) -> bool {
-        seen.leader == Some(self.node) && self.abandoned_term == seen.raft_term
+        // The heartbeats of a leader without a quorum may still reach its followers, which would wait for it.
+        (seen.leader == Some(self.node) && self.abandoned_term == seen.raft_term)
+            || (seen.quorum_lost && self.has_resigned(seen.raft_term))
     }
 
     pub(crate) fn has_resigned(&self, raft_term: u64) -> bool {

@@ -176,18 +176,18 @@ impl GroupCore {
             .then(|| Lag { entries: committed - matched, bytes: self.log.bytes(matched + 1, committed + 1) })
     }
 
-    fn configs(&self) -> Vec<BTreeSet<NodeId>> {
+    pub(super) fn configs(&self) -> Vec<BTreeSet<NodeId>> {
         let configs =
             |server: &ServerMetrics| server.membership_config.membership().get_joint_config().clone();
         self.instance.server(configs).unwrap_or_default()
     }
 
-    fn is_alive(&self, node: NodeId) -> bool {
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
         node == self.node || (self.peers.is_alive(node) && !self.instance.network.suspects.contains(node))
     }
 
     /// Ends this leadership without a write, and without openraft, whose task may be waiting for the disk.
-    fn resign(&self, raft_term: u64) {
+    pub(super) fn resign(&self, raft_term: u64) {
         let seen = *self.leadership.borrow();
         if !self.election.lock().resign(raft_term, &seen) {
             return;

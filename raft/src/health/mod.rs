@@ -1,7 +1,8 @@
 //! The health of this node and of its peers (broker/design/raft.md).
 //!
 //! Each node measures its [`disk`] and each [`link`], and sends a [`report`] in its responses to node heartbeats. [`fitness`]
-//! decides from those which replicas should lead, and [`leaders`] applies that to the groups.
+//! decides from those which replicas should lead, and [`leaders`] applies that to the groups. [`stalls`] covers the
+//! faults that none of them measures.
 
 mod disk;
 mod distrust;
@@ -9,6 +10,7 @@ mod fitness;
 pub(crate) mod leaders;
 mod link;
 mod report;
+pub(crate) mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +47,8 @@ struct State {
     disk: DiskMonitor,
     reads: DiskMonitor,
     slow_reads: Distrust,
+    /// For leaderships that this node has given up because it could not commit.
+    stalled: Distrust,
     own: Arc<NodeHealth>,
     unreadable: BTreeMap<GroupId, Unreadable>,
     peers: BTreeMap<NodeId, Peer>,
@@ -153,6 +157,11 @@ impl Health {
         self.of(node).map_or(Duration::ZERO, |measured| measured.disk_delay)
     }
 
+    /// The last round trip among the entries for a peer.
+    fn link_delay(&self, node: NodeId) -> Duration {
+        self.state.lock().peers.get(&node).map_or(Duration::ZERO, |peer| peer.link.delay)
+    }
+
     /// Records whether this node's replica fails to read its disk. Returns whether that changed.
     pub(crate) fn set_unreadable(&self, group: GroupId, is_unreadable: bool) -> bool {
         self.update_unreadable(group, |unreadable| unreadable.disk = is_unreadable)
@@ -225,9 +234,11 @@ impl Groups {
     }
 
     /// Whether a node is short of disk space, has a much slower disk than its peers, or has broken or saturated links.
+    /// This node also knows whether it has lately failed to commit.
     #[must_use]
     pub fn is_impaired(&self, node: NodeId) -> bool {
-        self.health.voter(&self.storage, node, None).is_impaired()
+        let has_stalled = node == self.node() && self.health.state.lock().stalled.holds(Instant::now());
+        has_stalled || self.health.voter(&self.storage, node, None).is_impaired()
     }
 
     /// The peers whose responses have been late for seconds, each with its last round trip.

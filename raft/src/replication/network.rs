@@ -298,9 +298,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
         });
         let sent = admitted.map(move |(request, permit)| {
             let response = Self::append(&link, request);
+            let admitted = permit.map(|permit| (permit, Arc::clone(&link.network.windows)));
             async move {
-                let _permit = permit;
-                response.await
+                let response = response.await;
+                if let (Ok(_), Some((permit, windows))) = (&response, &admitted) {
+                    windows.on_response(permit);
+                }
+                response
             }
         });
         // `buffered` polls the requests in order and yields the results in order.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use levee_protocol::ids::NodeId;
 use openraft::EntryPayload;
@@ -22,9 +23,13 @@ const COUNTED_BYTES_MIN: usize = 32 << 10;
 /// The bytes in flight that can keep a thin link busy for a noticeable time.
 const BACKLOG_BYTES_MIN: usize = 512 << 10;
 
-/// The windows of the other nodes, by node and by whether they are for old entries.
+/// The windows of the other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Windows(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
+pub(crate) struct Windows {
+    /// By node, and by whether they are for old entries.
+    open: Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>,
+    delivered: AtomicU64,
+}
 
 impl Windows {
     /// Waits for capacity. Entries are old once the leader has checkpointed them. The caller keeps the permit until the
@@ -42,13 +47,25 @@ impl Windows {
         }
         let size = if is_old { OLD_BYTES } else { NEW_BYTES };
         let empty = || Arc::new(Semaphore::new(size as usize));
-        let window = Arc::clone(self.0.lock().entry((target, is_old)).or_insert_with(empty));
+        let window = Arc::clone(self.open.lock().entry((target, is_old)).or_insert_with(empty));
         window.acquire_many_owned(u32::try_from(bytes).unwrap_or(size).min(size)).await.ok()
+    }
+
+    /// Records the response to an admitted request.
+    pub(crate) fn on_response(&self, permit: &OwnedSemaphorePermit) {
+        if permit.num_permits() >= COUNTED_BYTES_MIN {
+            self.delivered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// How many large requests have been answered. While that grows, this node's link may be thin, but it is not stuck.
+    pub(crate) fn delivered(&self) -> u64 {
+        self.delivered.load(Ordering::Relaxed)
     }
 
     /// Whether many bytes are in flight to a node.
     pub(crate) fn has_backlog(&self, target: NodeId) -> bool {
-        let windows = self.0.lock();
+        let windows = self.open.lock();
         [(true, OLD_BYTES), (false, NEW_BYTES)].into_iter().any(|(is_old, size)| {
             let window = windows.get(&(target, is_old));
             window.is_some_and(|window| window.available_permits() + BACKLOG_BYTES_MIN <= size as usize)
