@@ -1,11 +1,9 @@
 //! The task that moves the leaders of this server's streams to where they belong, in one step each second.
 //!
-//! Leader tags apply at all times. Balancing runs in rounds, which begin when a server has settled after a start or an
-//! outage, when one stays down, when replicas have moved, or when the option is turned on. Creating and deleting streams
-//! starts none, so it never costs other streams their leader.
+//! Both leader tags and balancing follow the current state, whatever led to it. An imbalance must last for a few seconds, so
+//! that short-lived streams do not cost others their leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +18,7 @@ use levee_replica::stream::LeaderHandle;
 use levee_runtime::clock;
 use levee_runtime::metric_names::{LEADERS_MISPLACED, STREAM_LEADERS};
 use levee_runtime::rng::Rng;
+use tokio::time::Instant;
 
 use crate::balance::survey::Survey;
 use crate::balance::{Balancer, offer, transfer};
@@ -31,8 +30,8 @@ const TRANSFERS_MAX: usize = 32;
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Elections spread a lost server's leaders unevenly. They are balanced after this long, which a restart rarely takes.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// A round ends when it has had nothing to do for this long.
-const ROUND_IDLE: Duration = Duration::from_secs(20);
+/// How long a peer must have led too few streams before it is offered some.
+const UNEVEN_AFTER: Duration = Duration::from_secs(8);
 /// A server that refused a whole offer gets none for this long, so that other servers get theirs.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The youngest leadership that is transferred for leader tags. For balance it is [`SETTLE_DELAY`].
@@ -60,9 +59,8 @@ struct Driver {
     own: Stability,
     peers: BTreeMap<NodeId, Peer>,
     survey: Survey,
-    is_enabled: bool,
-    /// When balancing is active.
-    round: Range<Duration>,
+    /// When a peer last became healthy.
+    arrived_at: Option<Instant>,
 }
 
 /// Another member of the cluster, as a target of transfers.
@@ -71,20 +69,29 @@ struct Peer {
     connection: Option<Connection>,
     stability: Stability,
     is_settled: bool,
-    /// When it was last healthy. `None` once it counts as lost.
-    healthy_at: Option<Duration>,
+    /// When it was last seen to be settled.
+    settled_at: Option<Duration>,
+    /// Since when it has led at least two streams fewer than this server.
+    lighter_since: Option<Duration>,
     retry_at: Duration,
-    /// As of its last response.
-    declines_balance: bool,
 }
 
 impl Peer {
-    /// True once in each outage that lasts for [`LOST_AFTER`].
-    fn observe_loss(&mut self, now: Duration, is_healthy: bool) -> bool {
-        if is_healthy {
-            self.healthy_at = Some(now);
-        }
-        self.healthy_at.take_if(|at| now >= *at + LOST_AFTER).is_some()
+    /// Whether it may be restarting. Leaders that were balanced without it would have to move again.
+    fn is_awaited(&self, now: Duration) -> bool {
+        !self.is_settled && self.settled_at.is_some_and(|at| now < at + LOST_AFTER)
+    }
+
+    fn observe_load(&mut self, now: Duration, is_lighter: bool) {
+        self.lighter_since = is_lighter.then(|| self.lighter_since.unwrap_or(now));
+    }
+
+    fn lacks_leaders(&self, now: Duration) -> bool {
+        self.lighter_since.is_some_and(|since| now >= since + UNEVEN_AFTER)
+    }
+
+    fn takes_offers(&self, now: Duration) -> bool {
+        self.is_settled && self.retry_at <= now
     }
 }
 
@@ -93,22 +100,20 @@ impl Driver {
         self.own.observe(self.now, !balancer.host.server.groups().is_impaired(balancer.host.nodes.node()));
         balancer.is_settled.store(self.own.is_settled(self.now), Ordering::Relaxed);
         balancer.pins.prune(&balancer.host);
+        balancer.drain.end_after_election(&balancer.host);
 
         let has_settled = self.observe_peers(balancer);
-        let was_enabled =
-            std::mem::replace(&mut self.is_enabled, balancer.is_enabled.load(Ordering::Relaxed));
-        if has_settled || (self.is_enabled && !was_enabled) {
-            self.begin_round(self.now);
-        }
-
         if self.survey.generation != balancer.host.server.directory().generation() || has_settled {
-            let earlier = std::mem::replace(&mut self.survey, Survey::take(&balancer.host.server));
-            if self.survey.has_moves_since(&earlier) {
-                // Delayed, because moves come in series and change leaders themselves.
-                self.begin_round(self.now + SETTLE_DELAY);
-            }
+            self.survey = Survey::take(&balancer.host.server);
             metrics::gauge!(STREAM_LEADERS).set(self.survey.leaders_on(balancer.host.nodes.node()) as f64);
             metrics::gauge!(LEADERS_MISPLACED).set(self.survey.misplaced as f64);
+        }
+
+        // An operator's step-downs do not displace this server's other leaders, until the cluster changes.
+        let chosen = balancer.pins.count_since(self.arrived_at);
+        let own = self.survey.leaders_on(balancer.host.nodes.node()).saturating_sub(chosen);
+        for (node, peer) in &mut self.peers {
+            peer.observe_load(self.now, improves_balance(own, self.survey.leaders_on(*node)));
         }
     }
 
@@ -130,52 +135,43 @@ impl Driver {
                 && balancer.host.nodes.peers().silent_for(node) < SILENCE_MAX
                 && !balancer.host.server.groups().is_impaired(node);
             if peer.stability.observe(self.now, is_healthy) {
-                peer.declines_balance = false;
-                balancer.is_drained.store(false, Ordering::Relaxed);
+                self.arrived_at = Some(clock::monotonic());
+                balancer.drain.end();
             }
             let was_settled = std::mem::replace(&mut peer.is_settled, peer.stability.is_settled(self.now));
             has_settled |= peer.is_settled && !was_settled;
-            if peer.observe_loss(self.now, is_healthy) {
-                self.begin_round(self.now);
+            if peer.is_settled {
+                peer.settled_at = Some(self.now);
             }
         }
         has_settled
     }
 
-    /// Begins a round at `start`, or extends the one that is active or about to be.
-    fn begin_round(&mut self, start: Duration) {
-        let earliest = if self.now < self.round.end { self.round.start.min(start) } else { start };
-        self.round = earliest..self.round.end.max(start + ROUND_IDLE);
-    }
-
-    fn plan(&mut self, balancer: &Balancer) -> Vec<Transfer> {
-        let is_balancing = self.is_enabled && self.round.contains(&self.now);
+    fn plan(&self, balancer: &Balancer) -> Vec<Transfer> {
+        let is_balancing = balancer.is_enabled.load(Ordering::Relaxed)
+            && self.peers.values().any(|peer| peer.lacks_leaders(self.now))
+            && !self.peers.values().any(|peer| peer.is_awaited(self.now));
         if !is_balancing && self.survey.misplaced == 0 {
             return Vec::new();
         }
-        let own_leaders = self.survey.leaders_on(balancer.host.nodes.node());
-        let is_lighter = |node| is_balancing && improves_balance(own_leaders, self.survey.leaders_on(node));
         // A first-release server fails its clients' publishes in any handover, whichever servers take part in it.
         let peers = balancer.host.nodes.peers();
         let may_transfer = peers.peers().iter().all(|peer| peers.supports(peer.node, FeatureLevel::V2));
 
-        let (mut streams, mut has_work) = (Vec::new(), false);
+        let mut streams = Vec::new();
         for stream in &self.survey.led {
             let may_balance = is_balancing && !balancer.pins.contains(stream.group);
             let mut is_wanted = false;
             for (node, rank) in &stream.candidates {
-                let Some(peer) = self.peers.get(node).filter(|peer| peer.is_settled) else { continue };
-                let balances = may_balance && *rank == stream.rank && is_lighter(*node);
+                let Some(peer) = self.peers.get(node).filter(|peer| peer.takes_offers(self.now)) else {
+                    continue;
+                };
+                let balances = may_balance && *rank == stream.rank && peer.lacks_leaders(self.now);
                 is_wanted |= balances || *rank < stream.rank;
-                has_work |= balances && !peer.declines_balance;
             }
             if is_wanted && may_transfer {
                 streams.extend(self.movable(balancer, stream, may_balance));
             }
-        }
-        // The round stays open for a target that is still catching up.
-        if has_work {
-            self.begin_round(self.now);
         }
         // Streams that the target keeps refusing must not be the only ones that it is offered.
         let first = Rng::new().draw().checked_rem(streams.len() as u64).unwrap_or(0);
@@ -192,7 +188,7 @@ impl Driver {
             return None;
         }
         let is_ready = |node: NodeId| {
-            self.peers.get(&node).is_some_and(|peer| peer.is_settled && peer.retry_at <= self.now)
+            self.peers.get(&node).is_some_and(|peer| peer.takes_offers(self.now))
                 && replica.group().can_take_over(node)
         };
         let candidates = stream.candidates.iter().copied().filter(|(node, _)| is_ready(*node)).collect();
@@ -217,7 +213,9 @@ impl Driver {
         });
         for (to, acceptance) in join_all(offers).await {
             let peer = self.peers.entry(to).or_default();
-            peer.declines_balance = acceptance.declines_balance;
+            if acceptance.declines_balance {
+                peer.lighter_since = None;
+            }
             if acceptance.groups.is_empty() {
                 peer.retry_at = self.now + REFUSAL_BACKOFF;
             }
@@ -230,28 +228,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_long_outage_is_one_loss_and_a_restart_is_none() {
-        let (mut peer, outages) = (Peer::default(), [11..30, 101..200, 301..400]);
-        let is_healthy = |second: &u64| !outages.iter().any(|outage| outage.contains(second));
+    fn balancing_waits_for_a_restart_but_not_for_a_lost_server() {
+        let at = Duration::from_secs;
+        let peer = Peer { settled_at: Some(at(100)), ..Peer::default() };
 
-        let losses =
-            (0..500).filter(|second| peer.observe_loss(Duration::from_secs(*second), is_healthy(second)));
-
-        assert_eq!(losses.collect::<Vec<_>>(), [130, 330]);
+        assert!(peer.is_awaited(at(129)) && !peer.is_awaited(at(130)));
+        assert!(!Peer::default().is_awaited(at(1)));
     }
 
     #[test]
-    fn a_round_is_extended_while_it_lasts_and_a_later_one_keeps_its_delay() {
-        let (mut driver, at) = (Driver::default(), Duration::from_secs);
-        let mut begin = |now, start| {
-            driver.now = at(now);
-            driver.begin_round(at(start));
-            driver.round.clone()
-        };
+    fn only_a_lasting_imbalance_counts() {
+        let (mut peer, uneven) = (Peer::default(), [10..15, 16..22, 100..110]);
 
-        assert_eq!(begin(0, 10), at(10)..at(10) + ROUND_IDLE);
-        assert_eq!(begin(5, 15), at(10)..at(15) + ROUND_IDLE);
-        assert_eq!(begin(6, 6), at(6)..at(15) + ROUND_IDLE);
-        assert_eq!(begin(500, 510), at(510)..at(510) + ROUND_IDLE);
+        let due = (0..200).filter(|second| {
+            let now = Duration::from_secs(*second);
+            peer.observe_load(now, uneven.iter().any(|span| span.contains(second)));
+            peer.lacks_leaders(now)
+        });
+
+        assert_eq!(due.collect::<Vec<_>>(), [108, 109]);
     }
 }

@@ -31,7 +31,7 @@ pub use self::driver::run;
 pub use self::pins::{on_pinned, pin};
 pub use self::transfer::{is_current, successor_by_tags};
 use crate::balance::offer::Incoming;
-use crate::balance::pins::Pins;
+use crate::balance::pins::{Drain, Pins};
 
 /// How long a stop waits for transfers that are in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,8 +46,7 @@ pub struct Balancer {
     /// This server has been up, with room on its disk, for long enough to be given leaderships.
     is_settled: AtomicBool,
     is_stopping: AtomicBool,
-    /// An operator took a leadership from this server, perhaps to empty it, and no server has arrived since.
-    is_drained: AtomicBool,
+    drain: Drain,
     /// Held while the driver transfers leaderships.
     transferring: tokio::sync::Mutex<()>,
     incoming: Incoming,
@@ -63,7 +62,7 @@ impl Balancer {
             is_enabled: AtomicBool::default(),
             is_settled: AtomicBool::default(),
             is_stopping: AtomicBool::default(),
-            is_drained: AtomicBool::default(),
+            drain: Drain::default(),
             transferring: tokio::sync::Mutex::default(),
             incoming: Incoming::default(),
             pins: Pins::default(),

@@ -100,8 +100,7 @@ async fn answer(balancer: Arc<Balancer>, Proto(offer): Proto<Offer>) -> Proto<Ac
 }
 
 fn accept(balancer: &Balancer, offer: &Offer) -> Acceptance {
-    let declines_balance =
-        !balancer.is_enabled.load(Ordering::Relaxed) || balancer.is_drained.load(Ordering::Relaxed);
+    let declines_balance = !balancer.is_enabled.load(Ordering::Relaxed) || balancer.drain.is_active();
     let mut acceptance = Acceptance { groups: Vec::new(), declines_balance };
     // Held throughout, so that concurrent offers and a stop see what this one accepts.
     let mut incoming = balancer.incoming.0.lock();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use levee_broker_core::balance::leaders::LedStream;
 use levee_meta::server::Server;
 use levee_protocol::api::leader_tags::LeaderTags;
-use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::ids::NodeId;
 
 /// The leaders of all streams at one moment.
 #[derive(Default)]
@@ -19,8 +19,6 @@ pub(super) struct Survey {
     pub(super) led: Vec<LedStream>,
     /// How many of those have a follower that their leader tags prefer.
     pub(super) misplaced: usize,
-    /// A digest of each stream's replica set. Node ids are random, so their sum will do.
-    replica_sets: BTreeMap<GroupId, u64>,
 }
 
 impl Survey {
@@ -29,11 +27,6 @@ impl Survey {
         let mut survey = Self { generation: directory.generation(), ..Self::default() };
         server.nodes.meta().read(|machine| {
             for stream in machine.all_streams() {
-                let digest = stream
-                    .replicas
-                    .iter()
-                    .fold(u64::from(stream.moving.is_some()), |sum, node| sum.wrapping_add(node.0));
-                survey.replica_sets.insert(stream.group, digest);
                 let Some(leader) = directory.leader(stream.group) else { continue };
                 *survey.leaders.entry(leader).or_default() += 1;
                 if leader != own || stream.replicas.len() < 2 || stream.moving.is_some() || stream.restoring {
@@ -54,11 +47,5 @@ impl Survey {
     /// How many streams a server leads.
     pub(super) fn leaders_on(&self, node: NodeId) -> u64 {
         self.leaders.get(&node).copied().unwrap_or(0)
-    }
-
-    /// Whether a stream has begun or finished a move since the `earlier` survey.
-    pub(super) fn has_moves_since(&self, earlier: &Self) -> bool {
-        let mut streams = self.replica_sets.iter();
-        streams.any(|(group, now)| earlier.replica_sets.get(group).is_some_and(|before| before != now))
     }
 }

@@ -73,6 +73,8 @@ async fn hand_over(
     Transfer { group, to, reason }: Transfer,
 ) -> Option<(&'static str, GroupId)> {
     let LeaderHandle { replica, leader } = balancer.host.local_leader(group)?;
+    // The attempt is repeated for as long as the imbalance lasts, so a target that is not ready must cost no pause.
+    replica.group().prepare_transfer(to).await.ok()?;
     let _paused = tokio::time::timeout(DRAIN_TIMEOUT, leader.ingest.pause()).await.ok()?;
     // Checked again, because no batch can open during the pause.
     if is_busy(balancer, &replica) || !balancer.host.nodes.peers().is_connected(to) {
@@ -82,6 +84,7 @@ async fn hand_over(
         Reason::Tags => REASON_TAGS,
         Reason::Balance { .. } => REASON_BALANCE,
     };
+    balancer.drain.release(group);
     if let Err(error) = replica.transfer_leadership(to).await {
         let (stream, server) = (names::groups(&[group]), names::server(to));
         tracing::warn!("leadership of {stream} not transferred to server {server}: {error}");
