@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use indicatif::HumanBytes;
-use levee_protocol::api::rebalance::{RebalancePlan, ReplicaMove, ServerLoad};
+use levee_protocol::api::rebalance::{LeaderLoad, RebalancePlan, ReplicaMove, ServerLoad};
 
 /// The servers before and after, and the moves.
 pub(super) fn plan(plan: &RebalancePlan) -> String {
@@ -20,6 +20,23 @@ pub(super) fn plan(plan: &RebalancePlan) -> String {
         let _ = writeln!(text, "  {}", one_move(planned));
     }
     text
+}
+
+/// How the leaders are spread. Empty if the server does not report that.
+pub(super) fn leaders(loads: &[LeaderLoad]) -> String {
+    let counts: Vec<String> =
+        loads.iter().map(|load| format!("{} on {}", load.streams, load.name.escape_debug())).collect();
+    let counts = counts.join(", ");
+    if loads.is_empty() {
+        String::new()
+    } else if loads.iter().any(|load| load.too_few) {
+        format!(
+            "The leaders are uneven: {counts}.\nThey move by themselves once a server has been healthy for a while, \
+             unless a step-down placed them or `balance_leaders` is off.\n"
+        )
+    } else {
+        format!("The leaders are as even as their placement allows: {counts}.\n")
+    }
 }
 
 /// How many replicas, and how large.

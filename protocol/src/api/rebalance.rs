@@ -14,6 +14,31 @@ pub struct RebalancePlan {
     pub truncated: bool,
 }
 
+/// The whole response to a request for a plan.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct RebalanceReport {
+    /// The replicas.
+    #[serde(flatten)]
+    pub plan: RebalancePlan,
+    /// The leaders, by server name. Releases up to feature level 5 report none.
+    #[serde(default)]
+    pub leaders: Vec<LeaderLoad>,
+}
+
+/// The leaderships of one server.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct LeaderLoad {
+    /// Its server name.
+    pub name: String,
+    /// The streams that it leads.
+    pub streams: u64,
+    /// Whether it could take a leadership from a server that leads at least two streams more.
+    pub too_few: bool,
+}
+
 /// One server of a [`RebalancePlan`]. A replica that is moving already counts at its destination.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]

@@ -2,7 +2,7 @@
 
 use super::{Call, command, json, typed};
 use crate::api::endpoint::Endpoint;
-use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
+use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
 use crate::api::site::clients::{CLIENTS, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
@@ -37,6 +37,13 @@ pub fn upgrade_finalize() -> Call<UpgradeFinalized> {
 /// The replica moves that would even out the servers.
 #[must_use]
 pub fn rebalance_plan() -> Call<RebalancePlan> {
+    typed(Endpoint::RebalancePlan, &[], Vec::new())
+}
+
+/// Like [`rebalance_plan`], with the spread of the leaders.
+#[doc(hidden)]
+#[must_use]
+pub fn rebalance_report() -> Call<RebalanceReport> {
     typed(Endpoint::RebalancePlan, &[], Vec::new())
 }
 

@@ -1,11 +1,12 @@
 //! The driver's copy of who leads what. It is built from meta and the directory, and only when they have changed, so a quiet
 //! cluster costs nothing and no quiesced group is resumed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use levee_broker_core::balance::leaders::LedStream;
+use levee_broker_core::balance::leaders::{LedStream, improves_balance};
 use levee_meta::server::Server;
 use levee_protocol::api::leader_tags::LeaderTags;
+use levee_protocol::api::rebalance::LeaderLoad;
 use levee_protocol::ids::NodeId;
 
 /// The leaders of all streams at one moment.
@@ -48,4 +49,30 @@ impl Survey {
     pub(super) fn leaders_on(&self, node: NodeId) -> u64 {
         self.leaders.get(&node).copied().unwrap_or(0)
     }
+}
+
+/// The leaderships of all servers, judged by the driver's rule, for `levee rebalance`.
+#[doc(hidden)]
+pub fn leader_loads(server: &Server) -> Vec<LeaderLoad> {
+    let (survey, online) = (Survey::take(server), server.nodes.reachable());
+    let mut loads: Vec<LeaderLoad> = server.nodes.meta().read(|machine| {
+        let mut lighter = BTreeSet::<NodeId>::new();
+        for stream in machine.all_streams() {
+            let Some(leader) = server.directory().leader(stream.group) else { continue };
+            let tags = LeaderTags::of(&stream.config);
+            let rank = |node| tags.rank(machine.node(node).map_or(&[], |node| &node.tags));
+            lighter.extend(stream.replicas.iter().copied().filter(|node| {
+                improves_balance(survey.leaders_on(leader), survey.leaders_on(*node))
+                    && rank(*node) <= rank(leader)
+            }));
+        }
+        let loads = machine.nodes().map(|node| LeaderLoad {
+            name: node.name.clone(),
+            streams: survey.leaders_on(node.id),
+            too_few: lighter.contains(&node.id) && online.contains(&node.id),
+        });
+        loads.collect()
+    });
+    loads.sort_by(|a, b| a.name.cmp(&b.name));
+    loads
 }
