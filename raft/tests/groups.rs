@@ -2,6 +2,7 @@
 //! in-memory disks.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod bad_links;
 mod fast_path;
 mod impaired;
 mod rebuild;

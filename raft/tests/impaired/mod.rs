@@ -48,6 +48,18 @@ async fn equally_slow_disks_move_no_leader_in_ten_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_waits_for_a_commit_for_as_long_as_all_disks_take() {
+    let (cluster, nodes) = led().await;
+    let before = leadership(&cluster, nodes[0]);
+
+    nodes.into_iter().for_each(|node| slow_down(&cluster, node, 8 * SECOND));
+    load(&cluster, GROUP);
+    sleep(120 * SECOND).await;
+
+    assert_eq!(leadership(&cluster, nodes[0]).raft_term, before.raft_term);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_quorum_with_slow_disks_elects_within_a_few_syncs() {
     let groups = [GROUP, GroupId(21), GroupId(22), GroupId(23)];
     for sync in [SECOND / 2, SECOND, 3 * SECOND] {
