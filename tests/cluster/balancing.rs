@@ -149,6 +149,29 @@ async fn leaders_spread_after_a_restart_and_an_operators_step_down_stays() -> Re
 }
 
 #[tokio::test]
+async fn leaders_return_after_a_short_pause_also_to_a_server_that_once_stepped_down() -> Result<()> {
+    if !is_levee("leaders_return_after_a_short_pause")? {
+        return Ok(());
+    }
+    let cluster = Cluster::three().await?;
+    let client = cluster.client(0).await?;
+    let streams = create_plain(&client, 6).await?;
+    for (stream, server) in [("S0", "n3"), ("S1", "n3"), ("S0", "n2")] {
+        lead(&client, stream, server).await?;
+    }
+
+    cluster.pause(2)?;
+    wait_until("the others lead all streams", PATIENCE, async || {
+        let name = "levee_stream_leaders";
+        Ok((cluster.node(0).metric(name).await? + cluster.node(1).metric(name).await? >= 6.0).then_some(()))
+    })
+    .await?;
+    cluster.resume(2)?;
+
+    wait_for_leaders(&client, &streams, "n3 leads again", |led| led.contains_key("n3")).await.map(drop)
+}
+
+#[tokio::test]
 async fn leader_tags_bring_leadership_back_also_while_balancing_is_off() -> Result<()> {
     if !is_levee("leader_tags_bring_leadership_back")? {
         return Ok(());
@@ -168,6 +191,11 @@ async fn leader_tags_bring_leadership_back_also_while_balancing_is_off() -> Resu
     wait_for_leaders(&client, &tagged, "n3 leads T", |led| led.contains_key("n3")).await?;
     let after = leaders(&client, &plain).await?;
     ensure!(after == before, "balancing is off, and {before:?} became {after:?}");
+    let reports = async |text: &str| {
+        let has_text = async || Ok(rebalance(&cluster, &[]).await?.contains(text).then_some(()));
+        wait_until(text, PATIENCE, has_text).await
+    };
+    reports("The leaders are uneven").await?;
 
     for node in 0..3 {
         let change = [("balance_leaders: false", "balance_leaders: true")];
@@ -175,6 +203,7 @@ async fn leader_tags_bring_leadership_back_also_while_balancing_is_off() -> Resu
     }
     let is_even = |led: &BTreeMap<String, Vec<String>>| led.values().all(|streams| streams.len() == 2);
     wait_for_leaders(&client, &all, "each server leads two streams", is_even).await?;
+    reports("allows: 2 on n1, 2 on n2, 2 on n3").await?;
 
     let returns = || cluster.node(0).log().matches("'$G > T' transferred to server n3 (leader_tags)").count();
     let earlier = returns();

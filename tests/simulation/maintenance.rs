@@ -65,7 +65,13 @@ pub(crate) async fn balance(world: &World) -> Result<(), String> {
     if is_balanced().is_err() {
         world.trace.count("imbalances corrected");
     }
-    eventually(is_balanced).await
+    // A server that has failed repeatedly gets no leaders for minutes.
+    for _ in 0..4 {
+        if eventually(is_balanced).await.is_ok() {
+            break;
+        }
+    }
+    is_balanced()
 }
 
 /// Recovers the cluster without two of its servers, and replaces those by empty ones. The replicas must be equal, so that
