@@ -48,7 +48,9 @@ impl Ground {
 
     pub(crate) async fn three() -> Result<Self> {
         static THREE: OnceCell<Cluster> = OnceCell::const_new();
-        Self::on(THREE.get_or_try_init(Cluster::three_steady).await?).await
+        // The streams of one test must not move the leaders of another.
+        let start = || Cluster::with(Setup { nodes: 3, keeps_leaders: true, ..Setup::steady() });
+        Self::on(THREE.get_or_try_init(start).await?).await
     }
 
     /// One node with a Kafka port.

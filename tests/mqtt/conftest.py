@@ -24,7 +24,7 @@ def shared(tmp_path_factory):
     """Brokers for the tests that leave them running, each started at its first use."""
     kinds = {
         "levee": {},
-        "cluster": {"count": 3, "top": f"levee {{ {STEADY} }}"},
+        "cluster": {"count": 3, "top": f"levee {{ {STEADY}, balance_leaders: false }}"},
         "mosquitto": {"kind": Mosquitto},
     }
     started = {}

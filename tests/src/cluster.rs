@@ -40,6 +40,8 @@ pub struct Setup {
     pub jetstream: String,
     /// The `failure_timeout` of Levee's nodes, if not the default.
     pub failure_timeout: Option<Duration>,
+    /// Whether Levee's nodes leave uneven leaders where they are.
+    pub keeps_leaders: bool,
     /// The server, if not the one under test.
     pub program: Option<Program>,
     /// The host of each node, if not 127.0.0.1.
@@ -60,6 +62,7 @@ impl Default for Setup {
             single: Vec::new(),
             jetstream: String::new(),
             failure_timeout: None,
+            keeps_leaders: false,
             program: None,
             hosts: Vec::new(),
             routes: Vec::new(),
@@ -171,6 +174,9 @@ impl Cluster {
                     node.cluster,
                     routes.join("\n    ")
                 )?;
+                if setup.keeps_leaders && self.program.is_levee() {
+                    set_levee_option(&mut text, "balance_leaders: false");
+                }
                 if let Some(timeout) = setup.failure_timeout.filter(|_| self.program.is_levee()) {
                     set_levee_option(&mut text, &format!("failure_timeout: \"{}ms\"", timeout.as_millis()));
                 }
