@@ -130,6 +130,24 @@ async def test_servers_answer_while_more_reads_hang_than_they_have_workers(start
     await client.close()
 
 
+async def test_a_leader_whose_reads_hang_is_reported_and_replaced(start, volumes):
+    nodes = await start(volumes.launcher, levee="cache_size: 16MB")
+    client, (stream,) = await create_streams(nodes[0], 1)
+    await flood(nodes, [stream], 48)
+    request = await create_reader(client, stream, "reader")
+    name = (await client.jetstream(timeout=TIMEOUT).stream_info(stream)).cluster.leader
+    (leader,) = (node for node in nodes if node.name == name)
+
+    volumes.hung.touch()
+    reader = await send_and_stall(nodes[0], request)
+
+    await until(lambda: "the leader reads its disk slowly and steps down" in leader.log.read_text())
+    await until(lambda: f"took over from {name}" in leader.log.read_text())
+    await until(lambda: any("its disk is slow: a read takes" in node.log.read_text() for node in nodes))
+    reader.close()
+    await client.close()
+
+
 @pytest.mark.slow
 async def test_servers_stay_within_512_mib_through_a_flood_a_catch_up_and_stalled_readers(start):
     nodes = await start(["env", "GOMEMLIMIT=512MiB"])

@@ -84,7 +84,7 @@ class Node(harness.Node):
 
     def start(self):
         with self.log.open("a") as log:
-            command = [PROGRAMS[self.cluster.kind], "-c", self.config]
+            command = [*self.launcher, PROGRAMS[self.cluster.kind], "-c", self.config]
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
     async def reload(self, **changes):

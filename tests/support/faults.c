@@ -1,12 +1,16 @@
-// With LD_PRELOAD, gives a server a slow disk or another path to a peer. Neither needs root.
+// With LD_PRELOAD, gives a server a slow disk, slow lookups or another path to a peer. None needs root.
 //
 // SLOW_DISK_FLAG          while this file exists, each synced write takes as many milliseconds longer as it says, or 3000
-// DETOUR_FROM, DETOUR_TO  connections to the first port are made to the second
+// SLOW_NAME               each lookup of this host name takes 4 s, and returns 127.0.0.1
+// DETOUR_FROM, DETOUR_TO  lists of ports; connections to one in the first are made to its counterpart in the second
 
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <fcntl.h>
+#include <netdb.h>
 #include <netinet/in.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -49,4 +53,14 @@ int connect(int socket, const struct sockaddr *address, socklen_t length) {
         }
     }
     return syscall(SYS_connect, socket, address, length);
+}
+
+int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+    const char *slow = getenv("SLOW_NAME");
+    if (name && slow && strcmp(name, slow) == 0) {
+        sleep(4);
+        name = "127.0.0.1";
+    }
+    __typeof__(&getaddrinfo) next = dlsym(RTLD_NEXT, "getaddrinfo");
+    return next(name, service, hints, found);
 }
