@@ -28,6 +28,11 @@ const SPLIT_SAMPLE_MAX: usize = 1 << 16;
 /// After each fruitless split attempt, the number of new subjects before the next attempt doubles, up to
 /// this.
 const SPLIT_BACKOFF_MAX: usize = 1 << 20;
+/// Each new subject allows splits to examine this many more. Siblings that grow evenly are all due at the same moment, and must
+/// take turns.
+const SPLIT_RATE: usize = 4;
+/// No split begins while the earlier ones have examined this many more than that rate allows.
+const SPLIT_DEBT_MAX: usize = 1 << 14;
 /// Deeper tokens create no branches, because a subject may have thousands.
 const DEPTH_MAX: u32 = 16;
 
@@ -41,6 +46,8 @@ pub(crate) struct Branches {
     /// The location of each subject, indexed by its number.
     slots: ChunkedVec<MemberSlot>,
     hasher: RandomState,
+    /// The subjects that splits have examined beyond `SPLIT_RATE`.
+    split_debt: usize,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +79,7 @@ impl Default for Branches {
             vacant: Vec::new(),
             slots: ChunkedVec::default(),
             hasher: RandomState::default(),
+            split_debt: 0,
         }
     }
 }
@@ -104,6 +112,7 @@ impl Branches {
             }
             path = &subject[..subject.len() - rest.len()];
             self.add_member(number, branch);
+            self.split_debt = self.split_debt.saturating_sub(SPLIT_RATE);
             self.try_split(branch, &text);
         }
     }
@@ -179,10 +188,12 @@ impl Branches {
         if branch.added_since_split < branch.split_threshold
             || branch.members.len() < SPLIT_MIN
             || branch.depth == DEPTH_MAX
+            || self.split_debt >= SPLIT_DEBT_MAX
         {
             return;
         }
         let (depth, looked_at) = (branch.depth, branch.members.take_newest(SPLIT_SAMPLE_MAX));
+        self.split_debt += looked_at.len();
         // The last token of a subject never creates a branch.
         let next_token = |member: u32| {
             let mut ahead = tokens(text(member)).skip(depth as usize);
@@ -334,6 +345,24 @@ mod tests {
 
         for filter in ["orders.1.>", "orders.11.>", "orders.*.42.*", "orders.*", "other.>", ">"] {
             assert_eq!(together.check(filter), singly.check(filter));
+        }
+    }
+
+    #[test]
+    fn siblings_that_grow_evenly_do_not_all_split_within_one_block() {
+        const BLOCK: usize = 1000;
+        let subjects: Vec<String> = (0..120_000).map(|n| format!("keys.{}.{n}", n % 100)).collect();
+        let (mut branches, lookups) = (Branches::default(), std::cell::Cell::new(0));
+
+        for first in (0..subjects.len()).step_by(BLOCK) {
+            branches.extend(first as u32..(first + BLOCK) as u32, |number| {
+                lookups.update(|lookups: usize| lookups + 1);
+                subjects[number as usize].as_bytes()
+            });
+
+            // A split looks at each subject twice.
+            let examined = (lookups.take() - BLOCK) / 2;
+            assert!(examined < 2 * SPLIT_DEBT_MAX, "{examined} subjects at {first}");
         }
     }
 
