@@ -50,10 +50,8 @@ impl Ledger {
             ack_floor: pair(marks.floor),
             pending: (!pending.is_empty()).then_some(pending),
             redelivered: (!redelivered.is_empty()).then_some(redelivered),
-            chosen: chosen.map(|chosen| consumer::Chosen {
-                seqs: chosen.seqs.iter().copied().collect(),
-                resume: chosen.resume,
-            }),
+            chosen: chosen
+                .map(|chosen| consumer::Chosen { seqs: chosen.seqs.iter().collect(), resume: chosen.resume }),
         }
     }
 }

@@ -409,9 +409,7 @@ impl Backlog {
 
         let mut first = first.max(self.read_to.next());
         if let Some(chosen) = &marks.selection {
-            let start = chosen.seqs.partition_point(|seq| *seq < first);
-            let end = chosen.seqs.partition_point(|seq| *seq <= last);
-            self.count = self.count.saturating_sub(end.saturating_sub(start) as u64);
+            self.count = self.count.saturating_sub(chosen.seqs.count_within(first, last));
             first = first.max(chosen.resume.next());
         }
         if first > last {
@@ -434,10 +432,7 @@ impl Backlog {
         let position = marks.delivered.stream;
         let (chosen, from) = match &marks.selection {
             None => (0, position.next()),
-            Some(chosen) => {
-                let live = chosen.seqs.iter().filter(|seq| stream.is_live(**seq)).count() as u64;
-                (live, position.max(chosen.resume).next())
-            }
+            Some(chosen) => (stream.count_live_among(&chosen.seqs), position.max(chosen.resume).next()),
         };
         self.count = chosen + self.count_from(from, reading)?;
         self.settled.clear();
@@ -457,22 +452,21 @@ impl Backlog {
         marks: &AckState,
     ) -> Result<(), ReadFailed> {
         let Some(chosen) = &marks.selection else { return Ok(()) };
-        let start = chosen.seqs.partition_point(|seq| *seq <= self.read_to);
         let mut bytes = 0;
-        for (at, seq) in (start..).zip(chosen.seqs.range(start..)) {
+        for seq in reading.stream.live_among(&chosen.seqs, self.read_to.next()) {
             if self.ahead.len() == appetite || bytes >= READ_BYTES_MAX {
                 return Ok(());
             }
-            if reading.stream.is_live(*seq) && !marks.settled_early.contains(seq) {
-                let record = reading.view.record(*seq).inspect_err(|error| {
-                    let following = chosen.seqs.range(at + 1..).take(appetite - self.ahead.len() - 1);
-                    reading.view.load_also(error, following.copied());
+            if !marks.settled_early.contains(&seq) {
+                let record = reading.view.record(seq).inspect_err(|error| {
+                    let following = reading.stream.live_among(&chosen.seqs, seq.next());
+                    reading.view.load_also(error, following.take(appetite - self.ahead.len() - 1));
                 });
-                let record = record?.ok_or_else(|| ReadFailed::missing(*seq))?;
+                let record = record?.ok_or_else(|| ReadFailed::missing(seq))?;
                 bytes += record.header.len() + record.payload.len();
                 self.ahead.push_back(record);
             }
-            self.read_to = *seq;
+            self.read_to = seq;
         }
         self.read_to = chosen.resume;
         Ok(())
@@ -565,7 +559,7 @@ fn is_counted(seq: Seq, reading: ReadContext<'_>, marks: &AckState) -> Result<bo
         return Ok(false);
     }
     Ok(match &marks.selection {
-        Some(chosen) if seq <= chosen.resume => chosen.seqs.binary_search(&seq).is_ok(),
+        Some(chosen) if seq <= chosen.resume => chosen.seqs.contains(seq),
         _ if reading.filters.is_empty() => true,
         _ => {
             let mut matches = false;

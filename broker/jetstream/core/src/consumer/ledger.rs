@@ -236,7 +236,7 @@ impl Ledger {
         }
         match &marks.selection {
             Some(chosen) if seq <= chosen.resume => {
-                chosen.seqs.binary_search(&seq).is_ok() && !marks.settled_early.contains(&seq)
+                chosen.seqs.contains(seq) && !marks.settled_early.contains(&seq)
             }
             _ => !marks.settled_early.contains(&seq),
         }

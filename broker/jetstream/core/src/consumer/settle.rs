@@ -12,6 +12,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
 use crate::invariants::{Checked, require};
+use crate::stream::index::seq_set::SeqSet;
 
 /// Maximum number of exhausted messages tracked under limits retention. There they are only counted.
 pub(crate) const EXHAUSTED_MAX: usize = 4096;
@@ -87,8 +88,8 @@ pub(crate) struct InheritedIds {
 /// The messages selected at creation by `last_per_subject`. Up to `resume`, only these are delivered.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct InitialSelection {
-    /// The selected messages that are not delivered yet; ascending, never empty.
-    pub(crate) seqs: VecDeque<Seq>,
+    /// The selected messages that are not delivered yet; never empty.
+    pub(crate) seqs: SeqSet,
     /// The stream's last sequence at selection time. Normal delivery resumes after it.
     pub(crate) resume: Seq,
 }
@@ -136,11 +137,11 @@ impl AckState {
     /// floor that are not settled stay selected.
     pub(crate) fn reset(&mut self, seq: Seq) {
         let before = if seq == Seq::NONE { self.floor.stream } else { seq.previous() };
-        let unsettled: BTreeSet<Seq> = self.unacked.keys().chain(&self.deferred).copied().collect();
-        let chosen = self.selection.take().map(|chosen| InitialSelection {
-            seqs: unsettled.into_iter().chain(chosen.seqs).filter(|seq| *seq > before).collect(),
-            resume: chosen.resume,
-        });
+        let mut chosen = self.selection.take();
+        if let Some(chosen) = &mut chosen {
+            chosen.seqs.extend(self.unacked.keys().chain(&self.deferred).copied());
+            chosen.seqs.remove_through(before);
+        }
         *self = Self::starting_after(before, chosen.filter(|chosen| !chosen.seqs.is_empty()));
     }
 
@@ -306,9 +307,7 @@ impl AckState {
         }
         self.delivered.stream = seq;
         if let Some(chosen) = &mut self.selection {
-            while chosen.seqs.front().is_some_and(|first| *first <= seq) {
-                chosen.seqs.pop_front();
-            }
+            chosen.seqs.remove_through(seq);
             if chosen.seqs.is_empty() {
                 self.delivered.stream = seq.max(chosen.resume);
                 self.selection = None;
@@ -421,7 +420,7 @@ impl AckState {
             "early acks are for undelivered messages",
         )?;
         let is_ahead = |chosen: &InitialSelection| {
-            chosen.seqs.front() > Some(&delivered.stream) && chosen.seqs.back() <= Some(&chosen.resume)
+            chosen.seqs.first() > Some(delivered.stream) && chosen.seqs.last() <= Some(chosen.resume)
         };
         require(self.selection.as_ref().is_none_or(is_ahead), "a selection has only undelivered messages")
     }

@@ -33,7 +33,7 @@ pub(crate) fn initial_ack_state(
             let seqs = stream.last_stable_per_subject(filters, view)?;
             let first = seqs.first().copied().unwrap_or(after_last);
             if !seqs.is_empty() {
-                chosen = Some(InitialSelection { seqs: seqs.into(), resume: last });
+                chosen = Some(InitialSelection { seqs: seqs.into_iter().collect(), resume: last });
             }
             first
         }

@@ -16,6 +16,7 @@ use super::reads::Reads;
 use super::subject_spans::{Sought, Stretch};
 use super::view::{MessageView, ReadFailed};
 use crate::consumer::{Ledger, PendingScan};
+use crate::stream::index::seq_set::SeqSet;
 use crate::stream::index::subjects::SubjectEntry;
 
 impl StreamMachine {
@@ -118,6 +119,18 @@ impl StreamMachine {
     #[must_use]
     pub fn next_live(&self, from: Seq) -> Option<Seq> {
         self.messages.next_live(from.0).map(Seq)
+    }
+
+    /// The live messages among `seqs`, from `from` on.
+    pub(crate) fn live_among(&self, seqs: &SeqSet, from: Seq) -> impl Iterator<Item = Seq> {
+        let last = self.last_seq();
+        seqs.outside(&self.messages.deleted, from.max(self.first_seq())).take_while(move |seq| *seq <= last)
+    }
+
+    /// The number of live messages among `seqs`.
+    pub(crate) fn count_live_among(&self, seqs: &SeqSet) -> u64 {
+        let count_from = |from| seqs.count_outside(&self.messages.deleted, from);
+        count_from(self.first_seq()) - count_from(self.last_seq().next())
     }
 
     /// The subject of a recently removed message, if it was recorded.

@@ -20,7 +20,7 @@
 //! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5, and only one
 //! that had a message returned, at feature level 5, as version 6, or at level 6 as version 7.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::command::Undecodable;
@@ -34,6 +34,7 @@ use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::settle::{
     AckState, DeadLetterReason, InheritedIds, InitialSelection, Position, Run, Unacked,
 };
+use crate::stream::index::seq_set::SeqSet;
 
 /// The version with receipts.
 const VERSION_RECEIPTS: u8 = 7;
@@ -83,11 +84,11 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         before = (*seq, unacked.consumer_seq, unacked.at.0);
     }
     put_exhausted(&mut out, &marks.exhausted);
-    put_ascending(&mut out, marks.settled_early.len(), marks.settled_early.iter());
+    put_ascending(&mut out, marks.settled_early.len(), marks.settled_early.iter().copied());
     match &marks.selection {
         None => put_ascending(&mut out, 0, std::iter::empty()),
         Some(chosen) => {
-            put_ascending(&mut out, chosen.seqs.len(), chosen.seqs.iter());
+            put_ascending(&mut out, chosen.seqs.count_from(Seq::NONE) as usize, chosen.seqs.iter());
             encode_varint(chosen.resume.0, &mut out);
         }
     }
@@ -99,7 +100,7 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         put_bytes(&mut out, death.detail.as_bytes());
         before = *seq;
     }
-    put_ascending(&mut out, marks.deferred.len(), marks.deferred.iter());
+    put_ascending(&mut out, marks.deferred.len(), marks.deferred.iter().copied());
     if version >= VERSION_SINGLE {
         put_time(&mut out, ledger.began);
     }
@@ -164,7 +165,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     marks.unacked = unacked;
     marks.exhausted = if version >= VERSION { reader.exhausted()? } else { reader.exhausted_singly()? };
     marks.settled_early = reader.ascending::<BTreeSet<Seq>>()?;
-    let seqs = reader.ascending::<VecDeque<Seq>>()?;
+    let seqs = reader.ascending::<SeqSet>()?;
     if !seqs.is_empty() {
         marks.selection = Some(InitialSelection { seqs, resume: Seq(reader.number()?) });
     }
@@ -225,13 +226,14 @@ fn put_position(out: &mut Vec<u8>, position: Position) {
     encode_varint(position.stream.0, out);
 }
 
-fn put_ascending<'a>(out: &mut Vec<u8>, count: usize, seqs: impl Iterator<Item = &'a Seq>) {
+fn put_ascending(out: &mut Vec<u8>, count: usize, seqs: impl Iterator<Item = Seq>) {
     encode_varint(count as u64, out);
     let mut before = 0;
-    for seq in seqs {
+    out.reserve(count);
+    seqs.for_each(|seq| {
         encode_varint(seq.0 - before, out);
         before = seq.0;
-    }
+    });
 }
 
 /// Run-length encodes exhausted messages: there can be very many. An empty set has the same encoding in every version.

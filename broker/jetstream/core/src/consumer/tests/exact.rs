@@ -104,7 +104,7 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
     // Makes the consumer old enough to accept acks for a previous leader's uncommitted deliveries.
     world.now = world.now.plus(Nanos::from_secs(61));
     let marks = world.machine.consumer(&world.name).unwrap().ack_state().clone();
-    let chosen = marks.selection.map(|chosen| (Vec::from(chosen.seqs), chosen.resume));
+    let chosen = marks.selection.map(|chosen| (chosen.seqs.iter().collect::<Vec<_>>(), chosen.resume));
     let mut unacked: BTreeMap<u64, u64> = BTreeMap::new();
 
     for action in actions {

@@ -130,7 +130,7 @@ fn a_cumulative_ack_puts_the_floor_at_the_first_delivery_and_ends_the_redeliveri
 #[test]
 fn a_selection_needs_its_unacked_messages_and_all_later_ones() {
     let mut ledger = last_per_subject();
-    ledger.ack_state.selection.as_mut().unwrap().seqs.retain(|seq| *seq != Seq(5));
+    ledger.ack_state.selection.as_mut().unwrap().seqs.remove(Seq(5));
 
     settle(&mut ledger, 6, Settlement::Acked);
 
@@ -143,7 +143,7 @@ fn a_reset_keeps_the_selected_messages_from_its_start_on() {
     deliver(&mut ledger, &[4, 5], 1);
 
     ledger.reset(Seq(5), 99, START);
-    assert_eq!(ledger.ack_state.selection.as_ref().unwrap().seqs, [Seq(5), Seq(6)]);
+    assert_eq!(ledger.ack_state.selection.as_ref().unwrap().seqs, [Seq(5), Seq(6)].into());
 
     ledger.reset(Seq(7), 100, START);
     assert_eq!(ledger.ack_state.selection, None);

@@ -13,7 +13,7 @@ use levee_protocol::command::Undecodable;
 
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
-const PAGE: u64 = 4096;
+pub(super) const PAGE: u64 = 4096;
 const PAGE_COUNT: u16 = 4096;
 const WORDS: usize = 64;
 
@@ -204,6 +204,20 @@ impl DeletedSet {
                 Some(page) => page.has(seq % PAGE),
                 None => self.run_of(seq / PAGE).is_some(),
             }
+    }
+
+    /// Returns the 64 words of a page's bitmap by their numbers.
+    pub(super) fn words_of_page(&self, number: u64) -> impl Fn(u64) -> u64 {
+        let page = self.pages.get(&number);
+        let otherwise = if self.run_of(number).is_some() { u64::MAX } else { 0 };
+        move |word| match page {
+            Some(Page { bits: Some(bits), .. }) => bits[word as usize],
+            Some(page) => {
+                let lacking = page.lacking().filter(|offset| offset / 64 == word);
+                lacking.fold(u64::MAX, |bits, offset| bits & !place(offset).1)
+            }
+            None => otherwise,
+        }
     }
 
     /// The first and last page of the run that contains page `number`.

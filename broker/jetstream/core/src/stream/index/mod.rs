@@ -3,6 +3,7 @@
 pub(crate) mod branches;
 pub(crate) mod chunked;
 pub(crate) mod deleted;
+pub(crate) mod seq_set;
 pub(crate) mod shards;
 pub(crate) mod subject_rows;
 pub(crate) mod subjects;
