@@ -274,11 +274,15 @@ impl SubjectIndex {
         let text = |position: u32| self.at(position).subject();
         let (examined, candidates) = self.narrowed(filter);
         let matches: Vec<u32> = candidates.filter(|position| filter.matches(text(*position))).collect();
-        if examined >= LISTED_MIN && matches.len() <= examined / SLOW_RATIO {
-            let live = (0..).zip(&self.entries).filter(|(_, entry)| entry.count > 0);
-            self.by_tokens.learn(filter, slow(examined), live.map(|(position, _)| position), text);
+        if is_slow(examined, matches.len()) {
+            self.by_tokens.learn(filter, slow(examined), self.positions_end(), text);
         }
         matches
+    }
+
+    /// All positions are below this one.
+    pub(super) fn positions_end(&self) -> u32 {
+        u32::try_from(self.entries.len()).expect("positions are u32")
     }
 
     /// The number and the positions of the candidates for a wildcard filter, from the index that has the fewest.
@@ -548,6 +552,11 @@ impl SubjectIndex {
             self.dirty.push(position);
         }
     }
+}
+
+/// Whether a lookup has found so few matches that a token index would help.
+pub(super) fn is_slow(examined: usize, matches: usize) -> bool {
+    examined >= LISTED_MIN && matches <= examined / SLOW_RATIO
 }
 
 impl StreamMachine {

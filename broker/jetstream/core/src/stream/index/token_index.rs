@@ -24,11 +24,12 @@ const INDEXES_MAX: usize = 10;
 const READ_INDEXES_MAX: usize = 6;
 /// Building an index costs about as much as this many scans of all subjects.
 const BUILD_SCANS: usize = 8;
-/// Building blocks the stream. With more subjects than this, only a read that scans a good part of them may cause that.
-const QUICK_BUILD_MAX: usize = 1 << 20;
+/// The subjects that one read adds to an index that is being built.
+const BUILD_STEP: u32 = 4096;
 
 /// The indexes of a stream. The caller identifies subjects by numbers from 0, and passes a function that returns the
-/// text of every indexed one. Lookups run concurrently with shared access to the stream, so they take a lock.
+/// text of each, which is empty if the number is vacant.
+/// Lookups run concurrently with shared access to the stream, so they take a lock.
 #[derive(Debug, Default)]
 pub(crate) struct TokenIndexes(Mutex<State>);
 
@@ -53,12 +54,18 @@ impl TokenIndexes {
     pub(crate) fn insert<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
         let indexes = self.indexes_mut();
         indexes.retain(|index| index.idle <= IDLE_MAX);
-        indexes.iter_mut().for_each(|index| index.insert(number, &text));
+        for index in indexes {
+            index.idle += 1;
+            if number < index.built_below {
+                index.insert(number, &text);
+            }
+        }
     }
 
     /// Removes a subject, which `text` must still resolve.
     pub(crate) fn remove<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
-        self.indexes_mut().iter_mut().for_each(|index| index.remove(number, &text));
+        let containing = self.indexes_mut().iter_mut().filter(|index| number < index.built_below);
+        containing.for_each(|index| index.remove(number, &text));
     }
 
     /// The number of subjects that [`Self::find`] would return without a limit.
@@ -81,33 +88,42 @@ impl TokenIndexes {
         Some(std::iter::successors(linked(list.first), next).collect())
     }
 
-    /// Indexes the subjects `all` for filters like this one, if that is likely to pay off.
+    /// Indexes the subjects for filters like this one, if that is likely to pay off. Their numbers are below `end`. A read takes
+    /// only one step. An expectation takes all, because each message of its block would otherwise scan again.
     pub(crate) fn learn<'a>(
         &self,
         filter: &Filter,
         lookup: SlowLookup,
-        all: impl Iterator<Item = u32>,
+        end: u32,
         text: impl Fn(u32) -> &'a [u8],
     ) {
         let (positions, mut state) = (literal_positions(filter), self.lock());
-        if positions == 0 || state.indexes.iter().any(|index| index.keys.positions == positions) {
+        let step = if matches!(lookup, SlowLookup::Expectation) { end } else { BUILD_STEP };
+        if let Some(index) = state.indexes.iter_mut().find(|index| index.keys.positions == positions) {
+            return index.build(step, end, text);
+        }
+        if positions == 0 {
             return;
         }
         let pays_off = match lookup {
             SlowLookup::Expectation => state.indexes.len() < INDEXES_MAX,
             SlowLookup::Read { examined, subjects } => {
                 state.wasted = state.wasted.saturating_add(examined);
-                state.indexes.len() < READ_INDEXES_MAX
-                    && state.wasted >= BUILD_SCANS * subjects
-                    && (subjects <= QUICK_BUILD_MAX || examined >= subjects / BUILD_SCANS)
+                state.indexes.len() < READ_INDEXES_MAX && state.wasted >= BUILD_SCANS * subjects
             }
         };
         if pays_off {
             let mut index = TokenIndex::new(positions);
-            all.for_each(|number| index.insert(number, &text));
-            index.idle = 0;
+            index.build(step, end, text);
             state.indexes.push(index);
             state.wasted = 0;
+        }
+    }
+
+    /// Takes a step of an index that is being built, if there is one.
+    pub(crate) fn continue_build<'a>(&self, end: u32, text: impl Fn(u32) -> &'a [u8]) {
+        if let Some(index) = self.lock().indexes.iter_mut().find(|index| !index.is_built()) {
+            index.build(BUILD_STEP, end, text);
         }
     }
 
@@ -133,7 +149,8 @@ impl State {
         text: impl Fn(u32) -> &'a [u8],
     ) -> Option<(&mut TokenIndex, List)> {
         let literal = literal_positions(filter);
-        let usable = self.indexes.iter_mut().filter(|index| index.keys.positions & !literal == 0);
+        let usable =
+            self.indexes.iter_mut().filter(|index| index.is_built() && index.keys.positions & !literal == 0);
         let lists = usable.map(|index| {
             let list = index.list(filter.as_bytes(), &text);
             (index, list)
@@ -157,6 +174,8 @@ struct TokenIndex {
     links: ChunkedVec<Link>,
     /// Insertions since the last lookup.
     idle: usize,
+    /// It has the subjects with lower numbers.
+    built_below: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -177,11 +196,21 @@ const NONE: u32 = u32::MAX;
 impl TokenIndex {
     fn new(positions: u64) -> Self {
         let keys = Keys { positions, hasher: RandomState::default() };
-        Self { keys, lists: Shards::default(), links: ChunkedVec::default(), idle: 0 }
+        Self { keys, lists: Shards::default(), links: ChunkedVec::default(), idle: 0, built_below: 0 }
+    }
+
+    fn is_built(&self) -> bool {
+        self.built_below == u32::MAX
+    }
+
+    /// Adds up to `step` of the missing subjects below `end`.
+    fn build<'a>(&mut self, step: u32, end: u32, text: impl Fn(u32) -> &'a [u8]) {
+        let next = self.built_below.saturating_add(step);
+        (self.built_below..next.min(end)).for_each(|number| self.insert(number, &text));
+        (self.built_below, self.idle) = (if next < end { next } else { u32::MAX }, 0);
     }
 
     fn insert<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
-        self.idle += 1;
         let (keys, subject) = (&self.keys, text(number));
         let Some(hash) = keys.hash(subject) else { return };
         let next = match self.lists.find_mut(hash, |list| keys.are_equal(text(list.first), subject)) {
@@ -246,7 +275,7 @@ impl Keys {
             token.hash(&mut hasher);
             count += 1;
         }
-        (count == self.positions.count_ones()).then(|| hasher.finish())
+        (count == self.positions.count_ones() && !subject.is_empty()).then(|| hasher.finish())
     }
 
     fn are_equal(&self, one: &[u8], other: &[u8]) -> bool {
@@ -268,6 +297,30 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn reads_build_an_index_in_steps_while_subjects_change() {
+        let (end, filter) = (3 * BUILD_STEP, Filter::parse("*.7").unwrap());
+        let mut subjects: Vec<String> = (0..end).map(|n| format!("{n}.{}", n % BUILD_STEP)).collect();
+        let mut indexes = TokenIndexes::default();
+        let lookup = SlowLookup::Read { examined: usize::MAX, subjects: subjects.len() };
+
+        indexes.learn(&filter, lookup, end, |at| subjects[at as usize].as_bytes());
+        for (number, subject) in [(7, "a.8"), (8, "b.7"), (BUILD_STEP + 7, "c.8"), (end - 1, "d.7")] {
+            indexes.remove(number, |at| subjects[at as usize].as_bytes());
+            subjects[number as usize] = subject.into();
+            indexes.insert(number, |at| subjects[at as usize].as_bytes());
+        }
+        let text = |at: u32| subjects[at as usize].as_bytes();
+        for _ in 0..2 {
+            assert_eq!(indexes.count(&filter, text), None);
+            indexes.continue_build(end, text);
+        }
+
+        let mut found = indexes.find(&filter, usize::MAX, text).unwrap();
+        found.sort_unstable();
+        assert_eq!(found, [8, 2 * BUILD_STEP + 7, end - 1]);
+    }
+
     proptest! {
         #[test]
         fn a_list_has_the_subjects_with_its_tokens(
@@ -275,7 +328,7 @@ mod tests {
         ) {
             let filter = |token: u32| Filter::parse(&format!("a.*.{token}.>")).unwrap();
             let mut indexes = TokenIndexes::default();
-            indexes.learn(&filter(0), SlowLookup::Expectation, std::iter::empty(), |_| &[][..]);
+            indexes.learn(&filter(0), SlowLookup::Expectation, 0, |_| &[][..]);
             let mut subjects: BTreeMap<u32, String> = BTreeMap::new();
             for (number, token, kind) in steps {
                 if subjects.contains_key(&number) {
