@@ -462,7 +462,7 @@ impl GetResponder<'_> {
                 UpTo::Time(at) => machine.first_since(at, view)?.previous(),
             };
             let up_to = up_to.min(machine.stable_seq());
-            let search = machine.last_up_to(filters, up_to, MULTI_LAST_MAX);
+            let search = machine.try_last_up_to(filters, up_to, MULTI_LAST_MAX, view)?;
             Ok((up_to, search.ok_or(DirectStatus::TooManyResults)?))
         })?;
         while !search.is_complete() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, SubjectSpans};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, SubjectSpans, WantedTally};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -128,6 +128,10 @@ impl MessageView for CollectingView<'_> {
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         self.view.scan(from, visit)
+    }
+
+    fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
+        self.view.miss_tally(wanted)
     }
 
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {

@@ -353,7 +353,7 @@ impl Backlog {
             self.pending_scan.take().and_then(|survey| survey.moved_to(filters, from, stream));
         match &self.pending_scan {
             Some(survey) => survey.count(stream, view),
-            None if self.is_estimated() => Ok(stream.count_matching_max(filters, from)),
+            None if self.is_estimated() => stream.count_matching_max(filters, from, view),
             None => stream.count_matching(filters, from, view),
         }
     }

@@ -521,7 +521,8 @@ impl Dispatch {
         if self.required_scan(stream, view, now)?.is_none() {
             return self.info(stream, view, now);
         }
-        let undelivered = stream.count_matching_max(&self.filters, self.ack_state.delivered.stream.next());
+        let undelivered =
+            stream.count_matching_max(&self.filters, self.ack_state.delivered.stream.next(), view)?;
         Ok(self.info_with(undelivered + self.ack_state.deferred.len() as u64, now))
     }
 

@@ -125,7 +125,7 @@ impl PendingScan {
         let rest = stream.count_read(&self.filters, (first, self.end(stream)), view)?;
         if self.is_before {
             let before = matching(&self.portions, stream) + rest;
-            return Ok(stream.count_all_matching(&self.filters).saturating_sub(before));
+            return Ok(stream.count_all_matching(&self.filters, view)?.saturating_sub(before));
         }
         let passed = self.portions.partition_point(|portion| portion.run.last < self.from);
         let portions = &self.portions[passed..];

@@ -1,11 +1,12 @@
 //! The start position of each deliver policy.
 
 use levee_protocol::api::{ConsumerConfig, DeliverPolicy};
-use levee_protocol::ids::Seq;
+use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::Filter;
 
+use crate::consumer::ledger::parse_filters;
 use crate::consumer::settle::{AckState, InitialSelection};
-use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::stream::{MessageView, ReadFailed, StreamMachine, WantedTally};
 
 /// The ack state of a new consumer; earlier messages are never delivered. A start before the stream moves to
 /// its first message. A start sequence after its last message is kept, and messages before it are skipped.
@@ -30,16 +31,38 @@ pub(crate) fn initial_ack_state(
         // Only if all subjects match: a few messages among many are cheaper to list than to search for.
         DeliverPolicy::LastPerSubject if stream.wants_all(filters) && has_only_newest(stream) => Seq::NONE,
         DeliverPolicy::LastPerSubject => {
-            let seqs = stream.last_stable_per_subject(filters, view)?;
-            let first = seqs.first().copied().unwrap_or(after_last);
+            let seqs = stream.select_lasts(filters, view)?;
+            let first = seqs.first().unwrap_or(after_last);
             if !seqs.is_empty() {
-                chosen = Some(InitialSelection { seqs: seqs.into_iter().collect(), resume: last });
+                chosen = Some(InitialSelection { seqs, resume: last });
             }
             first
         }
     };
     let lowest = stream.first_seq().max(Seq(1));
     Ok(AckState::starting_after(first_wanted.max(lowest).previous(), chosen))
+}
+
+impl StreamMachine {
+    /// The tally without which creating this consumer would examine very many subjects in one piece.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tally_for_start(&self, name: &ConsumerName, config: &ConsumerConfig) -> Option<WantedTally> {
+        let filters = parse_filters(config);
+        let examines_subjects = match config.deliver_policy {
+            DeliverPolicy::Last => !self.wants_all(&filters),
+            DeliverPolicy::LastPerSubject => !(self.wants_all(&filters) && has_only_newest(self)),
+            DeliverPolicy::All
+            | DeliverPolicy::New
+            | DeliverPolicy::ByStartSequence
+            | DeliverPolicy::ByStartTime => false,
+        };
+        if examines_subjects && self.consumer(name).is_none() {
+            self.wanted_tally(&filters, None)
+        } else {
+            None
+        }
+    }
 }
 
 /// Whether the stream keeps only the newest message of each subject, like a KV bucket without history. The

@@ -190,7 +190,7 @@ fn pending(
         return count;
     }
     // Assumes that matches are evenly distributed. These totals need no reads.
-    let wanted = machine.count_all_matching(filters);
+    let wanted = machine.count_all_matching(filters, view)?;
     let left = machine.count_matching(&Filters::default(), from, view)?;
     let all = machine.count_matching(&Filters::default(), Seq::NONE, view)?;
     let about = u128::from(wanted) * u128::from(left) / u128::from(all.max(1));

@@ -84,6 +84,8 @@ mod tests;
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
+#[doc(hidden)]
+pub use reads::tallied::WantedTally;
 pub(crate) use retention::purge::SEQ_MAX;
 pub use site::LateArrivals;
 pub use state::Loading;

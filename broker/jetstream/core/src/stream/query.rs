@@ -18,6 +18,7 @@ use super::view::{MessageView, ReadFailed};
 use crate::consumer::{Ledger, PendingScan};
 use crate::stream::index::seq_set::SeqSet;
 use crate::stream::index::subjects::SubjectEntry;
+use crate::stream::index::tallies::AT_ONCE_MAX;
 
 impl StreamMachine {
     /// The active configuration; `None` before the first command.
@@ -198,7 +199,9 @@ impl StreamMachine {
         if self.wants_all(filters) {
             return self.messages.last_live().map(Seq);
         }
-        self.messages.subjects.matching(filters).into_iter().map(|entry| Seq(entry.last)).max()
+        let subjects = &self.messages.subjects;
+        let listed = || subjects.matching(filters).into_iter().map(|entry| Seq(entry.last)).max();
+        subjects.with_tally(filters, None, |tally| tally.lasts.last()).unwrap_or_else(listed)
     }
 
     /// The newest live message of every subject that matches one of `filters`, ascending.
@@ -318,13 +321,31 @@ impl StreamMachine {
         if let Some(found) = self.read_match(filters, &Sought::default(), (from, near), reads)? {
             return Ok(Some(found));
         }
-        let cost = self.messages.subjects.candidates(filters) as u64 / READ_COST;
-        reads.raise_scan_budget(2 * cost);
-        let far = near.saturating_add(cost).min(last);
+        let subjects = &self.messages.subjects;
+        let tallied = subjects.with_tally(filters, None, |tally| tally.subjects.len().min(AT_ONCE_MAX));
+        let examined = tallied.unwrap_or_else(|| subjects.candidates(filters));
+        let cost = examined as u64 / READ_COST;
+        let far = if examined > AT_ONCE_MAX && subjects.may_tally(filters) {
+            // This scan may yield. It ends at a round sequence, so that its continuation ends there too.
+            near | (cost.next_power_of_two() - 1)
+        } else {
+            reads.raise_scan_budget(2 * cost);
+            near.saturating_add(cost)
+        };
+        let far = far.min(last);
         if let Some(found) = self.read_match(filters, &Sought::default(), (near + 1, far), reads)? {
             return Ok(Some(found));
         }
         let Some(first) = self.messages.next_live(far + 1) else { return Ok(None) };
+        self.await_tally(filters, None, reads.view())?;
+        let wide = self.wide_tally(filters, None, |tally| {
+            let next_last = tally.lasts.iter_from(Seq(first)).next()?.0;
+            let start = if tally.has_only_lasts() { next_last } else { first.max(tally.first_min?) };
+            Some((start, tally.lasts.last()?.0))
+        });
+        if let Some(run) = wide {
+            return run.map_or(Ok(None), |run| self.read_match(filters, &Sought::default(), run, reads));
+        }
         let matching = self.reaching(filters, first);
         let Some(run) = run_of(&matching, first) else { return Ok(None) };
         let sought = self.messages.sought(matching.iter().map(|entry| entry.subject())).near(run.0);
@@ -392,6 +413,9 @@ impl StreamMachine {
         if messages_left.saturating_mul(READ_COST) < self.messages.subjects.candidates(filters) as u64 {
             return self.count_read(filters, (Seq(from), self.last_seq()), view);
         }
+        if let Some(count) = self.count_tallied(filters, Seq(from), view)? {
+            return Ok(count);
+        }
         let matching = self.matching(filters);
         if matching.len() == self.messages.subjects.len() {
             return Ok(self.messages.count_from(from));
@@ -399,13 +423,9 @@ impl StreamMachine {
         let mut count = 0;
         let mut cut: Vec<&SubjectEntry> = Vec::new();
         for entry in matching {
-            if entry.first >= from || from <= self.messages.first {
-                count += entry.count;
-            } else if entry.last >= from {
-                match entry.known_messages() {
-                    Some(held) => count += held.iter().filter(|held| held.seq >= from).count() as u64,
-                    None => cut.push(entry),
-                }
+            match entry.count_from(if from <= self.messages.first { 0 } else { from }) {
+                Some(known) => count += known,
+                None => cut.push(entry),
             }
         }
         Ok(count + self.count_straddling(&cut, from, view)?)
@@ -413,18 +433,37 @@ impl StreamMachine {
 
     /// How many live messages match one of `filters`. Uses only the subject index, so it needs no scan
     /// budget.
-    pub(crate) fn count_all_matching(&self, filters: &[Filter]) -> u64 {
-        self.matching(filters).into_iter().map(|entry| entry.count).sum()
+    pub(crate) fn count_all_matching(
+        &self,
+        filters: &[Filter],
+        view: &dyn MessageView,
+    ) -> Result<u64, ReadFailed> {
+        self.await_tally(filters, None, view)?;
+        let listed = || self.matching(filters).into_iter().map(|entry| entry.count).sum();
+        Ok(self.wide_tally(filters, None, |tally| tally.messages).unwrap_or_else(listed))
     }
 
     /// An upper bound for [`count_matching`](Self::count_matching) that needs no read. It is 0 only if the count is.
-    pub(crate) fn count_matching_max(&self, filters: &[Filter], from: Seq) -> u64 {
-        let of_subjects: u64 = self.reaching(filters, from.0).into_iter().map(|entry| entry.count).sum();
-        of_subjects.min(self.messages.count_from(from.0))
+    pub(crate) fn count_matching_max(
+        &self,
+        filters: &[Filter],
+        from: Seq,
+        view: &dyn MessageView,
+    ) -> Result<u64, ReadFailed> {
+        self.await_tally(filters, None, view)?;
+        let tallied = self.wide_tally(filters, None, |tally| match tally.lasts.count_from(from) {
+            0 => 0,
+            lasts => lasts + tally.messages - tally.subjects.len() as u64,
+        });
+        let listed = || self.reaching(filters, from.0).into_iter().map(|entry| entry.count).sum();
+        Ok(tallied.unwrap_or_else(listed).min(self.messages.count_from(from.0)))
     }
 
-    /// Prepares a search for the subjects that match now.
+    /// Prepares a search for the subjects that match now, or for any subject if they cannot be listed at once.
     pub(crate) fn sought_by(&self, filters: &[Filter]) -> Sought {
+        if self.wanted_tally(filters, None).is_some() || self.wide_tally(filters, None, |_| ()).is_some() {
+            return Sought::default();
+        }
         self.messages.sought(self.matching(filters).iter().map(|entry| entry.subject()))
     }
 
@@ -493,7 +532,7 @@ impl StreamMachine {
     }
 
     /// Counts the messages at or after `from` for subjects that straddle it, on the side where that is cheaper.
-    fn count_straddling(
+    pub(super) fn count_straddling(
         &self,
         cut: &[&SubjectEntry],
         from: u64,

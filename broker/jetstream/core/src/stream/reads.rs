@@ -11,6 +11,7 @@ use super::view::{MessageView, ReadFailed};
 pub(super) mod bloom;
 mod budget;
 mod earlier;
+pub(super) mod tallied;
 
 /// The store before the command, and the part of the command's block that was accepted so far.
 pub(crate) struct Reads<'a> {

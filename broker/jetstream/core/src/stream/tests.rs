@@ -23,6 +23,7 @@ mod aging;
 mod many_subjects;
 mod removals;
 mod sweeps;
+mod tallies;
 
 /// The scripts record the current behavior. `UPDATE_EXPECT=1` rewrites them; review the diff.
 #[test]

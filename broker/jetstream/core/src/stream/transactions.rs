@@ -143,6 +143,7 @@ impl StreamMachine {
         filters: &[Filter],
         view: &dyn MessageView,
     ) -> Result<Vec<Seq>, ReadFailed> {
+        self.await_tally(filters, None, view)?;
         let search = self.has_unstable().then(|| self.last_up_to(filters, self.stable_seq(), usize::MAX));
         let Some(mut search) = search.flatten() else { return Ok(self.last_per_subject(filters)) };
         while !search.is_complete() {

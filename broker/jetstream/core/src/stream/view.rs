@@ -7,7 +7,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
-use crate::stream::SubjectSpans;
+use crate::stream::{SubjectSpans, WantedTally};
 
 /// Outlines per time slice: some milliseconds, if they are in memory.
 pub(crate) const SCAN_BUDGET: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
@@ -51,6 +51,13 @@ pub trait MessageView {
     /// How many outlines a budgeted scan may read before it releases the stream. At least one.
     fn scan_budget(&self) -> u64 {
         SCAN_BUDGET
+    }
+
+    /// Fails with [`ReadFailed::UNCACHED`] if the reader builds this tally, and then repeats the read. Otherwise the query
+    /// examines the subjects in one piece.
+    #[doc(hidden)]
+    fn miss_tally(&self, _wanted: WantedTally) -> Result<(), ReadFailed> {
+        Ok(())
     }
 
     /// If this read is being repeated, the stream's first and last sequence at its first attempt.

@@ -1,7 +1,8 @@
 //! Reads of messages that wait for the disk without the stream's lock (broker/design/reads.md).
 //!
 //! Under the lock, a reader sees only what is in memory, and fails with [`ReadFailed::UNCACHED`] at anything else. The lock is
-//! then released, the missed messages are loaded, and the reader runs again on the stream's current state.
+//! then released, the missed messages are loaded, and the reader runs again on the stream's current state. A missing tally of
+//! subjects is built in the same way.
 //!
 //! Hot path: a read of cached messages takes the lock once, and allocates nothing.
 
@@ -14,7 +15,9 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, SubjectSpan, SubjectSpans};
+use levee_broker_core::stream::{
+    MessageView, ReadFailed, StreamMachine, SubjectSpan, SubjectSpans, WantedTally,
+};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -22,8 +25,8 @@ use levee_runtime::clock;
 use levee_storage::Uncached;
 
 use self::loaded::{Detail, Loaded, Miss, Window};
-use crate::stream::Replica;
 use crate::stream::read_failures::MonitoredMessages;
+use crate::stream::{Replica, tallies};
 
 /// The most single messages that one attempt can ask for.
 const MISSED_RECORDS_MAX: usize = 1024;
@@ -62,6 +65,7 @@ impl Replica {
     #[track_caller]
     fn repeat(&self, look: &mut Look<'_>) {
         let mut loaded: Option<Loaded> = None;
+        let mut tally_rounds = 0;
         loop {
             let machine = self.read_lock();
             let layout = || (self.messages.generation(), machine.tier().last());
@@ -72,21 +76,32 @@ impl Replica {
                 replica: self,
                 loaded: loaded.as_ref(),
                 miss: RefCell::new(None),
+                wanted_tally: Cell::new(None),
                 parts: RefCell::default(),
                 has_waited: Cell::new(false),
             };
             if self.with_tiered(&machine, &view, &mut *look) {
                 return;
             }
-            let (Some(miss), parts) = (view.miss.into_inner(), view.parts.into_inner()) else { return };
+            let (miss, parts, tally) =
+                (view.miss.into_inner(), view.parts.into_inner(), view.wanted_tally.into_inner());
+            if miss.is_none() && tally.is_none() {
+                return;
+            }
             let bounds = (machine.first_seq(), machine.last_seq());
             let loaded = loaded.get_or_insert_with(|| Loaded::new(layout(), bounds));
             drop(machine);
-            if !loaded.end_attempt(parts) {
+            if tally_rounds == tallies::ROUNDS_MAX || (miss.is_some() && !loaded.end_attempt(parts)) {
                 self.read(look);
                 return;
             }
-            loaded.load(miss, &MonitoredMessages(self));
+            if let Some(miss) = miss {
+                loaded.load(miss, &MonitoredMessages(self));
+            }
+            if let Some(wanted) = tally {
+                self.tally_round(&wanted);
+                tally_rounds += 1;
+            }
         }
     }
 }
@@ -98,6 +113,7 @@ struct CachedMessages<'a> {
     loaded: Option<&'a Loaded>,
     /// The first read that has failed. Later scans fail too, so that the attempt ends soon.
     miss: RefCell<Option<Miss>>,
+    wanted_tally: Cell<Option<WantedTally>>,
     /// The parts of subject spans that this attempt has read.
     parts: RefCell<Vec<(SubjectSpan, u8, Bytes)>>,
     /// Whether one of them was slow.
@@ -191,6 +207,11 @@ impl MessageView for CachedMessages<'_> {
 
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {
         Some(self)
+    }
+
+    fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
+        self.wanted_tally.set(Some(wanted));
+        Err(ReadFailed::UNCACHED)
     }
 
     fn first_bounds(&self) -> Option<(Seq, Seq)> {

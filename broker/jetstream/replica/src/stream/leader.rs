@@ -438,6 +438,7 @@ impl Replica {
     /// Proposes a command and waits for its reply, and for the removals that it causes. Fails on every node but the leader.
     #[doc(hidden)]
     pub async fn commit(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
+        self.tally_before(command);
         let (index, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
         let reply = *reply.downcast::<Reply>().expect("a stream machine answers with a Reply");
         self.after_sweep(index, reply).await

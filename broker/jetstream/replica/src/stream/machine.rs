@@ -168,6 +168,7 @@ fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Rep
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
     }
+    replica.tally_before(command);
     let mut machine = replica.write_lock(Holder::Command(command));
     let outcome =
         machine.apply_entry(id, command, &BlockingScanView(&RepairedMessages(replica))).map_err(|error| {

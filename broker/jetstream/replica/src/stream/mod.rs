@@ -32,6 +32,7 @@ pub mod replicas;
 pub mod skips;
 mod subject_spans;
 mod sweeps;
+mod tallies;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod ticker;
@@ -92,6 +93,8 @@ pub struct Replica {
     skips: skips::SkipsBeforeEntries,
     /// Events from apply since the last flush; only a leader reads them.
     events: Mutex<Vec<Event>>,
+    /// Taken before the stream's lock for a step of a tally, so that a writer waits for only one step.
+    tally_turn: Mutex<()>,
     /// The cursors of archives in progress.
     archive_cursors: Mutex<Vec<Weak<dyn ArchiveReader>>>,
     /// Reads the messages that have moved to the object store.
@@ -126,6 +129,7 @@ impl Replica {
             storage: Arc::clone(storage),
             skips: skips::SkipsBeforeEntries::load(storage, group_id)?,
             events: Mutex::new(Vec::new()),
+            tally_turn: Mutex::new(()),
             archive_cursors: Mutex::default(),
             tier_reader: TierReader::default(),
             leader: ArcSwapOption::empty(),

@@ -70,7 +70,9 @@ impl<'a> Lookup<'a> {
     ) -> Result<ControlFlow<Option<Record>>, LookupFailed> {
         if let (None, MessageSelector::Last(filter)) = (self.before, self.selector)
             && machine.has_unstable()
-            && machine.last_for(&Filter::parse(filter)?).is_some_and(|last| !machine.is_readable(last))
+            && machine
+                .try_last_for(&Filter::parse(filter)?, view)?
+                .is_some_and(|last| !machine.is_readable(last))
         {
             self.before = Some(machine.stable_seq().next());
         }
@@ -156,10 +158,12 @@ pub fn find(
     Ok(match selector {
         MessageSelector::Seq(seq) if machine.is_readable(*seq) => view.record(*seq)?,
         MessageSelector::Seq(_) => None,
-        MessageSelector::Last(_) => match filter.as_ref().and_then(|filter| machine.last_for(filter)) {
-            Some(seq) if machine.is_readable(seq) => view.record(seq)?,
-            Some(_) | None => None,
-        },
+        MessageSelector::Last(_) => {
+            match filter.as_ref().map_or(Ok(None), |filter| machine.try_last_for(filter, view))? {
+                Some(seq) if machine.is_readable(seq) => view.record(seq)?,
+                Some(_) | None => None,
+            }
+        }
         MessageSelector::NextFrom(from, _) => next(*from)?,
         MessageSelector::NextAt(at, _) => next(machine.first_since(*at, view)?)?,
     })

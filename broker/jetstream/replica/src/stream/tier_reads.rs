@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_broker_core::stream::tier::object_path;
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, SubjectSpans};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, SubjectSpans, WantedTally};
 use levee_protocol::command::tier::TierObject;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
@@ -215,6 +215,10 @@ impl MessageView for TieredMessages<'_> {
 
     fn first_bounds(&self) -> Option<(Seq, Seq)> {
         self.local.first_bounds()
+    }
+
+    fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
+        self.local.miss_tally(wanted)
     }
 
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {

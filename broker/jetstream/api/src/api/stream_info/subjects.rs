@@ -85,10 +85,11 @@ struct Listing<'a> {
 
 impl Listing<'_> {
     fn page(&self, from: usize, len: usize) -> Page {
-        let (mut candidates, mut matching, mut longest) = (Vec::new(), Vec::new(), 0);
+        let (mut candidates, mut matching, mut longest) = (None, Vec::new(), 0);
         (self.with_machine)(&mut |machine: &StreamMachine| {
-            candidates = machine.subject_positions(self.filter)
+            candidates = Some(machine.candidate_positions(self.filter));
         });
+        let candidates: Vec<u32> = candidates.into_iter().flatten().collect();
         self.visit(&candidates, |position, subject, _| {
             longest = longest.max(json_bytes(subject));
             matching.push(position);

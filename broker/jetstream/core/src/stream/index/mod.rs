@@ -7,4 +7,6 @@ pub(crate) mod seq_set;
 pub(crate) mod shards;
 pub(crate) mod subject_rows;
 pub(crate) mod subjects;
+pub(crate) mod tallies;
+pub(crate) mod tally;
 pub(crate) mod token_index;

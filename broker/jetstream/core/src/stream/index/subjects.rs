@@ -16,6 +16,7 @@ use crate::stream::index::branches::Branches;
 use crate::stream::index::chunked::ChunkedVec;
 use crate::stream::index::shards::Shards;
 use crate::stream::index::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
+use crate::stream::index::tallies::Tallies;
 use crate::stream::index::token_index::{SlowLookup, TokenIndexes};
 
 /// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
@@ -80,6 +81,20 @@ impl SubjectEntry {
         }
     }
 
+    /// The number of messages from `from` on, when that is known without reading.
+    pub(crate) fn count_from(&self, from: u64) -> Option<u64> {
+        if self.first >= from {
+            return Some(self.count);
+        }
+        if self.last < from {
+            return Some(0);
+        }
+        match self.history.as_ref().filter(|history| history.len() as u64 == self.count) {
+            Some(history) => Some(self.count - history.partition_point(|held| held.seq < from) as u64),
+            None => self.only().map(|_| 1),
+        }
+    }
+
     /// The oldest message, when that is known without reading.
     pub(crate) fn oldest(&self) -> Option<IndexedMessage> {
         match &self.history {
@@ -141,6 +156,8 @@ pub(crate) struct SubjectIndex {
     pub(crate) branches: Branches,
     /// Built on demand for wildcard filters that the branches do not narrow.
     pub(crate) by_tokens: TokenIndexes,
+    /// Built on demand for filters with very many candidates. They must see every change of an entry's messages.
+    pub(super) tallies: Tallies,
     /// The seed may and should differ between nodes: a client that knew it could choose subjects that
     /// collide.
     pub(crate) hasher: RandomState,
@@ -183,6 +200,9 @@ impl SubjectIndex {
     /// The subjects that match one of the filters, each once, in no particular order. No filters match
     /// everything.
     pub(crate) fn matching(&self, filters: &[Filter]) -> Vec<&SubjectEntry> {
+        if let Some(tallied) = self.with_tally(filters, None, |tally| self.entries_at(&tally.subjects)) {
+            return tallied;
+        }
         match filters {
             [] => self.iter().collect(),
             [filter] => self.positions(filter).map(|position| self.at(position)).collect(),
@@ -240,7 +260,7 @@ impl SubjectIndex {
     /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so
     /// this is capped at the number of subjects: from there on, one pass that looks each subject up in a trie
     /// of the filters is cheaper.
-    fn wildcard_candidates(&self, filters: &[Filter]) -> usize {
+    pub(super) fn wildcard_candidates(&self, filters: &[Filter]) -> usize {
         let mut candidates = 0;
         for filter in filters.iter().filter(|filter| !filter.is_literal()) {
             candidates += self.branches.candidates_len(filter);
@@ -310,6 +330,7 @@ impl SubjectIndex {
         };
         self.newest = position;
         let entry = &mut self.entries[position as usize];
+        self.tallies.before_change(position, entry);
         let only_before = entry.only();
         let before = entry.last;
         entry.flags &= !LAST_IS_REMOVED;
@@ -327,6 +348,7 @@ impl SubjectIndex {
                 entry.history.get_or_insert_default().extend([only, message]);
             }
         }
+        self.tallies.after_change(position, entry);
         self.mark(position);
         (position, before, only_before)
     }
@@ -353,6 +375,7 @@ impl SubjectIndex {
         self.table.insert_unique(hash, position, |other| self.hasher.hash_one(text(*other)));
         self.branches.insert(position, text);
         self.by_tokens.insert(position, text);
+        self.tallies.insert(position, subject);
         position
     }
 
@@ -368,6 +391,7 @@ impl SubjectIndex {
     /// Updates the index for a removed message, given the position of its subject's entry.
     pub(crate) fn removed_at(&mut self, position: u32, seq: u64) -> AfterRemoval {
         let entry = &mut self.entries[position as usize];
+        self.tallies.before_change(position, entry);
         entry.count -= 1;
         if entry.count == 0 {
             self.remove_subject(position);
@@ -399,6 +423,7 @@ impl SubjectIndex {
                 entry.flags &= !FIRST_IS_BOUND;
             }
         }
+        self.tallies.after_change(position, entry);
         self.mark(position);
         after
     }
@@ -421,6 +446,7 @@ impl SubjectIndex {
             }
             self.gaps.insert(position, (newest.seq, entry.last));
         }
+        self.tallies.before_change(position, entry);
         entry.last = newest.seq;
         entry.last_bytes = newest.bytes;
         entry.flags &= !LAST_IS_REMOVED;
@@ -428,14 +454,17 @@ impl SubjectIndex {
             entry.first = newest.seq;
             entry.flags &= !FIRST_IS_BOUND;
         }
+        self.tallies.after_change(position, entry);
         self.mark(position);
     }
 
     /// Records the result of a search for a subject's oldest message.
     pub(crate) fn found_first(&mut self, position: u32, seq: u64) {
         let entry = &mut self.entries[position as usize];
+        self.tallies.before_change(position, entry);
         entry.first = seq;
         entry.flags &= !FIRST_IS_BOUND;
+        self.tallies.after_change(position, entry);
         self.mark(position);
     }
 
@@ -456,6 +485,7 @@ impl SubjectIndex {
         self.gaps.clear();
         self.branches = Branches::default();
         self.by_tokens = TokenIndexes::default();
+        self.tallies = Tallies::default();
         self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
         let with_rows =
             std::mem::take(&mut self.entries).into_values().filter(|entry| entry.flags & HAS_ROW != 0);
@@ -493,22 +523,27 @@ impl SubjectIndex {
     /// Adds a message to its subject's list, which has all earlier ones, or drops the list if the stream keeps no history.
     pub(crate) fn relist(&mut self, position: u32, message: IndexedMessage, keep_history: bool) {
         let entry = &mut self.entries[position as usize];
-        if !keep_history || entry.count == 1 {
-            if entry.history.take().is_some() {
-                self.mark(position);
+        self.tallies.before_change(position, entry);
+        let has_changed = if !keep_history || entry.count == 1 {
+            entry.history.take().is_some()
+        } else {
+            let history = entry.history.get_or_insert_default();
+            let is_new = history.back().is_none_or(|newest| newest.seq < message.seq);
+            if is_new {
+                history.push_back(message);
+                entry.take_bounds_from_list();
             }
-            return;
-        }
-        let history = entry.history.get_or_insert_default();
-        if history.back().is_none_or(|newest| newest.seq < message.seq) {
-            history.push_back(message);
-            entry.take_bounds_from_list();
+            is_new
+        };
+        self.tallies.after_change(position, entry);
+        if has_changed {
             self.mark(position);
         }
     }
 
     /// Drops the message history of all subjects, keeping only first and last.
     pub(crate) fn drop_history(&mut self) {
+        self.tallies = Tallies::default();
         for position in 0..self.entries.len() {
             if self.entries[position].history.take().is_some() {
                 self.mark(u32::try_from(position).expect("positions are u32"));
@@ -534,6 +569,7 @@ impl SubjectIndex {
         let hash = self.hasher.hash_one(&*entry.text);
         self.table.remove(hash, |other| *other == position);
         self.branches.remove(position);
+        self.tallies.remove(position);
         self.text_bytes -= entry.text.len();
         self.gaps.remove(&position);
         self.free.push(position);

@@ -8,7 +8,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
-use crate::stream::{MessageView, ReadFailed, SubjectSpans};
+use crate::stream::{MessageView, ReadFailed, SubjectSpans, WantedTally};
 
 /// A view that serves a limited number of outlines in ascending order, and fails when more are read.
 pub struct ScanBudget<'a> {
@@ -72,6 +72,10 @@ impl MessageView for ScanBudget<'_> {
 
     fn first_bounds(&self) -> Option<(Seq, Seq)> {
         self.view.first_bounds()
+    }
+
+    fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
+        self.view.miss_tally(wanted)
     }
 
     fn subject_spans(&self) -> Option<&dyn SubjectSpans> {

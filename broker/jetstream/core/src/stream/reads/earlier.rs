@@ -11,6 +11,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::subject::Filter;
 
 use super::Reads;
+use crate::stream::index::subjects::SubjectEntry;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// The size of the first chunk, in sequences. Each further chunk is twice as large.
@@ -37,9 +38,32 @@ impl StreamMachine {
     pub fn last_up_to(&self, filters: &[Filter], up_to: Seq, subjects_max: usize) -> Option<LastUpTo> {
         let mut matching = self.messages.subjects.matching(filters);
         matching.retain(|entry| entry.first <= up_to.0);
-        if matching.len() > subjects_max {
-            return None;
+        (matching.len() <= subjects_max).then(|| self.search_up_to(matching, up_to))
+    }
+
+    /// Like [`Self::last_up_to`], but may fail to have a tally built.
+    #[doc(hidden)]
+    pub fn try_last_up_to(
+        &self,
+        filters: &[Filter],
+        up_to: Seq,
+        subjects_max: usize,
+        view: &dyn MessageView,
+    ) -> Result<Option<LastUpTo>, ReadFailed> {
+        let beyond_max = self.wide_tally(filters, None, |tally| tally.lasts.iter().nth(subjects_max));
+        if beyond_max.flatten().is_some_and(|seq| seq <= up_to) {
+            return Ok(None);
         }
+        let split = Some(up_to.next());
+        self.await_tally(filters, split, view)?;
+        let tallied = self.wide_tally(filters, split, |tally| {
+            let are_few = tally.earlier.len() <= subjects_max;
+            are_few.then(|| self.search_up_to(self.messages.subjects.entries_at(&tally.earlier), up_to))
+        });
+        Ok(tallied.unwrap_or_else(|| self.last_up_to(filters, up_to, subjects_max)))
+    }
+
+    fn search_up_to(&self, matching: Vec<&SubjectEntry>, up_to: Seq) -> LastUpTo {
         let mut search = LastUpTo {
             found: Vec::new(),
             wanted: HashMap::default(),
@@ -58,7 +82,7 @@ impl StreamMachine {
                 search.wanted.insert(entry.subject().into(), 0);
             }
         }
-        Some(search)
+        search
     }
 }
 

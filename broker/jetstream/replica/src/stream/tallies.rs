@@ -1,0 +1,82 @@
+//! Builds the tallies of very many subjects, and releases the stream's lock after each step (broker/design/reads.md).
+
+use levee_broker_core::stream::WantedTally;
+use levee_protocol::api::DeliverPolicy;
+use levee_protocol::command::entry::StreamCommand;
+use levee_runtime::blocking::run_blocking;
+
+use crate::stream::Replica;
+
+/// A reader runs again after this many steps, and may then find that it is no longer needed.
+const STEPS_PER_ROUND: usize = 16;
+/// After this many rounds, which suffice for billions of subjects, they are examined in one piece.
+pub(super) const ROUNDS_MAX: usize = 1 << 14;
+
+impl Replica {
+    /// Builds the tally that applying a command needs. The leader does so before it proposes, because later entries would wait.
+    pub(super) fn tally_before(&self, command: &StreamCommand) {
+        if let StreamCommand::CreateConsumer { name, config, .. }
+        | StreamCommand::CopyConsumer { name, config, .. } = command
+            && matches!(config.deliver_policy, DeliverPolicy::Last | DeliverPolicy::LastPerSubject)
+        {
+            for _ in 0..ROUNDS_MAX {
+                let Some(wanted) = self.read(|machine, _| machine.tally_for_start(name, config)) else {
+                    return;
+                };
+                self.tally_round(&wanted);
+            }
+        }
+    }
+
+    /// Takes some steps towards a tally.
+    pub(super) fn tally_round(&self, wanted: &WantedTally) {
+        run_blocking(|| {
+            for _ in 0..STEPS_PER_ROUND {
+                let _turn = self.tally_turn.lock();
+                if self.read_lock().tally_step(wanted) {
+                    return;
+                }
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::{ConsumerConfig, MessageSelector, StreamConfig};
+    use levee_protocol::ids::{ConsumerName, Seq};
+    use levee_protocol::record::BlockBuilder;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+    use crate::stream::reads::find;
+    use crate::stream::testing::{Logged, create_consumer};
+
+    #[test]
+    fn gets_and_new_watchers_tally_many_subjects_first() {
+        let (name, subjects, now) = ("S".into(), vec!["*.*".into()], Timestamp(2));
+        let mut stream = Logged::new(StreamConfig { name, subjects, ..StreamConfig::default() });
+        for first in (1..70_000).step_by(2000) {
+            let mut block = BlockBuilder::default();
+            (first..first + 2000).for_each(|n| block.push(format!("s.{n}").as_bytes(), b"", b"x"));
+            stream.apply(&StreamCommand::Publish(block.finish(now)));
+        }
+        let name = ConsumerName::parse("C").unwrap();
+        let watcher = |filter: &str| ConsumerConfig {
+            deliver_policy: DeliverPolicy::LastPerSubject,
+            filter_subject: filter.into(),
+            ..ConsumerConfig::default()
+        };
+        let replica = &stream.replica;
+        let lacks =
+            |filter| replica.read(|machine, _| machine.tally_for_start(&name, &watcher(filter)).is_some());
+        assert_eq!(["*.7", "s.*"].map(lacks), [true, true]);
+
+        let found =
+            replica.try_read_messages(|machine, view| find(machine, view, &MessageSelector::Last("*.7")));
+        replica.tally_before(&create_consumer(now, &name, watcher("s.*")));
+
+        assert_eq!(found.unwrap().unwrap().seq, Seq(7));
+        assert_eq!(["*.7", "s.*"].map(lacks), [false, false]);
+    }
+}
