@@ -13,6 +13,7 @@ pub(crate) fn at_once(code: ExitCode) -> ! {
     unsafe extern "C" {
         safe fn _exit(status: std::ffi::c_int) -> !;
     }
+    crate::logging::flush();
     let _ = std::io::stdout().flush();
     // An `ExitCode` can be compared, but not read.
     _exit((0..=u8::MAX).find(|status| ExitCode::from(*status) == code).map_or(1, i32::from))

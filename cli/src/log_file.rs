@@ -32,12 +32,6 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, bytes, bytes_max, files_max })
     }
 
-    /// Reopens the file after external rotation. On failure the old file stays in use.
-    pub(crate) fn reopen(&mut self) -> anyhow::Result<()> {
-        *self = Self::open(&self.path, self.bytes_max, self.files_max)?;
-        Ok(())
-    }
-
     pub(crate) fn write(&mut self, line: &str) -> io::Result<()> {
         self.file.write_all(line.as_bytes())?;
         self.bytes += line.len() as u64;

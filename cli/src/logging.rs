@@ -5,9 +5,12 @@
 //! [`FATAL`] is shown as one. Dependencies log only errors, and warnings too with `-D`: their routine lines
 //! cover events that this node reports itself.
 
+mod writer;
+
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use levee_broker::config::{Log, LogFormat};
@@ -23,24 +26,26 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 
+use self::writer::Writer;
 use crate::log_file::LogFile;
 
 /// Target of errors after which the process ends.
 pub(crate) const FATAL: &str = "levee::fatal";
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+static STARTED: OnceLock<Logging> = OnceLock::new();
+static STDERR: OnceLock<Arc<Writer>> = OnceLock::new();
 
 /// Handle on the log of this process.
 #[derive(Clone)]
 pub(crate) struct Logging(Arc<Mutex<Output>>);
 
-/// The log's destination and filter.
+/// The log's destination and filter. Its lock is never held during I/O.
 struct Output {
-    sink: Sink,
+    writer: Arc<Writer>,
+    colors: bool,
     config: Log,
-}
-
-enum Sink {
-    Stderr { colors: bool },
-    File(LogFile),
 }
 
 impl Logging {
@@ -49,15 +54,13 @@ impl Logging {
         let logging = Self(Arc::new(Mutex::new(Output::open(config)?)));
         tracing::subscriber::set_global_default(Registry::default().with(logging.lines()))
             .context("logging was started twice")?;
-        Ok(logging)
+        Ok(STARTED.get_or_init(|| logging).clone())
     }
 
     /// Reopens the log file after external rotation. On failure the old file stays in use.
     pub(crate) fn reopen(&self) -> anyhow::Result<()> {
-        if let Sink::File(file) = &mut lock(&self.0).sink {
-            file.reopen()?;
-        }
-        Ok(())
+        let config = lock(&self.0).config.clone();
+        self.replace(config)
     }
 
     /// Applies a new log configuration. If the file can not be opened, nothing changes.
@@ -65,10 +68,20 @@ impl Logging {
         if lock(&self.0).config == *config {
             return Ok(());
         }
-        let output = Output::open(config)?;
-        *lock(&self.0) = output;
+        self.replace(config.clone())?;
         // Each call site caches whether it is enabled.
         tracing::callsite::rebuild_interest_cache();
+        Ok(())
+    }
+
+    /// Opens the log on another thread, because that can hang too, and the caller handles the server's signals.
+    fn replace(&self, config: Log) -> anyhow::Result<()> {
+        let (sender, opened) = mpsc::sync_channel(1);
+        let open = move || drop(sender.send(Output::open(&config)));
+        std::thread::Builder::new().name("open log".to_owned()).spawn(open)?;
+        let output =
+            opened.recv_timeout(OPEN_TIMEOUT).ok().context("opening the log file takes too long")??;
+        *lock(&self.0) = output;
         Ok(())
     }
 
@@ -77,17 +90,62 @@ impl Logging {
     }
 }
 
-fn lock(output: &Mutex<Output>) -> MutexGuard<'_, Output> {
-    output.lock().unwrap_or_else(PoisonError::into_inner)
+/// Writes a text to standard error as it is, wherever the log goes, and without blocking.
+pub(crate) fn to_stderr(text: String) {
+    match stderr_writer() {
+        Ok(writer) => writer.write(text),
+        Err(_) => eprint!("{text}"),
+    }
+}
+
+/// Gives the last lines some time before the process ends.
+pub(crate) fn flush() {
+    let of_file = STARTED.get().and_then(|logging| {
+        let output = lock(&logging.0);
+        output.config.file.is_some().then(|| Arc::clone(&output.writer))
+    });
+    for writer in of_file.iter().chain(STDERR.get()) {
+        writer.flush(FLUSH_TIMEOUT);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn stderr_writer() -> io::Result<&'static Arc<Writer>> {
+    if let Some(writer) = STDERR.get() {
+        return Ok(writer);
+    }
+    // There is nowhere left to report that the log can not be written.
+    let writer = Writer::start(|line| drop(io::stderr().write_all(line.as_bytes())))?;
+    Ok(STDERR.get_or_init(|| writer))
+}
+
+fn file_writer(mut file: LogFile, config: Log) -> io::Result<Arc<Writer>> {
+    Writer::start(move |line| {
+        if file.write(line).is_ok()
+            && let Some(message) = file.rotate(now(&config))
+        {
+            let text = Text { message, ..Text::default() };
+            drop(file.write(&formatted(&config, std::process::id(), (INFO, module_path!()), &text, false)));
+        }
+    })
 }
 
 impl Output {
     fn open(config: &Log) -> anyhow::Result<Self> {
-        let sink = match &config.file {
-            Some(path) => Sink::File(LogFile::open(path, config.file_bytes_max, config.files_max)?),
-            None => Sink::Stderr { colors: io::stderr().is_terminal() },
+        let writer = match &config.file {
+            Some(path) => {
+                file_writer(LogFile::open(path, config.file_bytes_max, config.files_max)?, config.clone())?
+            }
+            None => Arc::clone(stderr_writer()?),
         };
-        Ok(Self { sink, config: config.clone() })
+        Ok(Self {
+            writer,
+            colors: config.file.is_none() && io::stderr().is_terminal(),
+            config: config.clone(),
+        })
     }
 
     /// The most verbose level enabled for this program's own lines.
@@ -108,6 +166,11 @@ impl Output {
         // `-V` without `-D` shows TRC lines and no DBG lines.
         level <= self.max_level() && (debug || level != Level::DEBUG)
     }
+}
+
+fn now(config: &Log) -> OffsetDateTime {
+    let now = OffsetDateTime::now_utc();
+    if config.utc { now } else { local(now) }
 }
 
 /// Converts to local time. Daylight saving may change the offset while the process runs.
@@ -133,25 +196,31 @@ impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = Text::default();
         event.record(&mut text);
-        let level = level_of(event.metadata());
-        let mut output = lock(&self.output);
-        let Output { sink, config } = &mut *output;
-        let colors = matches!(sink, Sink::Stderr { colors: true });
-        let now = OffsetDateTime::now_utc();
-        let now = if config.utc { now } else { local(now) };
-        let time = config.time.then_some(now);
-        let line = |level, text: &Text| match config.format {
-            LogFormat::Text => line(self.pid, time, level, text, colors),
-            LogFormat::Json => json_line(self.pid, time, level, event.metadata().target(), text),
-        };
-        // There is nowhere left to report that the log can not be written.
-        let _ = match sink {
-            Sink::Stderr { .. } => io::stderr().write_all(line(level, &text).as_bytes()),
-            Sink::File(file) => file.write(&line(level, &text)).and_then(|()| match file.rotate(now) {
-                Some(message) => file.write(&line(INFO, &Text { message, ..Text::default() })),
-                None => Ok(()),
-            }),
-        };
+        let (metadata, output) = (event.metadata(), lock(&self.output));
+        let line = formatted(
+            &output.config,
+            self.pid,
+            (level_of(metadata), metadata.target()),
+            &text,
+            output.colors,
+        );
+        let writer = Arc::clone(&output.writer);
+        drop(output);
+        writer.write(line);
+    }
+}
+
+fn formatted(
+    config: &Log,
+    pid: u32,
+    (level, target): (LevelName, &str),
+    text: &Text,
+    colors: bool,
+) -> String {
+    let time = config.time.then(|| now(config));
+    match config.format {
+        LogFormat::Text => line(pid, time, level, text, colors),
+        LogFormat::Json => json_line(pid, time, level, target, text),
     }
 }
 

@@ -15,7 +15,7 @@ use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use crate::logging::{FATAL, Logging};
+use crate::logging::{FATAL, Logging, to_stderr};
 use crate::tuning::{self, Files};
 use crate::{help, protocols, systemd};
 
@@ -63,7 +63,7 @@ pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = Str
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{program}: {error:#}");
+            to_stderr(format!("{program}: {error:#}\n"));
             ExitCode::FAILURE
         }
     }
@@ -82,7 +82,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
         return check(program, &config);
     }
     for warning in &config.warnings {
-        eprintln!("{warning}");
+        to_stderr(format!("{warning}\n"));
     }
     let logging = Logging::start(&config.log)?;
     let files = tuning::apply(&config);
