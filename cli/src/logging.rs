@@ -5,6 +5,7 @@
 //! [`FATAL`] is shown as one. Dependencies log only errors, and warnings too with `-D`: their routine lines
 //! cover events that this node reports itself.
 
+mod journal;
 mod writer;
 
 use std::fmt::{self, Write as _};
@@ -26,6 +27,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 
+pub(crate) use self::journal::with_priority;
 use self::writer::Writer;
 use crate::log_file::LogFile;
 
@@ -91,7 +93,8 @@ impl Logging {
 }
 
 /// Writes a text to standard error as it is, wherever the log goes, and without blocking.
-pub(crate) fn to_stderr(text: String) {
+pub(crate) fn to_stderr(level: Level, text: &str) {
+    let text = with_priority(level, format!("{text}\n"));
     match stderr_writer() {
         Ok(writer) => writer.write(text),
         Err(_) => eprint!("{text}"),
@@ -204,6 +207,7 @@ impl<S: Subscriber> Layer<S> for Lines {
             &text,
             output.colors,
         );
+        let line = if output.config.file.is_none() { with_priority(*metadata.level(), line) } else { line };
         let writer = Arc::clone(&output.writer);
         drop(output);
         writer.write(line);

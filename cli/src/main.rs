@@ -136,7 +136,8 @@ fn block_on(command: &str, work: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -
     match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
         Ok(exit_code) => exit_code,
         Err(error) => {
-            eprintln!("levee {command}: {}", describe(&error));
+            let text = format!("levee {command}: {}", describe(&error));
+            eprintln!("{}", logging::with_priority(tracing::Level::ERROR, text));
             ExitCode::FAILURE
         }
     }

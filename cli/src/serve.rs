@@ -63,7 +63,7 @@ pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = Str
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            to_stderr(format!("{program}: {error:#}\n"));
+            to_stderr(tracing::Level::ERROR, &format!("{program}: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -82,7 +82,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
         return check(program, &config);
     }
     for warning in &config.warnings {
-        to_stderr(format!("{warning}\n"));
+        to_stderr(tracing::Level::WARN, warning);
     }
     let logging = Logging::start(&config.log)?;
     let files = tuning::apply(&config);

@@ -1,4 +1,4 @@
-"""A server's log on a destination that blocks."""
+"""A server's log on a destination that blocks, and in the journal."""
 
 import contextlib
 import os
@@ -55,3 +55,22 @@ def test_a_server_starts_serves_and_stops_with_a_blocked_log(servers, tmp_path, 
     node.process.send_signal(signal.SIGTERM)
     assert node.process.wait(TIMEOUT) == 0
     os.close(pipe)
+
+
+@pytest.mark.parametrize("is_journal", [True, False])
+def test_only_the_journal_gets_priorities(servers, tmp_path, monkeypatch, is_journal):
+    (tmp_path / "n1.log").touch()
+    named = (tmp_path / "n1.log" if is_journal else tmp_path).stat()
+    monkeypatch.setenv("JOURNAL_STREAM", f"{named.st_dev}:{named.st_ino}")
+    (node,) = servers.start(top="mappings { a: b }\nmappings { c: d }")
+    node.config.write_text("bogus: 1")
+    node.process.send_signal(signal.SIGHUP)
+    until(lambda: "Failed to reload" in node.log.read_text())
+    node.kill()
+    node.start()
+    assert node.process.wait(TIMEOUT) == 1
+
+    lines = node.log.read_text().splitlines()
+    for level, prefix in ("[INF]", ""), ("[WRN]", "<4>"), ("[ERR]", "<3>"):
+        assert {line.split("[")[0] for line in lines if level in line} == {prefix if is_journal else ""}
+    assert lines[-1].startswith("<3>") == is_journal
