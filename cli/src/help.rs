@@ -1,10 +1,12 @@
 //! The help texts: groups of commands, an example for each command, short lists of connection flags, and lines that fit a terminal.
 
+use std::ffi::OsString;
+
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::table::print;
-use crate::{Arguments, connection};
+use crate::{Arguments, command_line, connection};
 
 const COLUMNS_DEFAULT: usize = 80;
 const COLUMNS_MIN: usize = 60;
@@ -86,12 +88,17 @@ const EXAMPLES: &[&str] = &[
 ];
 
 /// Parses the command line, or prints the help or the usage error and exits.
-pub(crate) fn parse() -> Arguments {
-    let parsed = command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
+pub(crate) fn parse(words: &[OsString]) -> Arguments {
+    let parsed =
+        command().try_get_matches_from(words).and_then(|matches| Arguments::from_arg_matches(&matches));
     parsed.unwrap_or_else(|error| {
         match error.kind() {
             ErrorKind::DisplayHelp => print(&wrap(&error.to_string())),
             ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => eprint!("{}", wrap(&error.to_string())),
+            ErrorKind::InvalidSubcommand => match command_line::advice(words) {
+                Some(advice) => eprintln!("{advice}"),
+                None => error.exit(),
+            },
             _ => error.exit(),
         }
         std::process::exit(error.exit_code())

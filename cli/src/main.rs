@@ -8,6 +8,7 @@ mod apply;
 mod backup;
 mod certs;
 mod check;
+mod command_line;
 #[cfg(feature = "connect")]
 mod connect;
 mod connection;
@@ -181,21 +182,22 @@ fn run_command() -> ExitCode {
     if program == "nats-server" {
         return serve::run(serve::Name::NatsServer, &program, arguments);
     }
+    let words = command_line::with_command_first(std::env::args_os().collect());
     // Before clap, which does not know `-x=v` and one-dash words.
-    match std::env::args().nth(1) {
-        Some(first) if first == "serve" => {
+    match words.get(1).and_then(|first| first.to_str()) {
+        Some("serve") => {
             return serve::run(serve::Name::Levee, &program, arguments.skip(1));
         }
         // clap does not know the flags of `serve`.
-        Some(first) if first == "help" && std::env::args().nth(2).is_some_and(|topic| topic == "serve") => {
+        Some("help") if words.get(2).is_some_and(|topic| topic == "serve") => {
             return serve::run(serve::Name::Levee, &program, std::iter::once("--help".to_owned()));
         }
-        Some(first) if is_flag_of_serve(&first) => {
+        Some(first) if is_flag_of_serve(first) => {
             return serve::run(serve::Name::Levee, &program, arguments);
         }
         _ => {}
     }
-    let arguments = help::parse();
+    let arguments = help::parse(&words);
     if arguments.version {
         return print_version();
     }

@@ -11,6 +11,21 @@ use serde_json::{Value, json};
 use crate::command::levee;
 
 #[tokio::test]
+async fn connection_flags_may_come_first_and_a_command_of_nats_points_there() -> Result<()> {
+    let cluster = Cluster::with(Setup::default()).await?;
+    let url = cluster.node(0).url();
+    std::fs::write(cluster.dir().join("app.json"), json!({ "url": url }).to_string())?;
+
+    for [flag, value] in [["-s", url.as_str()], ["--context", "./app.json"]] {
+        levee(cluster.dir(), &[flag, value, "status", "--json"]).await?.json(0)?;
+        levee(cluster.dir(), &[flag, value, "option", "list", "S"]).await?.refused("no stream S")?;
+        let listed = levee(cluster.dir(), &[flag, value, "stream", "ls"]).await?;
+        ensure!(listed.code == 2 && listed.stderr.contains("`nats stream`"), "{listed:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_repeated_block_is_reported_by_the_test_of_a_file() -> Result<()> {
     let dir = Dir::new("repeats")?;
     std::fs::write(
