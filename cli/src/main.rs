@@ -95,12 +95,10 @@ enum Command {
     /// Run three servers, or two linked sites, on this machine until Ctrl-C.
     Dev(dev::Dev),
     Rebalance(Box<rebalance::Rebalance>),
-    /// Copy an account from a running nats-server, follow it, and cut over.
     Migrate(Box<migrate::Migrate>),
     #[command(subcommand)]
     Option(Box<option::Options>),
     Recover(Box<recover::Recover>),
-    /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
     Scrub(Box<scrub::Scrub>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
