@@ -123,11 +123,7 @@ async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
         let (name, value) = word.split_once('=').with_context(|| {
             format!("expected NAME=VALUE, not {word:?}; a consumer is named with --consumer")
         })?;
-        let option = find(owner.scope(), name)?;
-        // An unset variable of the shell must not turn a protection off.
-        ensure!(!value.trim().is_empty(), "{name} has no value; `levee option unset` removes an option");
-        let normal = normalized(option.values, value);
-        ensure!(option.values.accepts(&normal), "{name} takes {}, not {value:?}", option.values.describe());
+        let (option, normal) = parse(owner.scope(), name, value)?;
         ensure!(changes.insert(option.key.to_owned(), normal).is_none(), "{name} is given twice");
     }
     let client = owner.connect().await?;
@@ -138,6 +134,16 @@ async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
         bail!("no stream captures {subject:?}: create one for it first");
     }
     change(owner, &client, changes).await
+}
+
+/// An option, and its value as it is stored.
+pub(crate) fn parse(scope: Scope, name: &str, value: &str) -> anyhow::Result<(&'static Definition, String)> {
+    let option = find(scope, name)?;
+    // An unset variable of the shell must not turn a protection off.
+    ensure!(!value.trim().is_empty(), "{name} has no value; `levee option unset` removes an option");
+    let normal = normalized(option.values, value);
+    ensure!(option.values.accepts(&normal), "{name} takes {}, not {value:?}", option.values.describe());
+    Ok((option, normal))
 }
 
 /// Servers take words in any case and lists in any order, so a value that a log line quotes may have either.
@@ -167,18 +173,9 @@ async fn unset(owner: &Owner, names: &[String]) -> anyhow::Result<()> {
 
 /// Sets the keys, and removes those with empty values.
 async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow::Result<()> {
-    // An older server would store a stream's key and ignore it.
     let level = feature_level(client).await?;
     let can_keep = level >= Some(FeatureLevel::V5);
-    let added =
-        changes.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(key, _)| owner.scope().find(key));
-    for option in added.filter(|option| option.level > FeatureLevel::V5) {
-        let (name, needed) = (option.name(), option.level.0);
-        ensure!(
-            level >= Some(option.level),
-            "{name} needs feature level {needed}; run `levee upgrade finalize`"
-        );
-    }
+    check_level(owner.scope(), &changes, level)?;
     let (mut config, stored) = owner.read(client).await?;
     let stream: Option<StreamConfig> =
         serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
@@ -235,8 +232,25 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
     Ok(())
 }
 
+/// An older server would store a stream's key and ignore it.
+pub(crate) fn check_level(
+    scope: Scope,
+    changes: &Metadata,
+    level: Option<FeatureLevel>,
+) -> anyhow::Result<()> {
+    let added = changes.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(key, _)| scope.find(key));
+    for option in added.filter(|option| option.level > FeatureLevel::V5) {
+        let (name, needed) = (option.name(), option.level.0);
+        ensure!(
+            level >= Some(option.level),
+            "{name} needs feature level {needed}; run `levee upgrade finalize`"
+        );
+    }
+    Ok(())
+}
+
 /// The cluster's feature level, if its release reports that.
-async fn feature_level(client: &Client) -> anyhow::Result<Option<FeatureLevel>> {
+pub(crate) async fn feature_level(client: &Client) -> anyhow::Result<Option<FeatureLevel>> {
     // Of the responses that any account gets, only this one has the level. The offset skips all streams.
     let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
     let status =
@@ -268,6 +282,6 @@ fn name_of(key: &str) -> &str {
     key.strip_prefix(PREFIX).unwrap_or(key)
 }
 
-fn key_of(name: &str) -> String {
+pub(crate) fn key_of(name: &str) -> String {
     format!("{PREFIX}{}", name_of(name))
 }

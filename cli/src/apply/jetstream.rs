@@ -19,7 +19,7 @@ use levee_protocol::topic::BORN_KEY;
 use serde_json::{Map, Value, json};
 
 use super::spelling::{advice, fields};
-use super::{Target, units};
+use super::{Target, options, units};
 
 /// The settings that are nanoseconds in the API. `backoff` is a list of them.
 const DURATIONS: [&str; 9] = [
@@ -53,14 +53,15 @@ const ONLY_OF_BUCKETS: [&str; 2] = ["history", "max_value_size"];
 /// The metadata that the server gives a standby. Without it, the stream would become an ordinary mirror.
 const OF_STANDBYS: [&str; 3] = [STANDBY_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
 
-/// The API's form of the settings in a file.
+/// The API's form of the settings in a file. Its options are only checked.
 pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Value>, Invalid> {
     match target {
         Target::Consumer { name, .. } => ConsumerName::parse(name).map(drop).map_err(Invalid::new)?,
         _ => StreamName::parse(&stream_of(target)).map(drop).map_err(Invalid::new)?,
     }
+    options::read(target, spec)?;
     let mut settings = Map::new();
-    for (key, value) in spec.as_object().into_iter().flatten() {
+    for (key, value) in spec.as_object().into_iter().flatten().filter(|(key, _)| *key != options::KEY) {
         let name = api_name(target, key)?;
         let value = api_value(name, value).map_err(|error| error.within(key))?;
         check_type(target, name, &value).map_err(|error| Invalid::at(key, error))?;
@@ -85,7 +86,8 @@ fn api_name(target: &Target, key: &str) -> Result<&'static str, Invalid> {
     // The server ignores the case of keys.
     names.iter().find(|(own, _)| own.eq_ignore_ascii_case(key)).map(|(_, name)| *name).ok_or_else(|| {
         let children = matches!(target, Target::Stream(_)).then_some("consumers");
-        let known: Vec<&str> = names.iter().map(|(own, _)| *own).chain(children).collect();
+        let known: Vec<&str> =
+            names.iter().map(|(own, _)| *own).chain([options::KEY]).chain(children).collect();
         Invalid::at(key, format_args!("unknown setting; {}", advice(key, &known)))
     })
 }
@@ -178,6 +180,7 @@ pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> 
             }
         }
     }
+    options::set(&mut config, options::read(target, spec)?);
     let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0);
     if max_age.is_some() && config["duplicate_window"].as_i64() > max_age && !sets_window {
         config["duplicate_window"] = max_age.into();

@@ -6,6 +6,7 @@ mod file;
 pub(crate) mod gateway;
 mod jetstream;
 mod knative;
+mod options;
 mod origin;
 mod plan;
 mod schedule;

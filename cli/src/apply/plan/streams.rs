@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use super::survey::or_warn;
 use super::{Plan, moved, removals};
-use crate::apply::Target;
 use crate::apply::jetstream::{merged, shown, stream_of};
+use crate::apply::{Target, options};
 use crate::table::count;
 
 /// A stream that exists or is planned.
@@ -39,6 +39,7 @@ impl Plan<'_> {
         target: &Target,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
+        options::check_level(self.client, target, spec).await?;
         let name = stream_of(target);
         let old = self.config_of(&name).await?.map(|config| json!(config));
         let new = self.request_stream(&name, &merged(target, spec, old.clone())?).await?;
@@ -140,6 +141,7 @@ impl Plan<'_> {
         (stream_name, name): (&str, &str),
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
+        options::check_level(self.client, target, spec).await?;
         self.list_consumers(stream_name).await;
         let stream = self
             .streams

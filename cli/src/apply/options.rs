@@ -1,0 +1,75 @@
+//! `options:` in a file. Like `levee option set`, it leaves the other options alone, and turns `keep_options` on.
+
+use levee_client::Client;
+use levee_events::Invalid;
+use levee_protocol::api::envelope::metadata_value;
+use levee_protocol::api::kept_options::Metadata;
+use levee_protocol::api::options::{KEEP_KEY, Scope};
+use levee_protocol::api::site::STANDBY_KEY;
+use levee_protocol::feature_level::FeatureLevel;
+use serde_json::Value;
+
+use super::Target;
+use crate::option;
+
+pub(super) const KEY: &str = "options";
+
+/// The metadata that a target's options stand for.
+pub(super) fn read(target: &Target, spec: &Value) -> Result<Metadata, Invalid> {
+    if !spec[KEY].is_object() && !spec[KEY].is_null() {
+        return Err(Invalid::at(KEY, "expected a mapping, such as {compression: zstd}"));
+    }
+    let (scope, mut options) = (scope(target), Metadata::new());
+    let (other, owners) = match scope {
+        Scope::Stream => (Scope::Consumer, "consumers"),
+        Scope::Consumer => (Scope::Stream, "streams"),
+    };
+    for (name, value) in spec[KEY].as_object().into_iter().flatten() {
+        let (key, invalid) = (option::key_of(name), |why: &str| Invalid::at(name, why).within(KEY));
+        if scope.find(&key).is_none() && other.find(&key).is_some() {
+            return Err(invalid(&format!("it is an option of {owners}")));
+        }
+        let value = text(value).ok_or_else(|| invalid("expected text, an integer, a boolean or a list"))?;
+        let (_, value) = option::parse(scope, name, &value).map_err(|error| invalid(&error.to_string()))?;
+        if !spec["metadata"][&key].is_null() || options.insert(key, value).is_some() {
+            return Err(invalid("it is set twice"));
+        }
+    }
+    Ok(options)
+}
+
+/// Adds options to a configuration.
+pub(super) fn set(config: &mut Value, options: Metadata) {
+    if options.is_empty() {
+        return;
+    }
+    let metadata = &mut config["metadata"];
+    for (key, value) in options {
+        metadata[key] = value.into();
+    }
+    // A standby takes this from its origin.
+    if metadata[KEEP_KEY].is_null() && metadata[STANDBY_KEY] != "true" {
+        metadata[KEEP_KEY] = "true".into();
+    }
+}
+
+/// Refuses options that the servers would ignore. Reading the level takes a permission, so only the newer options do that.
+pub(super) async fn check_level(client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
+    let (scope, options) = (scope(target), read(target, spec)?);
+    if options.keys().filter_map(|key| scope.find(key)).all(|option| option.level <= FeatureLevel::V5) {
+        return Ok(());
+    }
+    option::check_level(scope, &options, option::feature_level(client).await?)
+}
+
+fn scope(target: &Target) -> Scope {
+    if matches!(target, Target::Consumer { .. }) { Scope::Consumer } else { Scope::Stream }
+}
+
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::Null => Some(String::new()),
+        Value::Array(list) => Some(list.iter().map(text).collect::<Option<Vec<_>>>()?.join(",")),
+        _ => metadata_value(value.clone()).as_str().map(str::to_owned),
+    }
+}
