@@ -45,3 +45,44 @@ def test_a_file_sets_options_and_leaves_the_others(node, name):
         (["compression=s2"], "expected a mapping"),
     ]:
         assert cause in apply(node, {name: {"options": wrong}}).stderr
+
+
+def test_a_dry_run_refuses_what_the_server_does(servers):
+    (node,) = servers.start(jetstream="max_file: 1GB, limits { max_ack_pending: 2000 }")
+    refused = [
+        {"options": {"sync_site": "west"}},
+        {"options": {"local_retention": "1h"}},
+        {"options": {"republish": "confirmed"}},
+        {"metadata": {"levee.compression": "zip"}},
+        {"max_bytes": "2GB"},
+        {"consumers": {"C": {"max_ack_pending": 3000}}},
+        {"consumers": {"C": {"options": {"key": "token:9"}}}},
+    ]
+    node.api("STREAM.CREATE.OLD", name="OLD")
+    files = [{name: one} for number, one in enumerate(refused) for name in ("OLD", f"NEW{number}")]
+    files.append(
+        {
+            "A": {"sources": [{"name": "B"}], "subjects": ["a"]},
+            "B": {"sources": [{"name": "A"}], "subjects": ["b"]},
+        }
+    )
+
+    for streams in files:
+        before = node.names()
+        tried = apply(node, streams, "--dry-run")
+        assert node.names() == before
+        real = apply(node, streams)
+        assert (tried.returncode, real.returncode) == (1, 1), streams
+        assert tried.stderr == real.stderr
+
+    assert apply(node, {"X": {"max_bytes": "900MB"}}).returncode == 0
+    moved = {"X": {"max_bytes": "1MB"}, "Y": {"max_bytes": "900MB"}}
+    assert [apply(node, moved, *flags).returncode for flags in (["--dry-run"], [])] == [0, 0]
+
+
+def test_every_server_tries_the_placement(cluster, name):
+    for node in cluster:
+        assert apply(node, {name: {"replicas": 3, "options": {"partitions": 2}}}, "--dry-run").stderr == ""
+        tried = apply(node, {name: {"placement": {"tags": ["moon"]}}}, "--dry-run")
+        assert (tried.returncode, tried.stdout) == (1, "") and "no suitable peers" in tried.stderr
+    assert cluster[0].names(name) == []

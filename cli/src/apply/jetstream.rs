@@ -219,7 +219,7 @@ pub(super) async fn write(client: &Client, target: &Target, spec: &Value) -> any
 }
 
 /// A file's metadata replaces all keys, also where the server would keep the options that it omits.
-fn name_removals(config: &mut Value, existing: &Value) {
+pub(super) fn name_removals(config: &mut Value, existing: &Value) {
     let metadata_of = |config: &Value| -> Metadata {
         serde_json::from_value(config["metadata"].clone()).unwrap_or_default()
     };

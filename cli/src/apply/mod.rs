@@ -127,22 +127,47 @@ impl Apply {
         let client = self.connection.client("levee apply").await?;
         // Everything is planned before anything is changed.
         let (mut plan, mut steps) = (Plan::new(&client, &self).await, Vec::new());
-        for (target, Described { spec, origin }) in &wanted {
-            let kept = plan
-                .without_imported_order(target, spec, origin)
-                .await
-                .map_err(|error| origin.explain(target, error))?;
-            let spec = kept.as_ref().unwrap_or(spec);
-            let step = plan.add(target, spec).await.map_err(|error| origin.explain(target, error))?;
-            let report = self.report(target, spec, &step)?;
-            if self.dry_run { print(&report) } else { steps.push((target, origin, step, report)) }
+        let mut planned = Ok(());
+        for (target, described) in &wanted {
+            match self.plan(&mut plan, target, described).await {
+                Ok((step, report)) => steps.push((target, &described.origin, step, report)),
+                Err(error) => {
+                    planned = Err(described.origin.explain(target, error));
+                    break;
+                }
+            }
         }
+        if self.dry_run {
+            let mut refusal = plan.refusal().await;
+            for (index, (target, origin, _, report)) in steps.into_iter().enumerate() {
+                if let Some((_, error)) = refusal.take_if(|(refused, _)| *refused == index) {
+                    return Err(origin.explain(target, error));
+                }
+                print(&report);
+            }
+            return planned;
+        }
+        planned?;
         self.confirm_removals(steps.iter().map(|(target, _, step, _)| (*target, step)))?;
         for (target, origin, step, report) in steps {
             self.write(&client, target, &step).await.map_err(|error| origin.explain(target, error))?;
             print(&report);
         }
         Ok(())
+    }
+
+    /// The step for a target, and its report.
+    async fn plan(
+        &self,
+        plan: &mut Plan<'_>,
+        target: &Target,
+        Described { spec, origin }: &Described,
+    ) -> anyhow::Result<(Step, String)> {
+        let kept = plan.without_imported_order(target, spec, origin).await?;
+        let spec = kept.as_ref().unwrap_or(spec);
+        let step = plan.add(target, spec).await?;
+        let report = self.report(target, spec, &step)?;
+        Ok((step, report))
     }
 
     /// Scripts have no terminal, and are not asked.

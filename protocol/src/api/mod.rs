@@ -59,6 +59,8 @@ pub mod consumer_request;
 pub mod consumer_return;
 pub mod consumer_span;
 mod decimal;
+#[doc(hidden)]
+pub mod dry_run;
 pub mod duration_text;
 pub mod endpoint;
 pub mod envelope;

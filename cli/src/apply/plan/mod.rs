@@ -3,6 +3,7 @@
 //!
 //! Targets are planned in the order in which they are applied, and each sees the planned effects of those before it.
 
+mod declarations;
 mod existing;
 mod moved;
 mod removals;
@@ -16,6 +17,7 @@ use levee_client::Client;
 use levee_events::resource::Bus;
 use serde_json::Value;
 
+use self::declarations::Declarations;
 use self::streams::Stream;
 use self::survey::Survey;
 use super::{Apply, Target};
@@ -25,6 +27,7 @@ pub(super) struct Plan<'a> {
     client: &'a Client,
     options: &'a Apply,
     survey: Survey,
+    declarations: Declarations,
     /// The streams that were looked up. `None` if there is no such stream.
     streams: BTreeMap<String, Option<Stream>>,
     /// The buses of the files.
@@ -53,11 +56,17 @@ impl<'a> Plan<'a> {
             client,
             options,
             survey,
+            declarations: Declarations::default(),
             streams: BTreeMap::new(),
             buses: BTreeMap::new(),
             notes: Vec::new(),
             request: None,
         }
+    }
+
+    /// The index of the first planned target that the server would refuse, and why.
+    pub(super) async fn refusal(&self) -> Option<(usize, anyhow::Error)> {
+        self.declarations.refusal(self.client).await
     }
 
     /// Plans the next target.
@@ -73,6 +82,7 @@ impl<'a> Plan<'a> {
                 self.resource(target, spec).await?
             }
         };
+        self.declarations.target += 1;
         Ok(Step { before, after, notes: std::mem::take(&mut self.notes), request: self.request.take() })
     }
 }

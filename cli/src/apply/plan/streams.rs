@@ -9,8 +9,8 @@ use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::stream_metadata::check_new_keys;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{
-    Adjust, ConsumerCreateRequest, RetentionPolicy, ServerLimits, StreamConfig, StreamConfigRequest,
-    StreamInfo, Strictness, call, parse_request, validate_update,
+    Adjust, ApiError, ConsumerCreateRequest, RetentionPolicy, ServerLimits, StreamConfig,
+    StreamConfigRequest, StreamInfo, Strictness, call, key_token, parse_request, validate_update,
 };
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::topic;
@@ -131,6 +131,7 @@ impl Plan<'_> {
             self.notes.extend(removals::describe(self.client, found, (&stream.config, &new), verb).await);
         }
         stream.config = new.clone();
+        self.declarations.add_stream(request, old.as_ref(), &new);
         Ok(new)
     }
 
@@ -162,10 +163,20 @@ impl Plan<'_> {
         if let Some(old) = old {
             stream.consumers.insert(name.clone(), old.clone());
         }
+        self.declarations.add_consumer(stream_name, &requested);
         // The server's own limits are unknown here, so only the account's apply.
         let unbounded = ServerLimits { default_max_consumers: -1, ..ServerLimits::default() };
         let limits = self.survey.limits(&stream.config).unwrap_or_default().within(&unbounded);
         requested.apply_defaults_and_validate(&stream.config, &limits, Adjust::Silently)?;
+        if self.options.dry_run {
+            if let Some(reason) = key_token::of_consumer(&requested, &stream.config).filter(|_| old.is_none())
+            {
+                return Err(ApiError::consumer_extension_invalid(reason).into());
+            }
+            if stream.config.is_partitioned() {
+                requested.check_spanning(&stream.config)?;
+            }
+        }
         let new = stream.consumers.check(&name, &requested, &stream.config, limits.default_max_consumers)?;
         if let Some(subject) = new.extensions()?.dead_letter
             && self.survey.is_uncaptured(subject.as_bytes())

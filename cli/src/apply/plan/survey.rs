@@ -27,7 +27,7 @@ struct Streams {
 
 /// Reports a request that failed as a gap in the dry run.
 pub(super) fn or_warn<T>(response: Result<T, Error>, unchecked: &str) -> Option<T> {
-    response.map_err(|error| eprintln!("levee apply: the dry run can not check {unchecked}: {error}")).ok()
+    response.map_err(|error| eprintln!("warning: the dry run can not check {unchecked}: {error}")).ok()
 }
 
 /// The streams that a configuration stands for: its partitions, or else itself.

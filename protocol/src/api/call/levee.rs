@@ -1,6 +1,7 @@
 //! The calls that only Levee has.
 
 use super::{Call, command, json, typed};
+use crate::api::dry_run::{DryRun, DryRunOutcome};
 use crate::api::endpoint::Endpoint;
 use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
@@ -163,6 +164,13 @@ pub fn site_check(request: &CheckRequest) -> Call<Checked> {
 #[doc(hidden)]
 #[must_use]
 pub fn site_outlook(request: &CheckRequest) -> Call<Outlook> {
+    typed(Endpoint::SiteCheck, &[], json(request))
+}
+
+/// Whether creates and updates would be accepted.
+#[doc(hidden)]
+#[must_use]
+pub fn dry_run(request: &DryRun) -> Call<DryRunOutcome> {
     typed(Endpoint::SiteCheck, &[], json(request))
 }
 

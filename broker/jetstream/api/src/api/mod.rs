@@ -20,6 +20,7 @@ pub(crate) mod consumer_tiers;
 mod consumer_unpin;
 pub(crate) mod denied_dead_letter;
 mod direct_get;
+mod dry_run;
 pub mod frontends;
 mod get_pacing;
 pub(crate) mod internal;

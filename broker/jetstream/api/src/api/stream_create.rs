@@ -312,6 +312,19 @@ pub(super) async fn propose(
     let _turn =
         lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), &config)
             .await;
+    let (command, shortage) = command(cx, config, restoring)?;
+    match cx.jetstream.nodes.meta().propose(&command).await {
+        Ok(MetaReply::Rejected(error)) => Err(shortage.explain(error)),
+        Ok(decided) => Ok(decided),
+        Err(error) => Err(cx.failed(&error)),
+    }
+}
+
+pub(super) fn command(
+    cx: &Context<'_>,
+    config: StreamConfig,
+    restoring: bool,
+) -> Result<(MetaCommand, Shortage), ApiError> {
     let nodes = cx.jetstream.nodes.alive();
     let mut alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
@@ -333,16 +346,23 @@ pub(super) async fn propose(
         limits,
         restoring,
     };
-    match cx.jetstream.nodes.meta().propose(&command).await {
-        Ok(MetaReply::Rejected(error)) => {
-            let mut error = name_offline_peers(error, offline.err());
-            if is_full && error.err_code == NO_SUITABLE_PEERS {
-                error.description.push_str(", insufficient storage");
-            }
-            Err(error)
+    Ok((command, Shortage { is_full, offline: offline.err() }))
+}
+
+/// Why a command has fewer nodes to choose from than the meta state has.
+pub(super) struct Shortage {
+    pub(super) is_full: bool,
+    pub(super) offline: Option<TooFewOnline>,
+}
+
+impl Shortage {
+    /// Adds the cause to a failed placement.
+    pub(super) fn explain(self, error: ApiError) -> ApiError {
+        let mut error = name_offline_peers(error, self.offline);
+        if self.is_full && error.err_code == NO_SUITABLE_PEERS {
+            error.description.push_str(", insufficient storage");
         }
-        Ok(decided) => Ok(decided),
-        Err(error) => Err(cx.failed(&error)),
+        error
     }
 }
 
@@ -362,7 +382,7 @@ fn avoid_impaired(cx: &Context<'_>, config: &StreamConfig, nodes: &mut Vec<NodeI
 }
 
 /// Adds to a failed placement that offline nodes are the cause, which the meta state does not know.
-pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiError {
+fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiError {
     if cause.is_some() && error.err_code == NO_SUITABLE_PEERS {
         error.description.push_str(", peer offline");
     }

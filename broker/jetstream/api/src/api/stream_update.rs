@@ -16,66 +16,19 @@ use levee_replica::log;
 use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::stream_create::Shortage;
 use crate::api::{self, partitioned, stream_create};
 use crate::homes;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (config, options) = stream_create::requested_config(cx).await?;
     let ended_standby = check_standby(cx, &config)?;
-    // An update through the name of a partition changes the whole stream.
-    let (whole, partitions) = cx.jetstream.nodes.meta().read(|meta| {
-        let whole =
-            meta.updated_through(cx.account, &config).map_or_else(|| config.clone(), |_| config.whole());
-        let partitions: Vec<StreamAssignment> = meta.partitions(cx.account, &whole.name).cloned().collect();
-        (whole, partitions)
-    });
-    let named = current(cx, &config, StreamAssignment::clone);
-    if config.standby_of().is_none() {
-        // The update of a partition that is a standby promotes only that one, but the others must be whole too.
-        let stream = named
-            .as_ref()
-            .and_then(StreamAssignment::partition)
-            .map_or(whole.name.as_str(), |own| own.stream);
-        cx.jetstream.nodes.meta().read(|meta| {
-            api::backup::check_none_restoring(named.iter().chain(meta.partitions(cx.account, stream)))
-        })?;
-    }
-    if named.as_ref().is_some_and(|stream| !members::may_be_led(&cx.jetstream.nodes, stream)) {
-        // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
-        return Err(ApiError::not_available());
-    }
-    Box::pin(partitioned::check_renaming(cx, &config)).await?;
-    Box::pin(api::spanning::check_growth(cx, &config)).await?;
-    Box::pin(partitioned::check_key(cx, &partitions, &config)).await?;
-    Box::pin(api::spanning::check_key(cx, &whole)).await?;
-    for stream in named.iter().filter(|_| partitions.is_empty()).chain(&partitions) {
-        check_consumers(cx, &stream.config.name, &config).await?;
-    }
-    let updated = named.iter().filter(|_| partitions.is_empty()).chain(&partitions);
-    let groups = losing_transactions(updated, &config);
-    let positions = Box::pin(log::positions(&cx.jetstream.host, &groups)).await;
-    if positions.values().any(|position| position.first_unstable.is_some()) {
-        // Each stream also postpones such a configuration, should a transaction open meanwhile.
-        return Err(ApiError::transactions_open("an update after which the stream takes no transactions"));
-    }
+    let whole = check(cx, &config).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
-    let leader = current(cx, &config, |current| current.group)
-        .and_then(|group| cx.jetstream.server.directory().ready_leader(group));
-    let mut alive = cx.jetstream.nodes.reachable();
-    let offline = offline_nodes(cx, &config, &alive);
-    alive.extend(offline.iter().flatten());
-    let limits = super::tiers::meta_limits(cx, &config)?;
-    let command = MetaCommand::UpdateStream {
-        now: cx.jetstream.server.clock().now(),
-        account: cx.account.clone(),
-        config: Box::new(config),
-        alive,
-        limits,
-        leader,
-    };
+    let (command, shortage) = command(cx, config)?;
     let decided = cx.jetstream.nodes.meta().propose(&command).await;
     drop((turn, guard));
     let assignment = match decided {
@@ -95,14 +48,71 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await?;
             return Ok(cx.request.endpoint.success(&info));
         }
-        Ok(MetaReply::Rejected(error)) => {
-            return Err(stream_create::name_offline_peers(error, offline.err()));
-        }
+        Ok(MetaReply::Rejected(error)) => return Err(shortage.explain(error)),
         Ok(_) => return Err(ApiError::not_available()),
         Err(error) => return Err(cx.failed(&error)),
     };
     let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
+}
+
+/// Checks what the meta state does not know. Returns the configuration of the whole stream.
+pub(super) async fn check(cx: &Context<'_>, config: &StreamConfig) -> Result<StreamConfig, ApiError> {
+    // An update through the name of a partition changes the whole stream.
+    let (whole, partitions) = cx.jetstream.nodes.meta().read(|meta| {
+        let whole =
+            meta.updated_through(cx.account, config).map_or_else(|| config.clone(), |_| config.whole());
+        let partitions: Vec<StreamAssignment> = meta.partitions(cx.account, &whole.name).cloned().collect();
+        (whole, partitions)
+    });
+    let named = current(cx, config, StreamAssignment::clone);
+    if config.standby_of().is_none() {
+        // The update of a partition that is a standby promotes only that one, but the others must be whole too.
+        let stream = named
+            .as_ref()
+            .and_then(StreamAssignment::partition)
+            .map_or(whole.name.as_str(), |own| own.stream);
+        cx.jetstream.nodes.meta().read(|meta| {
+            api::backup::check_none_restoring(named.iter().chain(meta.partitions(cx.account, stream)))
+        })?;
+    }
+    if named.as_ref().is_some_and(|stream| !members::may_be_led(&cx.jetstream.nodes, stream)) {
+        // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
+        return Err(ApiError::not_available());
+    }
+    Box::pin(partitioned::check_renaming(cx, config)).await?;
+    Box::pin(api::spanning::check_growth(cx, config)).await?;
+    Box::pin(partitioned::check_key(cx, &partitions, config)).await?;
+    Box::pin(api::spanning::check_key(cx, &whole)).await?;
+    for stream in named.iter().filter(|_| partitions.is_empty()).chain(&partitions) {
+        check_consumers(cx, &stream.config.name, config).await?;
+    }
+    let updated = named.iter().filter(|_| partitions.is_empty()).chain(&partitions);
+    let groups = losing_transactions(updated, config);
+    let positions = Box::pin(log::positions(&cx.jetstream.host, &groups)).await;
+    if positions.values().any(|position| position.first_unstable.is_some()) {
+        // Each stream also postpones such a configuration, should a transaction open meanwhile.
+        return Err(ApiError::transactions_open("an update after which the stream takes no transactions"));
+    }
+    Ok(whole)
+}
+
+pub(super) fn command(cx: &Context<'_>, config: StreamConfig) -> Result<(MetaCommand, Shortage), ApiError> {
+    let leader = current(cx, &config, |current| current.group)
+        .and_then(|group| cx.jetstream.server.directory().ready_leader(group));
+    let mut alive = cx.jetstream.nodes.reachable();
+    let offline = offline_nodes(cx, &config, &alive);
+    alive.extend(offline.iter().flatten());
+    let limits = super::tiers::meta_limits(cx, &config)?;
+    let command = MetaCommand::UpdateStream {
+        now: cx.jetstream.server.clock().now(),
+        account: cx.account.clone(),
+        config: Box::new(config),
+        alive,
+        limits,
+        leader,
+    };
+    Ok((command, Shortage { is_full: false, offline: offline.err() }))
 }
 
 /// The groups of those streams that take transactions now, and would not with `config`. A standby that becomes an ordinary
@@ -137,7 +147,7 @@ fn offline_nodes(
 }
 
 /// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
-fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
+pub(super) fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
     let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
     let home = homes::current(&cx.jetstream.server, cx.account);
     match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
@@ -170,7 +180,7 @@ fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
 }
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
-fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
+pub(super) fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
     cx.jetstream.nodes.meta().read(|meta| {
         let adds_partitions = |old: &StreamConfig| {
             config.is_partitioned()

@@ -38,7 +38,10 @@ impl MetaMachine {
     /// A machine that has only the streams of this account. Commands can be tried on it, one after the other.
     #[must_use]
     pub fn copy_of_account(&self, account: &AccountName) -> Self {
-        let mut copy = Self::new();
+        self.copy_into(Self::new(), account)
+    }
+
+    fn copy_into(&self, mut copy: Self, account: &AccountName) -> Self {
         (copy.level, copy.clock, copy.next_group) = (self.level, self.clock, self.next_group);
         for (name, stream) in self.streams_of(account) {
             copy.put_stream(stream.clone(), name);
@@ -48,6 +51,17 @@ impl MetaMachine {
         }
         copy.refresh_partitioned();
         copy
+    }
+
+    /// Such a copy on which streams can also be placed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn copy_with_nodes(&self, account: &AccountName) -> Self {
+        let mut copy = Self::new();
+        copy.removed.clone_from(&self.removed);
+        copy.nodes.clone_from(&self.nodes);
+        copy.node_numbers.clone_from(&self.node_numbers);
+        self.copy_into(copy, account)
     }
 
     /// Adds a stream without replicas to such a copy.
