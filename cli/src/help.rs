@@ -55,6 +55,7 @@ const EXAMPLES: &[&str] = &[
     "levee option set ORDERS sync_site=west compression=zstd",
     "levee option set ORDERS --consumer billing dead_letter=dead.billing",
     "levee option set ORDERS consumer.max_deliver=5 consumer.nak_delays=1s,30s",
+    "levee option set ORDERS partitions=8 --dry-run",
     "levee option unset ORDERS sync_site",
     "levee rebalance --dry-run",
     "levee recover --dry-run",

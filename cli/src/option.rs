@@ -3,6 +3,7 @@
 mod list;
 
 use std::fmt;
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
@@ -17,10 +18,12 @@ use levee_protocol::api::stream_metadata::is_topic_config;
 use levee_protocol::api::{Endpoint, StreamConfig, call, leader_tags};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, StreamName};
-use levee_protocol::topic::configs;
+use levee_protocol::topic::{PARTITIONS_KEY, configs};
 use serde_json::{Value, json};
 
+use crate::apply;
 use crate::connection::Connection;
+use crate::progress::confirm;
 use crate::table::{print, printable};
 
 /// Show or change Levee's options of a stream or a consumer: list, set, unset.
@@ -39,6 +42,12 @@ pub(crate) enum Options {
         /// Such as sync_site=west. `levee option list` shows the names.
         #[arg(required = true, value_name = "NAME=VALUE")]
         options: Vec<String>,
+        /// Show what would change, or why the server would refuse it. Change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask at a terminal before partitions are added.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Remove options, and leave the others as they are.
     ///
@@ -49,6 +58,9 @@ pub(crate) enum Options {
         /// Such as sync_site.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
+        /// Show what would change, or why the server would refuse it. Change nothing.
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -56,10 +68,20 @@ impl Options {
     pub(crate) fn run(self) -> ExitCode {
         match self {
             Self::List(list) => crate::run("option list", list.run()),
-            Self::Set { owner, options } => crate::run("option set", set(&owner, &options)),
-            Self::Unset { owner, names } => crate::run("option unset", unset(&owner, &names)),
+            Self::Set { owner, options, dry_run, yes } => {
+                crate::run("option set", set(&owner, &options, Mode { dry_run, yes }))
+            }
+            Self::Unset { owner, names, dry_run } => {
+                crate::run("option unset", unset(&owner, &names, Mode { dry_run, yes: true }))
+            }
         }
     }
+}
+
+#[derive(Clone, Copy)]
+struct Mode {
+    dry_run: bool,
+    yes: bool,
 }
 
 // What has the options. A doc comment would replace the descriptions of the commands.
@@ -117,7 +139,7 @@ impl fmt::Display for Owner {
     }
 }
 
-async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
+async fn set(owner: &Owner, options: &[String], mode: Mode) -> anyhow::Result<()> {
     let mut changes = Metadata::new();
     for word in options {
         let (name, value) = word.split_once('=').with_context(|| {
@@ -133,7 +155,7 @@ async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
     {
         bail!("no stream captures {subject:?}: create one for it first");
     }
-    change(owner, &client, changes).await
+    change(owner, &client, changes, mode).await
 }
 
 /// An option, and its value as it is stored.
@@ -156,7 +178,7 @@ fn normalized(values: Values, value: &str) -> String {
     words.join(",").to_ascii_lowercase()
 }
 
-async fn unset(owner: &Owner, names: &[String]) -> anyhow::Result<()> {
+async fn unset(owner: &Owner, names: &[String], mode: Mode) -> anyhow::Result<()> {
     let client = owner.connect().await?;
     let (_, stored) = owner.read(&client).await?;
     let mut changes = Metadata::new();
@@ -168,14 +190,21 @@ async fn unset(owner: &Owner, names: &[String]) -> anyhow::Result<()> {
         }
         changes.insert(key, String::new());
     }
-    change(owner, &client, changes).await
+    change(owner, &client, changes, mode).await
 }
 
 /// Sets the keys, and removes those with empty values.
-async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow::Result<()> {
+async fn change(owner: &Owner, client: &Client, mut changes: Metadata, mode: Mode) -> anyhow::Result<()> {
     let level = feature_level(client).await?;
     let can_keep = level >= Some(FeatureLevel::V5);
     check_level(owner.scope(), &changes, level)?;
+    // Scripts have no terminal, and are not asked. The question comes first, so that the update is not based on an old read.
+    if changes.contains_key(PARTITIONS_KEY) && !mode.dry_run && !mode.yes && std::io::stdin().is_terminal() {
+        let (_, stored) = owner.read(client).await?;
+        if let Some(warning) = partitions_warning(&stored, &changes) {
+            confirm(&format!("{owner} {warning}\nContinue?"), false)?;
+        }
+    }
     let (mut config, stored) = owner.read(client).await?;
     let stream: Option<StreamConfig> =
         serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
@@ -198,10 +227,15 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
         kept_options::remove_empty(&mut request);
         kept_options::name_removals(&mut request, &stored);
     }
-    config["metadata"] = json!(request);
-    owner.write(client, &config).await?;
+    if mode.dry_run {
+        kept_options::merge(&mut request, &stored);
+        apply::try_metadata(client, &owner.stream, owner.consumer.as_deref(), &request).await?;
+    } else {
+        config["metadata"] = json!(request);
+        owner.write(client, &config).await?;
+    }
     // A stream that has changed sites takes this for an application's declaration, and may keep its own value.
-    if let Some(site) = changes.get(SYNC_SITE_KEY).filter(|site| !site.is_empty()) {
+    if let Some(site) = changes.get(SYNC_SITE_KEY).filter(|site| !site.is_empty() && !mode.dry_run) {
         let (_, stored) = owner.read(client).await?;
         ensure!(
             stored.get(SYNC_SITE_KEY) == Some(site),
@@ -209,13 +243,17 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
         );
     }
 
+    let (set, removed) = if mode.dry_run { ("Would set", "Would remove") } else { ("Set", "Removed") };
     for (key, value) in &changes {
         let line = match (name_of(key), value.as_str()) {
-            (name, "") if stored.contains_key(key) => format!("Removed {name} from {owner}."),
+            (name, "") if stored.contains_key(key) => format!("{removed} {name} from {owner}."),
             (name, "") => format!("{name} is not set on {owner}."),
-            (name, value) => format!("Set {name}={value} on {owner}."),
+            (name, value) => format!("{set} {name}={value} on {owner}."),
         };
         print(&format!("{}\n", printable(&line)));
+    }
+    if let Some(warning) = partitions_warning(&stored, &changes).filter(|_| mode.dry_run) {
+        eprintln!("{owner} {warning}");
     }
     let has_limits =
         stream.is_some_and(|stream| stream.max_age.0 > 0 || stream.max_bytes > 0 || stream.max_msgs > 0);
@@ -230,6 +268,20 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow
         );
     }
     Ok(())
+}
+
+/// The rest of a sentence about a stream, if the changes give it more partitions.
+pub(crate) fn partitions_warning(stored: &Metadata, changes: &Metadata) -> Option<String> {
+    let count = |metadata: &Metadata| metadata.get(PARTITIONS_KEY)?.parse::<u32>().ok();
+    let (before, after) = (count(stored).unwrap_or(1), count(changes)?);
+    let effect = if before > 1 {
+        "Keys move to other partitions, so new messages can overtake older ones of their key."
+    } else {
+        "Its messages then have no common order, and requests by sequence must name a partition."
+    };
+    (after > before).then(|| {
+        format!("would have {after} partitions instead of {before}, which can not be undone.\n{effect}")
+    })
 }
 
 /// An older server would store a stream's key and ignore it.

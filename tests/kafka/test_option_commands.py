@@ -1,6 +1,7 @@
 """Options in files, dry runs, and the question before a change that cannot be undone."""
 
 import json
+import os
 import subprocess
 
 from support.harness import LEVEE, TIMEOUT
@@ -52,7 +53,7 @@ def test_a_dry_run_refuses_what_the_server_does(servers):
     refused = [
         {"options": {"sync_site": "west"}},
         {"options": {"local_retention": "1h"}},
-        {"options": {"republish": "confirmed"}},
+        {"options": {"republish": "confirmed"}, "allow_atomic": True, "republish": {"dest": "out.>"}},
         {"metadata": {"levee.compression": "zip"}},
         {"max_bytes": "2GB"},
         {"consumers": {"C": {"max_ack_pending": 3000}}},
@@ -86,3 +87,46 @@ def test_every_server_tries_the_placement(cluster, name):
         tried = apply(node, {name: {"placement": {"tags": ["moon"]}}}, "--dry-run")
         assert (tried.returncode, tried.stdout) == (1, "") and "no suitable peers" in tried.stderr
     assert cluster[0].names(name) == []
+
+
+def test_a_dry_run_of_option_changes_nothing(node, name):
+    node.create(name, metadata={"levee.compression": "s2"})
+    assert apply(node, {name: {"consumers": {"C": {}}}}).returncode == 0
+
+    for command, arguments, code, text in [
+        ("set", ["compression=zstd"], 0, "Would set compression=zstd"),
+        ("unset", ["compression"], 0, "Would remove compression"),
+        ("set", ["--consumer", "C", "max_deliver=3"], 0, "Would set max_deliver=3"),
+        ("set", ["--consumer", "C", "key=token:2"], 1, "levee.key"),
+        ("set", ["sync_site=west"], 1, "site"),
+        ("set", ["partitions=2"], 1, "no consumers"),
+    ]:
+        done = levee(node, "option", command, name, *arguments, "--dry-run")
+        assert done.returncode == code and text in done.stdout + done.stderr, done
+
+    assert options(node.info(name)) == {"compression": "s2"}
+    assert options(node.api(f"CONSUMER.INFO.{name}.C")) == {}
+
+
+def test_a_terminal_is_asked_before_partitions_are_added(node, name):
+    node.create(name)
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+        keys.write(b"\nn\ny\n")
+        for declined in (
+            levee(node, "option", "set", name, "partitions=2", stdin=stdin),
+            apply(node, {name: {"options": {"partitions": 2}}}, stdin=stdin),
+        ):
+            assert declined.returncode == 1 and "can not be undone" in declined.stderr
+        assert options(node.info(name)) == {}
+
+        # Only the first of these asks.
+        for arguments in (
+            ["partitions=2"],
+            ["partitions=2"],
+            ["partitions=3", "--yes"],
+            ["partitions=9", "--dry-run"],
+        ):
+            assert levee(node, "option", "set", name, *arguments, stdin=stdin).returncode == 0
+    assert levee(node, "option", "set", name, "partitions=4").returncode == 0
+    assert options(node.info(name))["partitions"] == "4"

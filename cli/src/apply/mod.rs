@@ -20,13 +20,14 @@ use std::process::ExitCode;
 
 use levee_client::Client;
 use levee_events::resource::secrets;
-use serde_json::Value;
+use levee_protocol::api::kept_options::Metadata;
+use serde_json::{Value, json};
 use similar::algorithms::{Capture, Compact, Replace, myers};
 
 use self::dropped::Dropped;
 pub(crate) use self::export::Export;
 use self::file::Described;
-use self::plan::{Plan, Step};
+use self::plan::{Flags, Plan, Step};
 use self::schedule::Schedule;
 use crate::connection::Connection;
 use crate::progress::confirm;
@@ -47,7 +48,7 @@ pub(crate) struct Apply {
     /// Replace the schemas of event types even if they reject events that were valid.
     #[arg(long)]
     force: bool,
-    /// Do not ask at a terminal before a transform or a schema is removed.
+    /// Do not ask at a terminal before a transform or a schema is removed, or `options` adds partitions.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -125,8 +126,9 @@ impl Apply {
     async fn apply(self) -> anyhow::Result<()> {
         let wanted = file::read(&self.files)?;
         let client = self.connection.client("levee apply").await?;
+        let flags = Flags { dry_run: self.dry_run, force: self.force };
         // Everything is planned before anything is changed.
-        let (mut plan, mut steps) = (Plan::new(&client, &self).await, Vec::new());
+        let (mut plan, mut steps) = (Plan::new(&client, flags).await, Vec::new());
         let mut planned = Ok(());
         for (target, described) in &wanted {
             match self.plan(&mut plan, target, described).await {
@@ -148,7 +150,7 @@ impl Apply {
             return planned;
         }
         planned?;
-        self.confirm_removals(steps.iter().map(|(target, _, step, _)| (*target, step)))?;
+        self.confirm_irreversible(steps.iter().map(|(target, _, step, _)| (*target, step)))?;
         for (target, origin, step, report) in steps {
             self.write(&client, target, &step).await.map_err(|error| origin.explain(target, error))?;
             print(&report);
@@ -171,12 +173,15 @@ impl Apply {
     }
 
     /// Scripts have no terminal, and are not asked.
-    fn confirm_removals<'a>(
+    fn confirm_irreversible<'a>(
         &self,
         steps: impl Iterator<Item = (&'a Target, &'a Step)>,
     ) -> anyhow::Result<()> {
         let mut lines = String::new();
         for (target, step) in steps {
+            lines.extend(
+                options::partitions_warning(target, step).map(|warning| format!("{target} {warning}\n")),
+            );
             let safeguards = target.dropped(step).into_iter().filter(Dropped::is_safeguard);
             lines.extend(
                 safeguards
@@ -229,6 +234,23 @@ impl Apply {
     }
 }
 
+/// Fails if the server would refuse to give a stream or its consumer exactly this metadata.
+pub(crate) async fn try_metadata(
+    client: &Client,
+    stream: &str,
+    consumer: Option<&str>,
+    metadata: &Metadata,
+) -> anyhow::Result<()> {
+    let options = Flags { dry_run: true, force: false };
+    let (mut plan, mut target) = (Plan::new(client, options).await, Target::Stream(stream.to_owned()));
+    if let Some(name) = consumer {
+        plan.add(&target, &json!({})).await?;
+        target = Target::Consumer { stream: stream.to_owned(), name: name.to_owned() };
+    }
+    plan.add(&target, &json!({ "metadata": metadata })).await?;
+    plan.refusal().await.map_or(Ok(()), |(_, error)| Err(error))
+}
+
 /// The changed lines of the two as YAML, with some context.
 fn difference(before: Option<Value>, after: Value) -> anyhow::Result<String> {
     let yaml = |mut value: Value| {
@@ -247,8 +269,6 @@ fn difference(before: Option<Value>, after: Value) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -10,6 +10,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use serde_json::Value;
 
 use super::Target;
+use super::plan::Step;
 use crate::option;
 
 pub(super) const KEY: &str = "options";
@@ -60,6 +61,13 @@ pub(super) async fn check_level(client: &Client, target: &Target, spec: &Value) 
         return Ok(());
     }
     option::check_level(scope, &options, option::feature_level(client).await?)
+}
+
+/// What to confirm if the options of a step add partitions to a stream that exists.
+pub(super) fn partitions_warning(target: &Target, step: &Step) -> Option<String> {
+    let stored: Metadata =
+        serde_json::from_value(step.before.as_ref()?["metadata"].clone()).unwrap_or_default();
+    option::partitions_warning(&stored, &read(target, step.request.as_ref()?).ok()?)
 }
 
 fn scope(target: &Target) -> Scope {

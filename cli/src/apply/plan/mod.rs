@@ -20,12 +20,18 @@ use serde_json::Value;
 use self::declarations::Declarations;
 use self::streams::Stream;
 use self::survey::Survey;
-use super::{Apply, Target};
+use super::Target;
+
+/// The flags of `levee apply` that affect the plan.
+pub(super) struct Flags {
+    pub(super) dry_run: bool,
+    pub(super) force: bool,
+}
 
 /// The state of the account after the targets that were planned so far.
 pub(super) struct Plan<'a> {
     client: &'a Client,
-    options: &'a Apply,
+    options: Flags,
     survey: Survey,
     declarations: Declarations,
     /// The streams that were looked up. `None` if there is no such stream.
@@ -50,7 +56,7 @@ pub(super) struct Step {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) async fn new(client: &'a Client, options: &'a Apply) -> Self {
+    pub(super) async fn new(client: &'a Client, options: Flags) -> Self {
         let survey = if options.dry_run { Survey::take(client).await } else { Survey::default() };
         Self {
             client,
