@@ -33,10 +33,10 @@ class Node(Levee):
         super().__init__(directory, name)
         self.kafka, self.gateway = free_port(), free_port()
 
-    def configure(self, nodes, top="", kafka="", levee="", jetstream=""):
+    def configure(self, nodes, top="", kafka="", levee="", jetstream="", gateway=""):
         """With `kafka=None`, the server has no Kafka port."""
         block = "" if kafka is None else f"kafka {{ listen: '127.0.0.1:{self.kafka}'\n{kafka}\n}}"
-        gateway = f"event_gateway {{ listen: '127.0.0.1:{self.gateway}' }}"
+        gateway = f"event_gateway {{ listen: '127.0.0.1:{self.gateway}' {gateway}}}"
         super().configure(nodes, f"{top}\nlevee {{\n{block}\n{gateway}\n{levee}\n}}", jetstream=jetstream)
 
     @property

@@ -58,7 +58,7 @@ impl Gateway {
         let settings = Settings::new(config, own_addresses, &sessions, Stop::new());
         let catalog = Arc::new(Catalog::new(sessions.limits().max_payload));
         BusSchemas::install(&jetstream, &catalog);
-        let shares = Shares::new(config, &settings.options);
+        let shares = Shares::new(config, &settings.options, &sessions);
         Arc::new(Self {
             sessions,
             jetstream,
@@ -93,7 +93,7 @@ impl Gateway {
             &self.sessions,
             revoked,
         )));
-        self.shares.configure(config, &self.settings().options);
+        self.shares.configure(config, &self.settings().options, &self.sessions);
         if !keeps_users {
             before.revoked.stop();
         }

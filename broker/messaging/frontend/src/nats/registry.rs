@@ -27,7 +27,7 @@ use levee_reports::system::Server;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
 use levee_router::{ConnectionKind, Router};
-use levee_runtime::budget::Budget;
+use levee_runtime::budget::{Budget, Share};
 use levee_runtime::clock::{self, Clock};
 use levee_runtime::net::descriptors::{self, Descriptor};
 use levee_runtime::net::refusals::ConnectionLimit;
@@ -464,6 +464,13 @@ impl Sessions {
     #[must_use]
     pub fn is_lame_duck(&self) -> bool {
         self.lame_duck.load(Ordering::Relaxed)
+    }
+
+    /// A share of the budget for unread messages, for a buffer that belongs to no connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unread_share(&self) -> Share {
+        self.unread.load().share()
     }
 
     fn unread_bytes(limits: &SessionLimits) -> usize {

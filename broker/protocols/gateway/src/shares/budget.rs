@@ -3,6 +3,8 @@
 //! An account may hold three quarters of what the other accounts leave, and a trigger three quarters of what the other
 //! triggers leave of its account's share. So a share needs no configuration, is large while no other account has a use for the
 //! resource, and always leaves room for a newcomer. The only account of a server may hold everything.
+//!
+//! Deliveries also count in the server's budget for unread messages, in which each holder is like a client's queue.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::AccountName;
+use levee_runtime::budget::Share as ServerShare;
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -19,6 +22,8 @@ use crate::metrics;
 use crate::problem::Problem;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// Smaller changes do not touch the server's budget, which all threads share.
+const UNREAD_STEP: usize = 64 << 10;
 
 pub(crate) struct Budget {
     /// Its name in metrics, logs and errors.
@@ -33,6 +38,10 @@ struct Ledger {
     /// Whether the server has several accounts.
     is_shared: bool,
     used: usize,
+    /// Follows `used`. The default has no limit.
+    unread: ServerShare,
+    /// What an account may hold even if the server's budget is used up. A trigger may hold a quarter of it.
+    allowance_min: usize,
     /// Only accounts that hold something.
     accounts: HashMap<AccountName, usize>,
     /// Only accounts that have waiters.
@@ -79,6 +88,14 @@ impl Budget {
         self.change(|ledger| (ledger.capacity, ledger.is_shared) = (capacity, is_shared));
     }
 
+    /// Makes this a part of the server's budget for unread messages.
+    pub(super) fn count_in(&self, unread: ServerShare, allowance_min: usize) {
+        self.change(|ledger| {
+            (ledger.unread, ledger.allowance_min) = (unread, allowance_min);
+            ledger.set_used(ledger.used);
+        });
+    }
+
     /// The share of an account.
     pub(crate) fn of(self: &Arc<Self>, account: &AccountName) -> Share {
         Share { budget: Arc::clone(self), holder: Holder { account: account.clone(), of_trigger: None } }
@@ -122,6 +139,21 @@ impl Ledger {
         if holder.of_trigger.is_some() { part(holder.held_by_trigger(), of_account) } else { of_account }
     }
 
+    /// How much more the server's budget allows. A holder waits only for its own bytes, because other protocols wake nobody here.
+    fn room_in_server(&self, holder: &Holder, least: usize) -> usize {
+        let (held, allowance_min) = match holder.of_trigger {
+            Some(_) => (holder.held_by_trigger(), self.allowance_min / 4),
+            None => (self.held_by(&holder.account), self.allowance_min),
+        };
+        let allowance = self.unread.unused().max(allowance_min);
+        if held == 0 { allowance.max(least) } else { allowance.saturating_sub(held) }
+    }
+
+    fn set_used(&mut self, used: usize) {
+        self.used = used;
+        self.unread.set(used / UNREAD_STEP * UNREAD_STEP);
+    }
+
     /// Takes from `least` to `most`, unless that would pass a waiter.
     fn try_take(&mut self, holder: &Holder, least: usize, most: usize) -> Option<usize> {
         let is_blocked = self.queues.get(&holder.account).is_some_and(|queue| queue.is_blocked);
@@ -129,9 +161,10 @@ impl Ledger {
     }
 
     fn take(&mut self, holder: &Holder, least: usize, most: usize) -> Option<usize> {
-        let amount = Some(self.room(holder).min(most)).filter(|amount| *amount >= least)?;
+        let room = self.room(holder).min(self.room_in_server(holder, least));
+        let amount = Some(room.min(most)).filter(|amount| *amount >= least)?;
         if amount > 0 {
-            self.used += amount;
+            self.set_used(self.used + amount);
             *self.accounts.entry(holder.account.clone()).or_default() += amount;
             if let Some(held) = &holder.of_trigger {
                 held.fetch_add(amount, Ordering::Relaxed);
@@ -141,7 +174,7 @@ impl Ledger {
     }
 
     fn release(&mut self, holder: &Holder, amount: usize) {
-        self.used -= amount;
+        self.set_used(self.used - amount);
         if let Some(held) = self.accounts.get_mut(&holder.account) {
             *held -= amount;
             if *held == 0 {
@@ -380,6 +413,22 @@ mod tests {
 
     fn take_all(share: &Share) -> Permit {
         share.take_between(0, usize::MAX).now_or_never().unwrap()
+    }
+
+    #[test]
+    fn a_full_server_leaves_each_holder_its_minimum() {
+        let (server, events) = (levee_runtime::budget::Budget::new(64 << 20, 1), budget(64 << 20, false));
+        events.count_in(server.share(), 4 << 20);
+        let (clients, [stuck, other]) = (server.share(), [(); 2].map(|()| events.of_trigger(&account("A"))));
+        clients.set(64 << 20);
+
+        let held = take_all(&stuck);
+
+        assert!(held.amount() == 1 << 20 && stuck.try_take(1).is_err());
+        assert!(other.try_take(8 << 20).is_ok(), "one large event always fits");
+        clients.set(0);
+        assert_eq!(clients.unused(), 63 << 20);
+        assert!(stuck.try_take(1).is_ok());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use levee_config::levee::EventGateway;
 use levee_config::memory::Memory;
 use levee_config::{Authorization, Config};
 use levee_events::Event;
+use levee_frontend::nats::Sessions;
 use levee_runtime::net::descriptors;
 
 use self::anonymous::Anonymous;
@@ -51,7 +52,7 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    pub(crate) fn new(config: &Config, options: &EventGateway) -> Self {
+    pub(crate) fn new(config: &Config, options: &EventGateway, sessions: &Sessions) -> Self {
         let shares = Self {
             anonymous: Anonymous::default(),
             connections: Budget::new("connections"),
@@ -65,11 +66,11 @@ impl Shares {
             lookups: Budget::new("name_lookups"),
             bodies: Budget::new("bodies"),
         };
-        shares.configure(config, options);
+        shares.configure(config, options, sessions);
         shares
     }
 
-    pub(crate) fn configure(&self, config: &Config, options: &EventGateway) {
+    pub(crate) fn configure(&self, config: &Config, options: &EventGateway, sessions: &Sessions) {
         let (is_shared, max_payload) = (has_several_accounts(config), config.max_payload as usize);
         // The largest messages have to fit, also into a share.
         let memory = |mib: usize| (mib * MIB).max(max_payload.saturating_mul(mib / 16));
@@ -91,6 +92,9 @@ impl Shares {
         ];
         for (budget, capacity) in capacities {
             budget.configure(capacity, is_shared);
+        }
+        for budget in [&self.pages, &self.responses, &self.events, &self.transformed, &self.encoded] {
+            budget.count_in(sessions.unread_share(), max_payload.max(MIB).saturating_mul(16));
         }
         self.anonymous.configure(memory(64));
     }

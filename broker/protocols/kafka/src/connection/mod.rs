@@ -126,12 +126,13 @@ async fn run(
         listener: client.listener().to_owned(),
     });
     let ((producer, produces), unread) = (Default::default(), unread::Share::of(&user.account.unread));
+    let fetcher = Fetcher::new(client.unread_share());
     let mut connection = Connection {
         client,
         frames,
         user,
         producer,
-        fetcher: Fetcher::default(),
+        fetcher,
         produces,
         bytes_in_flight: 0,
         unread,

@@ -9,6 +9,7 @@ use levee_protocol::record::RecordRef;
 use levee_protocol::topic::KeyRule;
 use levee_replica::log::{Log, Page, Position};
 use levee_router::outbound::TrafficCount;
+use levee_runtime::budget::Share;
 use levee_runtime::tasks;
 use uuid::Uuid;
 
@@ -20,6 +21,8 @@ use crate::user::User;
 
 /// One read holds the stream's lock.
 const READ_BYTES_MAX: usize = 2 << 20;
+/// A response may have this much even if the server's budget for unread messages is used up.
+const RESPONSE_BYTES_MIN: usize = 64 << 10;
 /// More would delay the other tasks of this thread.
 const INLINE_COMPRESSION_BYTES_MAX: usize = 64 << 10;
 
@@ -40,11 +43,17 @@ pub(super) struct Progress {
     /// Including messages that the user may not receive.
     pub(super) read_bytes: usize,
     pub(super) sent: TrafficCount,
+    /// Counts the response until the socket's queue does. A fetch may hold it for a minute while it waits for more.
+    unread: Share,
 }
 
 impl Progress {
-    pub(super) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, read_bytes: 0, sent: TrafficCount::default() }
+    pub(super) fn new(bytes_max: usize, unread: Share) -> Self {
+        Self { bytes_max, read_bytes: 0, sent: TrafficCount::default(), unread }
+    }
+
+    fn room(&self) -> usize {
+        self.bytes_max.min(self.unread.unused().max(RESPONSE_BYTES_MIN)).saturating_sub(self.read_bytes)
     }
 }
 
@@ -96,11 +105,13 @@ impl Cursor {
     pub(super) async fn read(&mut self, user: &User, progress: &mut Progress) -> Result<(), Code> {
         let now = self.log.position().filter(|now| now.role == self.position.role && self.log.is_current());
         self.position = now.ok_or(Code::NotLeaderOrFollower)?;
-        let room = self.room.min(progress.bytes_max.saturating_sub(progress.read_bytes));
+        let room = self.room.min(progress.room());
         if room == 0 || self.is_at_end() {
             return Ok(());
         }
         let (key, before) = (KeyRule::of(&self.log.stream().config), progress.read_bytes);
+        // Many reads may wait for the disk at once.
+        progress.unread.set(before + room);
         let (Position { lineage, last, .. }, records) = (&self.position, &mut self.records);
         let visit = |seq: Seq, record: RecordRef<'_>| {
             progress.read_bytes += record.framed_bytes();
@@ -121,6 +132,7 @@ impl Cursor {
             Isolation::ReadUncommitted => self.log.read_uncommitted(self.next, room, visit).await,
             Isolation::ReadCommitted => self.log.read(self.next, room, visit).await,
         };
+        progress.unread.set(progress.read_bytes);
         let Page { through, last, stable } = read.map_err(|_| Code::KafkaStorageError)?;
         (self.next, self.position.last) = (through.next(), last);
         self.position.first_unstable = (stable < last).then(|| stable.next());

@@ -20,6 +20,7 @@ use levee_kafka_wire::request::Header;
 use levee_kafka_wire::response::fetch::{self, Bounds, Fetched};
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
+use levee_runtime::budget::Share;
 use levee_runtime::clock;
 use tokio::sync::Mutex;
 
@@ -35,8 +36,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
 /// The Fetch requests of one connection. They run one at a time, so the lock is never contended.
-#[derive(Clone, Default)]
-pub(crate) struct Fetcher(Arc<Mutex<(Option<Session>, Watches)>>);
+#[derive(Clone)]
+pub(crate) struct Fetcher(Arc<Mutex<(Option<Session>, Watches, Share)>>);
 
 /// A partition that was due in this fetch.
 struct Row {
@@ -52,6 +53,11 @@ enum State {
 }
 
 impl Fetcher {
+    /// `unread` belongs to the server's budget for unread messages.
+    pub(crate) fn new(unread: Share) -> Self {
+        Self(Arc::new(Mutex::new((None, Watches::default(), unread))))
+    }
+
     pub(super) async fn fetch(
         self,
         user: Arc<User>,
@@ -73,7 +79,7 @@ impl Fetcher {
             ));
         }
         let mut guard = self.0.lock().await;
-        let (kept, watches) = &mut *guard;
+        let (kept, watches, unread) = &mut *guard;
         let mut session = match Session::of_request(kept.take(), &user.account, header.version, &request) {
             Ok(session) => session,
             Err(code) => {
@@ -88,16 +94,18 @@ impl Fetcher {
             *watches = Watches::default();
             session.mark_all_due();
         }
+        let mut progress =
+            Progress::new(size(request.max_bytes).clamp(1, RESPONSE_BYTES_MAX), unread.sibling());
         // Clients rotate partitions only to share their own limit, and ours may be lower.
-        if session.is_new() && size(request.max_bytes) > RESPONSE_BYTES_MAX {
+        if session.is_new() && size(request.max_bytes) > RESPONSE_BYTES_MAX.min(unread.unused() / 2) {
             session.rotate();
         }
-        let (rows, Progress { sent, .. }) = fill(&user, &request, &mut session, watches).await;
+        let rows = fill(&user, &request, &mut session, watches, &mut progress).await;
         let partitions = finish(rows, header.version, &mut session, watches).await;
-        user.account.metrics.fetched.increment(sent.msgs);
+        user.account.metrics.fetched.increment(progress.sent.msgs);
         let parts = fetch::encode(&header, Ok(session.id().unwrap_or(0)), partitions);
         *kept = session.id().is_some().then_some(session);
-        Ok(Reply::of_parts(parts, sent))
+        Ok(Reply::of_parts(parts, progress.sent))
     }
 }
 
@@ -107,9 +115,9 @@ async fn fill(
     request: &FetchRequest,
     session: &mut Session,
     watches: &mut Watches,
-) -> (Vec<Row>, Progress) {
+    progress: &mut Progress,
+) -> Vec<Row> {
     let deadline = clock::monotonic() + Duration::from_millis(size(request.max_wait_ms) as u64).min(WAIT_MAX);
-    let mut progress = Progress::new(size(request.max_bytes).clamp(1, RESPONSE_BYTES_MAX));
     let (mut rows, mut lookup, mut may_wait) = (Vec::<Row>::new(), IdLookup::default(), !session.is_empty());
     loop {
         watches.take_changed().into_iter().for_each(|key| session.mark_due(key));
@@ -131,7 +139,7 @@ async fn fill(
             if let State::Reading(cursor) = state {
                 // Before the read, so that a record in between is not missed.
                 watches.watch(key, cursor.log());
-                match cursor.read(user, &mut progress).await {
+                match cursor.read(user, progress).await {
                     Ok(()) => may_wait &= cursor.may_wait(),
                     Err(code) => *state = State::Failed(code),
                 }
@@ -142,7 +150,7 @@ async fn fill(
             || progress.read_bytes >= size(request.min_bytes)
             || tokio::time::timeout_at(deadline, watches.changed()).await.is_err()
         {
-            return (rows, progress);
+            return rows;
         }
     }
 }
