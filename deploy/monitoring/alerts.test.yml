@@ -324,6 +324,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeConsumerLagging", job="levee", account="$G", stream="S", consumer="late"}', value: 1}
 
+  - name: a Kafka group alerts by the age of its lag, across a change of its coordinator
+    interval: 1m
+    input_series:
+      - {series: 'levee_kafka_topic_end_offset{job="levee", instance="n1", account="$G", topic="busy"}', values: 9000+1000x9 stale}
+      - {series: 'levee_kafka_topic_end_offset{job="levee", instance="n2", account="$G", topic="busy"}', values: _x10 19000+1000x15}
+      - {series: 'levee_kafka_group_lag{job="levee", instance="n2", account="$G", topic="busy", group="stopped"}', values: _x10 10001+1000x15}
+      - {series: 'levee_kafka_group_lag{job="levee", instance="n2", account="$G", topic="busy", group="steady"}', values: _x10 5000x15}
+      - {series: 'levee_kafka_topic_end_offset{job="levee", instance="n2", account="$G", topic="recreated"}', values: 500x9 0x15}
+      - {series: 'levee_kafka_group_lag{job="levee", instance="n2", account="$G", topic="recreated", group="steady"}', values: 0x25}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 21m
+        exp_samples:
+          - {labels: '{alertname="LeveeKafkaGroupLagging", job="levee", account="$G", topic="busy", group="stopped"}', value: 1}
+
   - name: slow consumers alert for ten minutes
     interval: 1m
     input_series:

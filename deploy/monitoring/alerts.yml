@@ -556,6 +556,21 @@ groups:
           summary: "Kafka clients cannot use their groups, or cannot reach a server."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveekafkafailing
 
+      # The group lacks more records than its topic has got in the last 15 minutes.
+      - alert: LeveeKafkaGroupLagging
+        expr: |
+          max by (job, account, group, topic) (levee_kafka_group_lag)
+          > on (job, account, topic) group_left ()
+          (
+            max by (job, account, topic) (levee_kafka_topic_end_offset)
+            - max by (job, account, topic) (levee_kafka_topic_end_offset offset 15m) >= 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Kafka group {{ $labels.group }} is more than 15 minutes behind in topic {{ $labels.topic }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveekafkagrouplagging
+
       - alert: LeveeMqttFailing
         expr: max by (job, account) (levee_problem{kind="mqtt_failing"})
         for: 3m

@@ -5,10 +5,6 @@ mod record;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kafka_protocol::messages::offset_commit_request::{
-    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
-use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, OffsetCommitRequest, TopicName};
 use levee_tests::client::{api_ok, leader, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::kafka;
@@ -20,7 +16,6 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use regex::Regex;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
 use self::record::{Fields, directory};
 use crate::command::{all_commands, create_stream, levee};
@@ -51,7 +46,7 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     let extra = format!("levee {{ {}, {} }}", listener("event_gateway", &gateway), listener("kafka", &kafka));
     let mut server = Cluster::with(Setup { extra, ..Setup::default() }).await?;
     create_account(&server).await?;
-    commit_offset(&kafka).await?;
+    kafka::commit_offset(std::slice::from_ref(&kafka), "P").await?;
 
     for command in ["export", "support", "upgrade status", "upgrade finalize"] {
         fields.run(&server, command, "").await?;
@@ -240,21 +235,6 @@ async fn create_account(server: &Cluster) -> Result<()> {
     let client = server.client(0).await?;
     fill(&client, "s", 2).await?;
     fill(&client, "p.a", 2).await
-}
-
-/// Creates a Kafka group.
-async fn commit_offset(port: &Port) -> Result<()> {
-    let topic = OffsetCommitRequestTopic::default()
-        .with_name(TopicName("P".into()))
-        .with_partitions(vec![OffsetCommitRequestPartition::default()]);
-    let commit = OffsetCommitRequest::default().with_group_id(GroupId("G".into())).with_topics(vec![topic]);
-    let mut socket = TcpStream::connect(("127.0.0.1", port.number())).await?;
-    wait_until("the offset is committed", PATIENCE, async || {
-        kafka::call(&mut socket, 2, &FindCoordinatorRequest::default().with_key("G".into())).await?;
-        kafka::check(kafka::call(&mut socket, 7, &commit).await?.topics[0].partitions[0].error_code)?;
-        Ok(Some(()))
-    })
-    .await
 }
 
 async fn info_has(server: &Cluster, stream: &str, pointer: &str, number: u64) -> Result<()> {

@@ -107,7 +107,7 @@ def test_every_alert_on_the_state_of_a_server_has_a_kind():
     sources = ["base/reports/src/problemz/kinds.rs", "protocols/gateway/src/trigger/problems.rs"]
     defined = "".join((DEPLOY.parent / "broker" / source).read_text() for source in sources)
 
-    only_alerts = ("LeveeConnector", "LeveeMqttClientsRejected")
+    only_alerts = ("LeveeConnector", "LeveeMqttClientsRejected", "LeveeKafkaGroupLagging")
     assert set(kinds) == {alert for alert in computed if not alert.startswith(only_alerts)}
     assert [kind for kind in kinds.values() if f'("{kind}", ' not in defined] == []
 

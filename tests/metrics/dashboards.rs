@@ -9,7 +9,7 @@ use levee_tests::ports::Port;
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{skip, tools};
+use levee_tests::{kafka, skip, tools};
 use regex::Regex;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -22,16 +22,18 @@ use crate::prometheus::Prometheus;
 use crate::rules::captures;
 use crate::scrape::Scrape;
 
-const DASHBOARDS: [&str; 5] = ["overview", "streams", "raft", "sites", "edge"];
+const DASHBOARDS: [&str; 6] = ["overview", "streams", "raft", "sites", "edge", "kafka"];
 
 #[tokio::test]
 async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert() -> Result<()> {
     let Some(program) = tools::prometheus() else { return skip::missing("dashboards", "no prometheus") };
     let gateways = [Port::take()?, Port::take()?, Port::take()?];
+    let brokers = [Port::take()?, Port::take()?, Port::take()?];
     let (tier, edge) = (ObjectStore::directory()?, Edge::new()?);
-    let mut sites = start(&gateways, &tier, &edge).await?;
+    let mut sites = start(&gateways, &brokers, &tier, &edge).await?;
     let client = sites.east.client().await?;
     create_streams(&client, &sites.west.client().await?).await?;
+    kafka::commit_offset(&brokers, "ORDERS").await?;
     use_gateway(&gateways[0]).await?;
     api_ok(&client, "LEVEE.BACKUP.REPORT", &json!({ "is_complete": true })).await?;
     let connector = edge.exercise(&sites.east.cluster).await?;
@@ -79,16 +81,19 @@ async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert(
     Ok(())
 }
 
-/// Three servers with an event gateway each and an object store, MQTT and a leaf remote on the first, linked to a site of one.
-async fn start(gateways: &[Port], tier: &ObjectStore, edge: &Edge) -> Result<Sites> {
+/// Three servers with an event gateway and a Kafka port each and an object store, MQTT and a leaf remote on the first, linked to a site of one.
+async fn start(gateways: &[Port], brokers: &[Port], tier: &ObjectStore, edge: &Edge) -> Result<Sites> {
     let mut plan = Plan::new(3, 1);
-    plan.site("east").levee =
-        format!("event_gateway {{ listen: \"127.0.0.1:GATEWAY\" }}, tiering {{ {} }}", tier.settings());
+    plan.site("east").levee = format!(
+        "event_gateway {{ listen: \"127.0.0.1:GATEWAY\" }}, kafka {{ listen: \"127.0.0.1:KAFKA\" }}, tiering {{ {} }}",
+        tier.settings()
+    );
     plan.site("east").started = false;
     let mut sites = Sites::with(plan).await?;
     edge.configure(&sites.east.cluster)?;
     for (index, port) in gateways.iter().enumerate() {
         sites.east.cluster.reword(index, &[("GATEWAY", &port.number().to_string())])?;
+        sites.east.cluster.reword(index, &[("KAFKA", &brokers[index].number().to_string())])?;
         sites.east.cluster.start(index)?;
     }
     sites.east.cluster.ready().await?;

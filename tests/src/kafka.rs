@@ -3,12 +3,21 @@
 use anyhow::Result;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use kafka_protocol::messages::{ProduceRequest, RequestHeader, ResponseHeader, TopicName};
+use kafka_protocol::messages::{
+    FindCoordinatorRequest, GroupId, OffsetCommitRequest, ProduceRequest, RequestHeader, ResponseHeader,
+    TopicName,
+};
 use kafka_protocol::protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request};
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+
+use crate::ports::Port;
+use crate::wait::{PATIENCE, wait_until};
 
 /// Sends a request and reads its response.
 ///
@@ -68,4 +77,26 @@ pub fn produce_request(topic: TopicName, partition: i32, record: &Record) -> Res
     let data = PartitionProduceData::default().with_index(partition).with_records(Some(batch.freeze()));
     let data = TopicProduceData::default().with_name(topic).with_partition_data(vec![data]);
     Ok(ProduceRequest::default().with_acks(-1).with_topic_data(vec![data]))
+}
+
+/// Creates the group G, on whichever of these servers coordinates it.
+///
+/// # Errors
+/// When none takes the commit.
+pub async fn commit_offset(ports: &[Port], topic: &'static str) -> Result<()> {
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(TopicName(topic.into()))
+        .with_partitions(vec![OffsetCommitRequestPartition::default()]);
+    let commit = OffsetCommitRequest::default().with_group_id(GroupId("G".into())).with_topics(vec![topic]);
+    wait_until("the offset is committed", PATIENCE, async || {
+        let mut codes = Vec::new();
+        for port in ports {
+            let mut socket = TcpStream::connect(("127.0.0.1", port.number())).await?;
+            call(&mut socket, 2, &FindCoordinatorRequest::default().with_key("G".into())).await?;
+            codes.push(call(&mut socket, 7, &commit).await?.topics[0].partitions[0].error_code);
+        }
+        anyhow::ensure!(codes.contains(&0), "error codes {codes:?}");
+        Ok(Some(()))
+    })
+    .await
 }

@@ -137,7 +137,8 @@ async fn coordinate(
         if is_lag_due {
             let measure = |group| lag::measure(&account.name, &group, &catalog);
             let groups: Vec<_> = coordinator.summaries().into_iter().map(measure).collect();
-            (lag_due, _metrics) = (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups));
+            (lag_due, _metrics) =
+                (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups, &catalog));
             *account.groups.report.lock() = groups;
         }
         let _ = tokio::time::timeout(TICK_INTERVAL, queue.recv_many(&mut calls, WAITING_MAX)).await;

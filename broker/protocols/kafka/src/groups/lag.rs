@@ -1,6 +1,6 @@
 //! The members and the lag of an account's groups, as its coordinator reports them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use levee_kafka_groups::{CommittedOffset, GroupSummary, MemberSummary, Topics as _, group_subject};
@@ -15,6 +15,10 @@ use crate::topics::offset;
 const MEMBERS: Family = ("levee_kafka_group_members", "Members of a Kafka consumer group");
 const LAG: Family =
     ("levee_kafka_group_lag", "Offsets between a Kafka group's commits and the ends of a topic's partitions");
+const END: Family = (
+    "levee_kafka_topic_end_offset",
+    "Sum of the end offsets of the partitions of a topic that a group reads",
+);
 /// Of one account.
 const SERIES_MAX: usize = 20_000;
 
@@ -71,7 +75,7 @@ pub(super) fn detail(
 }
 
 /// Sets the metrics, which are exported until the result is dropped.
-pub(super) fn export(account: &AccountName, groups: &[Group]) -> Vec<Arc<MetricScope>> {
+pub(super) fn export(account: &AccountName, groups: &[Group], catalog: &Catalog) -> Vec<Arc<MetricScope>> {
     let gauge = |family, labels: &[(&str, &str)], value: f64| {
         let scope = MetricScope::of(&[&[("account", account.as_str())], labels].concat());
         scope.gauge(family).set(value);
@@ -84,7 +88,15 @@ pub(super) fn export(account: &AccountName, groups: &[Group]) -> Vec<Arc<MetricS
             .map(|(topic, lag)| gauge(LAG, &[("group", &group.name), ("topic", topic)], *lag as f64));
         lags.chain([gauge(MEMBERS, &[("group", &group.name)], group.members as f64)])
     });
-    series.take(SERIES_MAX).collect()
+    let topics: BTreeSet<&str> =
+        groups.iter().flat_map(|group| group.lag.keys()).map(String::as_str).collect();
+    // Without one of its partitions, a topic would seem to have gone back.
+    let ends = topics.into_iter().filter_map(|topic| {
+        let end = |partition| Some(offset(catalog.position(topic, partition)?.last.next()) as f64);
+        let sum: Option<f64> = (0..catalog.get(topic)?.partitions).map(end).sum();
+        Some(gauge(END, &[("topic", topic)], sum?))
+    });
+    series.take(SERIES_MAX).chain(ends.take(SERIES_MAX)).collect()
 }
 
 /// How far a group has come in a partition.
