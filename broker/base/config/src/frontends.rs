@@ -55,6 +55,12 @@ pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
         Ok(())
     }
 
+    /// The keys and values that must be equal on all servers that have the block.
+    #[doc(hidden)]
+    fn shared_settings(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+
     /// Refuses changes of further settings that are not reloadable.
     fn check_reload(&self, _new: &Self) -> Result<(), ConfigError> {
         Ok(())
@@ -200,6 +206,10 @@ impl Config {
         Ok(())
     }
 
+    pub(crate) fn shared_frontend_settings(&self) -> Vec<(String, String)> {
+        self.frontend_blocks().flat_map(AnyBlock::shared).collect()
+    }
+
     /// The keys of the blocks that differ in `new`, for the log.
     pub(crate) fn changed_frontends(&self, new: &Self) -> impl Iterator<Item = &'static str> {
         let logged = self.frontend_blocks().filter(|block| block.logs_changes());
@@ -216,6 +226,7 @@ trait AnyBlock: Any + Debug + Send + Sync {
     fn ports(&self) -> Vec<FrontendPort<'_>>;
     fn reload_name(&self) -> &'static str;
     fn logs_changes(&self) -> bool;
+    fn shared(&self) -> Vec<(String, String)>;
     fn equals(&self, other: &dyn AnyBlock) -> bool;
     fn check(&self, config: &Config) -> Result<(), ConfigError>;
     fn may_become(&self, new: &dyn AnyBlock) -> Result<(), ConfigError>;
@@ -254,6 +265,10 @@ impl<B: FrontendBlock> AnyBlock for B {
 
     fn logs_changes(&self) -> bool {
         B::LOGS_CHANGES
+    }
+
+    fn shared(&self) -> Vec<(String, String)> {
+        self.shared_settings().into_iter().map(|(key, value)| (format!("{}.{key}", B::KEY), value)).collect()
     }
 
     fn equals(&self, other: &dyn AnyBlock) -> bool {

@@ -1,5 +1,7 @@
 //! The options that have no field in [`Config`]. Programs build that struct and its blocks by their fields, so they cannot grow.
 
+use std::time::Duration;
+
 use levee_protocol::api::envelope::Strictness;
 
 use crate::Config;
@@ -15,6 +17,11 @@ pub struct LaterOptions {
     /// `levee { require_store_marker }`: whether the server refuses to start without a marker in `store_dir`. Set it if the store
     /// has its own volume. Default: no.
     pub require_store_marker: bool,
+    /// `levee { settings_grace_period }`: how long servers may differ in a shared setting before that is a problem. Set it above
+    /// one step of a rolling change. Default: none, five minutes.
+    pub settings_grace_period: Option<Duration>,
+    /// `levee { unencrypted_ports }`: the keys of the ports that lack TLS on purpose, as behind a proxy. Default: none.
+    pub unencrypted_ports: Vec<String>,
     /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
     /// nodes, because the leader that handles a request decides.
     pub strictness: Strictness,

@@ -154,6 +154,12 @@ fn read_key(
             boolean(entry).map(|on| config.later_mut().low_memory_refuses_subjects = on)
         }
         "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
+        "settings_grace_period" => {
+            max_age(config, entry, key).map(|time| config.later_mut().settings_grace_period = Some(time))
+        }
+        "unencrypted_ports" => options::texts(entry).map(|keys| {
+            config.later_mut().unencrypted_ports = keys.into_iter().map(|(_, key)| key.to_owned()).collect();
+        }),
         "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
         "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
         "event_gateway" => {

@@ -169,6 +169,17 @@ impl FrontendBlock for Settings {
         Ok(())
     }
 
+    fn shared_settings(&self) -> Vec<(&'static str, String)> {
+        vec![
+            ("listeners", format!("{:?}", self.named.keys())),
+            ("cluster_id", format!("{:?}", self.cluster_id)),
+            ("auto_create_topics", self.auto_create_topics.to_string()),
+            ("default_partitions", self.default_partitions.to_string()),
+            ("default_replicas", format!("{:?}", self.default_replicas)),
+            ("max_transaction_timeout", format!("{:?}", self.max_transaction_timeout)),
+        ]
+    }
+
     fn check_reload(&self, new: &Self) -> Result<(), ConfigError> {
         require_equal("levee.kafka.advertise", &self.first.advertise, &new.first.advertise)?;
         for (name, (_, old)) in &self.named {
