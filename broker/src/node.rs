@@ -1,9 +1,12 @@
 //! Starts, reloads and stops a server.
 
+use std::sync::Arc;
+
 use levee_config::{Addresses, Config, ConfigError, Listen};
 pub use levee_extension::{FrontendParts, Protocol};
 use levee_gateway::EventGateway;
 pub use levee_gateway::{GatewayFactory, GatewayParts, GatewayPort};
+use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::ReloadRequest;
 use levee_mqtt::{Mqtt, MqttFactory};
 pub use levee_node::{ConsoleFactory, Protocols, Reload, StartError, Stopped, unmigrated_streams};
@@ -93,6 +96,13 @@ impl Node {
     /// Checks whether this configuration can be applied. The error names changed settings that are not reloadable.
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.0.reload(config)
+    }
+
+    /// Where the program reports the problems of its configuration files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
+        self.0.configuration_problems()
     }
 
     /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.

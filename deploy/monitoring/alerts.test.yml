@@ -729,6 +729,27 @@ tests:
         eval_time: 3m
         exp_samples: []
 
+  - name: problems of the configuration alert after a minute
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="reload_failed", severity="warning", server="n1"}', values: 1 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="restart_will_fail", severity="warning", server="n1"}', values: 1 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="certificate_unusable", severity="warning", server="n1"}', values: 1 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="settings_differ", severity="warning", server="n1"}', values: 1 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="passwords_unencrypted", severity="warning", server="n1"}', values: 1 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LeveeReloadFailed", job="levee", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeRestartWillFail", job="levee", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeCertificateUnusable", job="levee", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeSettingsDiffer", job="levee", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveePasswordsUnencrypted", job="levee", server="n1"}', value: 1}
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+
   - name: a shadowed bucket alerts at once
     interval: 1m
     input_series:

@@ -662,6 +662,46 @@ groups:
           summary: "{{ $labels.instance }} has a key or a permission that can never match."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingineffective
 
+      - alert: LeveeReloadFailed
+        expr: max without (instance, kind, severity) (levee_problem{kind="reload_failed"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} could not reload, and keeps its old settings."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereloadfailed
+
+      - alert: LeveeRestartWillFail
+        expr: max without (instance, kind, severity) (levee_problem{kind="restart_will_fail"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} would fail after a restart with its current files."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveerestartwillfail
+
+      - alert: LeveeCertificateUnusable
+        expr: max without (instance, kind, severity) (levee_problem{kind="certificate_unusable"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.server }} will be refused at the next connection."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateunusable
+
+      - alert: LeveeSettingsDiffer
+        expr: max without (instance, kind, severity) (levee_problem{kind="settings_differ"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} differs from other servers in settings that they must share."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingsdiffer
+
+      - alert: LeveePasswordsUnencrypted
+        expr: max without (instance, kind, severity) (levee_problem{kind="passwords_unencrypted"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} accepts passwords in plain text that TLS protects on another port."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepasswordsunencrypted
+
       - alert: LeveeBucketShadowed
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}

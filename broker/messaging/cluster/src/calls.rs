@@ -67,6 +67,8 @@ pub enum Call {
     RebuildOutlier = 67,
     /// Exchanges what the two nodes know of their object store. Feature level 3.
     TierReport = 68,
+    /// Fingerprints of the peer's shared settings, and its certificate. Feature level 6.
+    Configuration = 211,
     /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
     OfflineReason = 70,
     /// What the peer holds, for a recovery from a lost quorum. Feature level 2.

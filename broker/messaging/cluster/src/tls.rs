@@ -8,6 +8,7 @@
 //! why it was refused, and keeps a refused peer away from the HTTP/2 server.
 
 mod cause;
+mod forecast;
 mod policy;
 #[cfg(test)]
 mod tests;

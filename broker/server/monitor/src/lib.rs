@@ -4,6 +4,8 @@
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+#[doc(hidden)]
+pub mod configuration;
 pub mod groups;
 pub mod http;
 pub mod http_port;

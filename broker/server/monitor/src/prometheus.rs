@@ -29,6 +29,7 @@ mod tiering;
 mod varz;
 
 use std::io::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::{HeaderMap, header};
@@ -45,6 +46,7 @@ pub use self::recorder::{commit_latencies, install, render as render_recorded, r
 use self::samples::Samples;
 use self::text::Exposition;
 use super::Monitor;
+use super::configuration::ConfigurationProblems;
 use super::problems::Tracker;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -56,6 +58,7 @@ pub struct Scraper {
     is_scraped: AtomicBool,
     /// It is here because programs that embed a server construct a [`Monitor`] by its fields.
     pub(super) problems: Tracker,
+    pub(super) configuration: Arc<ConfigurationProblems>,
 }
 
 impl Scraper {

@@ -38,6 +38,7 @@ use levee_jetstream::JetStream;
 use levee_jetstream::proxy::Proxy;
 use levee_meta::identity::NODE_ID_ROW;
 use levee_monitor::Monitor;
+use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::System;
 use levee_protocol::ids::NodeId;
 use levee_runtime::rng::Rng;
@@ -87,6 +88,7 @@ pub struct Node {
     leaving: Arc<Leaving>,
     active_config: Arc<ArcSwap<ActiveConfig>>,
     certificates: Certificates,
+    configuration_problems: Arc<ConfigurationProblems>,
     route_tls: Option<Arc<RouteTls>>,
     frontends: Frontends,
     /// In operator mode.

@@ -7,6 +7,7 @@ use levee_cluster::Credentials;
 use levee_config::account::Accounts;
 use levee_config::{ActiveConfig, Config, ConfigError};
 use levee_frontend::settings;
+use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::ReloadRequest;
 
 use super::{Node, routes};
@@ -25,6 +26,13 @@ impl Node {
         self.active_config.load().config.may_become(&config)?;
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })
+    }
+
+    /// Where the program reports the problems of its configuration files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
+        Arc::clone(&self.configuration_problems)
     }
 
     /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.

@@ -114,6 +114,10 @@ impl Node {
         });
         base.dial_peers(&core);
         let monitor = base.monitor(&core, &streams, &clients)?;
+        if base.config.cluster.is_some() {
+            base.tasks
+                .spawn("configurations", Arc::clone(&monitor).compare_configurations(route_tls.clone()));
+        }
         let system = base.start_monitoring(&monitor, console, monitoring);
         listeners::announce(&base.config, &monitor, &base.protocols);
 
@@ -145,6 +149,7 @@ impl Node {
             leaving,
             active_config,
             certificates,
+            configuration_problems: monitor.configuration_problems(),
             route_tls,
             frontends,
             account_updates,

@@ -56,6 +56,16 @@ pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing")
 #[doc(hidden)]
 pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");
 #[doc(hidden)]
+pub const RELOAD_FAILED: Kind = warning("reload_failed", "LeveeReloadFailed");
+#[doc(hidden)]
+pub const RESTART_WILL_FAIL: Kind = warning("restart_will_fail", "LeveeRestartWillFail");
+#[doc(hidden)]
+pub const CERTIFICATE_UNUSABLE: Kind = warning("certificate_unusable", "LeveeCertificateUnusable");
+#[doc(hidden)]
+pub const SETTINGS_DIFFER: Kind = warning("settings_differ", "LeveeSettingsDiffer");
+#[doc(hidden)]
+pub const PASSWORDS_UNENCRYPTED: Kind = warning("passwords_unencrypted", "LeveePasswordsUnencrypted");
+#[doc(hidden)]
 pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
 #[doc(hidden)]
 pub const OPTION_DROPPED: Kind = warning("option_dropped", "LeveeOptionDropped");

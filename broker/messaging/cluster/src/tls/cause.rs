@@ -45,7 +45,7 @@ fn describe(error: &Error) -> String {
     }
 }
 
-fn fault(error: &CertificateError) -> String {
+pub(super) fn fault(error: &CertificateError) -> String {
     match error {
         // A bad signature comes from another authority with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
