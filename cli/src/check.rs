@@ -5,7 +5,9 @@ mod clock;
 mod configuration;
 mod disk;
 mod encryption;
-mod network;
+pub(crate) mod files;
+pub(crate) mod handshake;
+pub(crate) mod network;
 mod tiering;
 
 use std::process::ExitCode;

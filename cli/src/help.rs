@@ -20,7 +20,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Commands for streams and their data",
         &["apply", "export", "option", "redrive", "trace", "tier", "connect", "migrate"],
     ),
-    ("Commands to operate a cluster", &["status", "server", "rebalance", "upgrade", "site", "backup"]),
+    (
+        "Commands to operate a cluster",
+        &["status", "server", "reload", "rebalance", "upgrade", "site", "backup"],
+    ),
     ("Commands to diagnose and repair", &["support", "scrub", "skip", "recover", "store"]),
     ("Commands about this program", &["version", "completions", "man-pages"]),
 ];
@@ -60,6 +63,7 @@ const EXAMPLES: &[&str] = &[
     "levee rebalance --dry-run",
     "levee recover --dry-run",
     "levee redrive DEAD --failed-consumer --filter dead.billing --dry-run",
+    "levee reload",
     "levee scrub ORDERS",
     "levee server drain n3",
     "levee server remove n3",

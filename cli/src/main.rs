@@ -26,6 +26,7 @@ mod protocols;
 mod rebalance;
 mod recover;
 mod redrive;
+mod reload;
 mod reports;
 mod scrub;
 mod serve;
@@ -100,6 +101,7 @@ enum Command {
     Option(Box<option::Options>),
     Recover(Box<recover::Recover>),
     Redrive(Box<redrive::Redrive>),
+    Reload(reload::Reload),
     Scrub(Box<scrub::Scrub>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
     #[command(subcommand)]
@@ -219,6 +221,7 @@ fn run_command() -> ExitCode {
         Some(Command::Recover(recover)) => recover.run(),
         Some(Command::Option(options)) => options.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
+        Some(Command::Reload(reload)) => reload.run(&program),
         Some(Command::Scrub(scrub)) => scrub.run(),
         Some(Command::Site(site)) => site.run(),
         Some(Command::Skip(skip)) => skip.run(),

@@ -3,11 +3,12 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use levee_broker::config::{
-    Addresses, Config, ConfigError, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget,
+    Addresses, Config, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget, Source,
 };
 use levee_broker::node::{Node, Stopped, unmigrated_streams};
 use levee_broker::runtime::tasks::Stop;
@@ -16,6 +17,9 @@ use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::logging::{FATAL, Logging, to_stderr};
+use crate::reload::inputs::{UsedVariables, Variables};
+use crate::reload::socket::ReloadSocket;
+use crate::reload::watch::{Read, Watch};
 use crate::tuning::{self, Files};
 use crate::{help, protocols, systemd};
 
@@ -70,14 +74,15 @@ pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = Str
 }
 
 fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
-    let read = || {
+    let own_flags = flags.clone();
+    let read: Read = Arc::new(move |source: &dyn Source| {
         let base = match name {
             Name::Levee => Config::levee_defaults(),
             Name::NatsServer => Config::default(),
         };
-        protocols::all().load_config(base, flags, &Disk)
-    };
-    let mut config = read()?;
+        protocols::all().load_config(base, &own_flags, source)
+    });
+    let mut config = read(&Disk)?;
     if flags.test {
         return check(program, &config);
     }
@@ -141,15 +146,12 @@ fn announce(name: Name, config: &Config) {
     }
 }
 
-/// Reads the configuration of this process.
-type Read<'a> = &'a dyn Fn() -> Result<Config, ConfigError>;
-
 async fn run_node(
     config: Config,
     program: &str,
     mut files: Files,
     logging: &Logging,
-    read: Read<'_>,
+    read: &Read,
 ) -> anyhow::Result<()> {
     // Installed first, so that a signal during startup is not lost and does not kill the node halfway.
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -157,7 +159,9 @@ async fn run_node(
     let mut hangup = signal(SignalKind::hangup())?;
     let mut reopen = signal(SignalKind::user_defined1())?;
     let mut lame_duck = signal(SignalKind::user_defined2())?;
+    let reload_socket = ReloadSocket::open();
 
+    let watch = Watch::new(&config, Arc::clone(read));
     let ports_file_dir = config.ports_file_dir.clone();
     let lame_duck_duration = config.lame_duck_duration;
     let starting = systemd::Starting::watch();
@@ -186,6 +190,7 @@ async fn run_node(
         }
     };
 
+    watch.start(node.configuration_problems());
     systemd::ready();
 
     let done = loop {
@@ -215,13 +220,16 @@ async fn run_node(
             }
             _ = hangup.recv() => {
                 trapped("hangup");
-                log_failure(&systemd::reloading(|| reload(&node, &mut files, logging, read)));
+                // A signal has no response.
+                let _ = reload(&node, &mut files, logging, read);
+            }
+            requester = reload_socket.requested() => {
+                tracing::info!("Reloading the configuration for `levee reload`");
+                requester.respond(reload(&node, &mut files, logging, read)).await;
             }
             request = node.reload_requested() => {
                 tracing::info!("Reloading the configuration on a system request");
-                let outcome = systemd::reloading(|| reload(&node, &mut files, logging, read));
-                log_failure(&outcome);
-                request.respond(outcome.map_err(|error| format!("{error:#}")));
+                request.respond(reload(&node, &mut files, logging, read).map(drop));
             }
             _ = reopen.recv() => {
                 trapped("user defined signal 1");
@@ -236,9 +244,21 @@ async fn run_node(
     done
 }
 
-/// Reloads the configuration. Nothing changes if it is invalid or changes a setting that is not reloadable.
-fn reload(node: &Node, files: &mut Files, logging: &Logging, read: Read<'_>) -> anyhow::Result<()> {
-    let mut config = read()?;
+/// Reloads the configuration, and reports the outcome to the log, the list of problems and systemd.
+fn reload(node: &Node, files: &mut Files, logging: &Logging, read: &Read) -> Result<Variables, String> {
+    let used = UsedVariables::default();
+    let outcome = systemd::reloading(|| apply(node, files, logging, read(&used)?));
+    let error = outcome.err().map(|error| format!("{error:#}"));
+    node.configuration_problems().set_reload_error(error.as_deref());
+    let Some(error) = error else { return Ok(used.0.into_inner()) };
+    for problem in error.lines() {
+        tracing::error!("Failed to reload server configuration: {problem}");
+    }
+    Err(error)
+}
+
+/// Nothing changes if the configuration changes a setting that is not reloadable.
+fn apply(node: &Node, files: &mut Files, logging: &Logging, mut config: Config) -> anyhow::Result<()> {
     if config.file.is_none() {
         bail!("can only reload config when a file is provided using -c or --config");
     }
@@ -256,14 +276,6 @@ fn reload(node: &Node, files: &mut Files, logging: &Logging, read: Read<'_>) -> 
     *files = reloaded_files;
     files.enforce();
     Ok(())
-}
-
-fn log_failure(reloaded: &anyhow::Result<()>) {
-    if let Err(error) = reloaded {
-        for problem in format!("{error:#}").lines() {
-            tracing::error!("Failed to reload server configuration: {problem}");
-        }
-    }
 }
 
 /// Waits for the end of lame duck mode, or for SIGINT. SIGTERM is ignored: systemd and the kubelet send it as
@@ -361,7 +373,21 @@ fn reachable(listen: &Listen) -> Listen {
 
 /// `-sl`: signals the named process, or else the only other process of this program.
 fn send(program: &str, target: &SignalTarget) -> anyhow::Result<()> {
-    let pid = match &target.process {
+    let pid = find_process(program, target.process.as_deref())?;
+    let signal = match target.signal {
+        Signal::Stop => rustix::process::Signal::KILL,
+        Signal::Quit => rustix::process::Signal::INT,
+        Signal::Term => rustix::process::Signal::TERM,
+        Signal::Reopen => rustix::process::Signal::USR1,
+        Signal::Reload => rustix::process::Signal::HUP,
+        Signal::LameDuck => rustix::process::Signal::USR2,
+    };
+    kill_process(pid, signal).with_context(|| format!("can not signal process {}", pid.as_raw_nonzero()))
+}
+
+/// `named` is a process id or a pid file.
+pub(crate) fn find_process(program: &str, named: Option<&str>) -> anyhow::Result<Pid> {
+    let pid = match named {
         Some(text) => match text.parse::<i32>() {
             Ok(pid) => pid,
             Err(_) => {
@@ -372,16 +398,7 @@ fn send(program: &str, target: &SignalTarget) -> anyhow::Result<()> {
         },
         None => find_other_process(program)?,
     };
-    let signal = match target.signal {
-        Signal::Stop => rustix::process::Signal::KILL,
-        Signal::Quit => rustix::process::Signal::INT,
-        Signal::Term => rustix::process::Signal::TERM,
-        Signal::Reopen => rustix::process::Signal::USR1,
-        Signal::Reload => rustix::process::Signal::HUP,
-        Signal::LameDuck => rustix::process::Signal::USR2,
-    };
-    let pid = Pid::from_raw(pid).filter(|_| pid > 0).with_context(|| format!("invalid pid: {pid}"))?;
-    kill_process(pid, signal).with_context(|| format!("can not signal process {}", pid.as_raw_nonzero()))
+    Pid::from_raw(pid.max(0)).with_context(|| format!("invalid pid: {pid}"))
 }
 
 fn find_other_process(program: &str) -> anyhow::Result<i32> {

@@ -23,7 +23,7 @@ from support.harness import TIMEOUT, basic, event, free_port, nats_cli, until
 from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2}
+JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -123,6 +123,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink, c
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
         scenarios.create_task(a_full_account_dead_letters_and_a_hook(scraped))
         scenarios.create_task(an_unreachable_cluster(scraped, tmp_path))
+        scenarios.create_task(mistakes_in_the_configuration(scraped, tmp_path / "mistakes"))
         scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
 
 
@@ -667,6 +668,52 @@ async def a_full_account_dead_letters_and_a_hook(scraped):
     await node.reload(top=top.replace("1MB", "2MB"))
     await watcher.sees_end(*watcher.alerts)
     await client.close()
+
+
+async def mistakes_in_the_configuration(scraped, directory):
+    watcher, *nodes = scraped("config", "ops")
+    first, second, third = nodes
+    # Each server has a copy of the same files, and "foreign" has another authority.
+    for name in ("own", "foreign"):
+        (directory / name).mkdir(parents=True)
+        names = [f"--server={node.name}=127.0.0.1" for node in nodes]
+        subprocess.run([harness.LEVEE, "certs", *names], cwd=directory / name, check=True)
+    for node in nodes:
+        certs = shutil.copytree(directory / "own/certs", directory / node.name)
+        own = certs / "main" / node.name
+        tls = f"tls {{ cert_file: '{own}.pem', key_file: '{own}.key', ca_file: '{certs}/ca.pem' }}"
+        ports = f"websocket {{ listen: '127.0.0.1:{free_port()}', {tls} }}\n"
+        ports += f"leafnodes {{ listen: '0.0.0.0:{free_port()}' }}"
+        levee = "settings_grace_period: 1s, unencrypted_ports: [leafnodes]"
+        node.configure(nodes, top=ACCOUNTS + ports, levee=levee)
+        reword(node, "cluster {", f"cluster {{ {tls},")
+    correct = {node: node.config.read_text() for node in nodes}
+    await run(*nodes)
+    for node in nodes:
+        await until(lambda node=node: node.knows(3))
+
+    reword(first, "user: bob, password: pw", "user: bob, password: new")
+    reword(first, "[leafnodes]", "[]")
+    (directory / "config2/main/config2.key").unlink()
+    shutil.copytree(directory / "foreign/certs", directory / "config3", dirs_exist_ok=True)
+    with (directory / "config3/ca.pem").open("a") as authorities:
+        authorities.write((directory / "own/certs/ca.pem").read_text())
+    for node in nodes:
+        node.process.send_signal(signal.SIGHUP)
+    await watcher.sees(
+        settings_differ="config1: it differs from config2, config3 in: passwords",
+        passwords_unencrypted="config1: leafnodes",
+        reload_failed=f"{second.name}: a reload failed",
+        restart_will_fail="key_file can not be read",
+        certificate_unusable=f"{third.name}: at the next connection",
+    )
+    await watcher.sees_end(healthy=True)
+
+    for node in nodes:
+        shutil.copytree(directory / "own/certs", directory / node.name, dirs_exist_ok=True)
+        node.config.write_text(correct[node])
+        node.process.send_signal(signal.SIGHUP)
+    await watcher.sees_end(*watcher.alerts)
 
 
 async def an_unreachable_cluster(scraped, tmp_path):

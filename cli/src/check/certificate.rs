@@ -14,18 +14,22 @@ use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::server::ParsedCertificate;
 
+use super::handshake::{self, Reason};
 use super::{Finding, Verdict};
 use crate::certs::hosts_in;
 
 const CHECK: &str = "certificate";
 const EXPIRY_WARNING: Nanos = Nanos::from_secs(30 * 24 * 3600);
+pub(super) const ROUTES: &str = "routes";
+pub(super) const GATEWAYS: &str = "other clusters";
+pub(super) const LINKS: &str = "links";
 
 /// A `tls` block and its port.
-struct Port<'a> {
-    purpose: &'static str,
-    tls: &'a Tls,
+pub(super) struct Port<'a> {
+    pub(super) purpose: &'static str,
+    pub(super) tls: &'a Tls,
     /// The advertised host, or else that of the listener. `None` if peers do not compare it with the certificate.
-    host: Option<&'a str>,
+    pub(super) host: Option<&'a str>,
     /// Host names that peers accept in place of an IP address.
     aliases: Vec<&'a str>,
 }
@@ -40,10 +44,14 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
             keys.certified.iter().filter_map(|own| Certificate::read(own.cert.first()?)).collect();
         findings.extend(port.host.filter(|_| !own.is_empty()).map(|host| address(&port, host, &own)));
     }
+    // The hosts are checked above.
+    let mut faults = handshake::faults(config, &Disk);
+    faults.retain(|fault| !matches!(fault.reason, Reason::LacksHost(_)));
+    findings.extend(faults.iter().map(|fault| Verdict::Warning.of(CHECK, fault.to_string())));
     findings
 }
 
-fn ports(config: &Config) -> Vec<Port<'_>> {
+pub(super) fn ports(config: &Config) -> Vec<Port<'_>> {
     fn port<'a>(
         purpose: &'static str,
         tls: Option<&'a Tls>,
@@ -58,7 +66,7 @@ fn ports(config: &Config) -> Vec<Port<'_>> {
         let listen = (!tls.insecure).then_some(&cluster.listen);
         let hosts = cluster.routes.iter().map(|route| route.address.host.as_str());
         let aliases = hosts.filter(|host| host.parse::<IpAddr>().is_err()).collect();
-        Some(Port { aliases, ..port("routes", Some(&tls.common), listen, cluster.advertise.as_deref())? })
+        Some(Port { aliases, ..port(ROUTES, Some(&tls.common), listen, cluster.advertise.as_deref())? })
     });
     let leaves = &config.leafnodes;
     let ports = [
@@ -69,11 +77,11 @@ fn ports(config: &Config) -> Vec<Port<'_>> {
         routes,
         config.cluster_gateway.as_ref().and_then(|gateway| {
             // Other clusters may dial it by a name that only their configuration has.
-            port("other clusters", gateway.tls.as_ref().map(|tls| &tls.common), None, None)
+            port(GATEWAYS, gateway.tls.as_ref().map(|tls| &tls.common), None, None)
         }),
         port("leaf nodes", leaves.tls.as_ref(), leaves.listen.as_ref(), leaves.advertise.as_deref()),
         // Other sites expect the site's name, whatever address they dial.
-        port("links", config.levee.links.as_ref().map(|links| &links.tls), None, None),
+        port(LINKS, config.levee.links.as_ref().map(|links| &links.tls), None, None),
     ];
     let of_frontends = config.frontend_ports().map(|own| port(own.name, own.tls, Some(own.listen), None));
     ports.into_iter().chain(of_frontends).flatten().collect()
@@ -133,7 +141,7 @@ fn address(port: &Port<'_>, host: &str, own: &[Certificate]) -> Finding {
     )
 }
 
-fn is_valid_for(certificate: &Certificate, host: &str) -> bool {
+pub(super) fn is_valid_for(certificate: &Certificate, host: &str) -> bool {
     let der = CertificateDer::from(certificate.der.as_slice());
     let parsed = ParsedCertificate::try_from(&der).ok().zip(ServerName::try_from(host).ok());
     parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())

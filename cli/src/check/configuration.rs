@@ -1,9 +1,9 @@
-//! Findings about a configuration that loads: its warnings, and ports without authentication.
+//! Findings about a configuration that loads: its warnings, its files, and ports without authentication or TLS.
 
 use levee_broker::config::Config;
 use levee_broker::node::unmigrated_streams;
 
-use super::{Finding, Verdict};
+use super::{Finding, Verdict, files};
 
 const CHECK: &str = "configuration";
 
@@ -16,6 +16,9 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let remarks = config.warnings.iter().chain(&config.notes).cloned().chain(unmigrated_streams(config));
     findings.extend(remarks.map(|remark| Verdict::Warning.of(CHECK, remark)));
     findings.extend(config.open_ports().into_iter().map(|detail| Verdict::Warning.of("security", detail)));
+    findings.extend(config.unencrypted_passwords().map(|detail| Verdict::Warning.of("security", detail)));
+    // Only a warning, because a service manager may create the directories.
+    findings.extend(files::faults(config).into_iter().map(|fault| Verdict::Warning.of(CHECK, fault)));
     if config.levee.links.as_ref().is_some_and(|links| links.promote_by_update) {
         let detail = "an application that updates its streams here promotes their standbys, which can undo a failover; \
                       set `levee.links.promote_by_update: false`";

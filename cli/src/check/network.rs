@@ -1,7 +1,7 @@
 //! Opens the configured ports, and resolves the names of the routes. It connects to nothing.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use levee_broker::config::{Config, Listen};
 use levee_broker::net::tcp;
@@ -26,6 +26,15 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// A message for the first port on an IP address that this machine does not have. It opens none of the ports.
+pub(crate) fn foreign_address(config: &Config) -> Option<String> {
+    tcp_ports(config).find_map(|(purpose, listen)| {
+        let ip = listen.host.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_loopback())?;
+        let error = UdpSocket::bind((ip, 0)).err()?;
+        (error.kind() == io::ErrorKind::AddrNotAvailable).then(|| port(purpose, listen, Err(error)).detail)
+    })
 }
 
 fn tcp_ports(config: &Config) -> impl Iterator<Item = (&'static str, &Listen)> {

@@ -1,0 +1,58 @@
+//! `levee reload`: unlike SIGHUP, it waits for the outcome. It needs no credentials, so that systemd can run it.
+
+pub(crate) mod inputs;
+pub(crate) mod socket;
+pub(crate) mod watch;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use rustix::process::{Signal, kill_process};
+
+use self::socket::Outcome;
+use crate::table::print;
+
+/// Less than systemd's timeout, so that this command gives the error.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Make a server on this machine reread its configuration, and fail with the cause if it can not.
+///
+/// Run it as the server's user, or as root.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Reload {
+    /// The server's process id, or its pid file. By default, the only other process of this program.
+    #[arg(value_name = "PID")]
+    process: Option<String>,
+}
+
+impl Reload {
+    pub(crate) fn run(self, program: &str) -> ExitCode {
+        crate::run("reload", self.reload(program))
+    }
+
+    async fn reload(&self, program: &str) -> anyhow::Result<()> {
+        let pid = crate::serve::find_process(program, self.process.as_deref())?;
+        let response = tokio::time::timeout(TIMEOUT, socket::request(pid)).await;
+        match response.context("the server has not responded, and may still reload")?? {
+            Some(Outcome::Failed { cause }) => bail!("the server keeps its old settings: {cause}"),
+            Some(Outcome::Reloaded { variables }) => {
+                // systemd rereads the unit's EnvironmentFile for this command, but not for the server.
+                let changed = inputs::changed_variables(&variables).join(", ");
+                ensure!(
+                    changed.is_empty(),
+                    "the server reloaded its file, but keeps the old value of {changed}: \
+                     a changed environment variable needs a restart"
+                );
+                print("Reloaded.\n");
+            }
+            // After an upgrade of the package, the new unit must still reload the old server.
+            None => {
+                kill_process(pid, Signal::HUP)
+                    .with_context(|| format!("can not signal process {}", pid.as_raw_nonzero()))?;
+                print("Sent SIGHUP. This server does not report the outcome, so check its log.\n");
+            }
+        }
+        Ok(())
+    }
+}

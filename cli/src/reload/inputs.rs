@@ -1,0 +1,85 @@
+//! Records the files and environment variables that a configuration is made from, to find out later whether they changed.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use levee_broker::config::{Disk, Source};
+use rustix::io::Errno;
+use sha2::{Digest as _, Sha256};
+
+/// The digest of each variable's value, by its name.
+pub(crate) type Variables = BTreeMap<String, String>;
+
+/// Reads like [`Disk`], and records the variables.
+#[derive(Default)]
+pub(crate) struct UsedVariables(pub(crate) RefCell<Variables>);
+
+impl Source for UsedVariables {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        Disk.read(path)
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        let value = Disk.variable(name)?;
+        self.0.borrow_mut().insert(name.to_owned(), digest(&value));
+        Some(value)
+    }
+}
+
+/// Those to which this process's environment gives another value.
+pub(super) fn changed_variables(used: &Variables) -> Vec<&str> {
+    let changed =
+        used.iter().filter(|(name, old)| Disk.variable(name).is_some_and(|new| digest(new) != **old));
+    changed.map(|(name, _)| name.as_str()).collect()
+}
+
+/// Reads like [`Disk`], and records the files.
+#[derive(Default)]
+pub(super) struct UsedFiles {
+    digests: RefCell<BTreeMap<String, Option<String>>>,
+    is_inconclusive: Cell<bool>,
+}
+
+impl UsedFiles {
+    pub(super) fn have_changed(&self) -> bool {
+        self.digests.borrow().iter().any(|(path, old)| self.read_unless_pipe(path).ok().map(digest) != *old)
+    }
+
+    /// Whether a failure says nothing about the next start, which gets its own pipes, descriptors and environment.
+    pub(super) fn is_inconclusive(&self) -> bool {
+        self.is_inconclusive.get()
+    }
+
+    /// Reading a pipe would block, or take what is meant for a reload.
+    fn read_unless_pipe(&self, path: &str) -> Result<Vec<u8>, String> {
+        if std::fs::metadata(path).is_ok_and(|file| !file.is_file() && !file.is_dir()) {
+            self.is_inconclusive.set(true);
+            return Err(format!("{path} is not a regular file"));
+        }
+        std::fs::read(path).map_err(|error| {
+            if Errno::from_io_error(&error) == Some(Errno::MFILE) {
+                self.is_inconclusive.set(true);
+            }
+            format!("open {path}: {error}")
+        })
+    }
+}
+
+impl Source for UsedFiles {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        let content = self.read_unless_pipe(path);
+        // The first version is kept, so that a change between two reads is noticed.
+        self.digests.borrow_mut().entry(path.to_owned()).or_insert_with(|| content.as_ref().ok().map(digest));
+        content
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        let value = Disk.variable(name);
+        self.is_inconclusive.set(self.is_inconclusive.get() || value.is_none());
+        value
+    }
+}
+
+fn digest(content: impl AsRef<[u8]>) -> String {
+    format!("{:x}", Sha256::digest(content))
+}

@@ -1,0 +1,103 @@
+//! A configuration that does not do what its author expects: `levee reload`, `levee check` and the server's problems.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::place::Dir;
+use levee_tests::wait::PATIENCE;
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
+
+use crate::check::{check, expect};
+use crate::command::levee;
+
+const TLS: &str = "tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key }";
+const USER: &str = "authorization { users [{ user: a, password: secret }] }";
+
+#[tokio::test]
+async fn a_reload_fails_with_its_cause_and_the_problem_quotes_no_password() -> Result<()> {
+    // The command has another value of this variable than the server.
+    let extra = "ping_max: 2\nserver_metadata { a: b }".to_owned();
+    let mut cluster = Cluster::with(Setup { started: 0, extra, ..Setup::default() }).await?;
+    cluster.start_with(0, &[("XDG_CONFIG_HOME", "old")])?;
+    let node = cluster.node(0);
+    node.logs("the start", PATIENCE, "Server is ready").await?;
+    let pid = node.pid().context("it runs")?.to_string();
+    let reload = async |old: &str, new: &str| {
+        cluster.reword(0, &[(old, new)])?;
+        levee(cluster.dir(), &["reload", &pid]).await
+    };
+
+    reload("ping_max: 2", "http_base_path: x").await?.refused("not supported for HTTPBasePath")?;
+    reload("http_base_path: x", "authorization { token: $ecret }").await?.refused("'ecret'")?;
+    let problems = node.monitoring("/problemz").await?.to_string();
+    ensure!(problems.contains("reload_failed") && !problems.contains("ecret"), "{problems}");
+
+    ensure!(reload("authorization { token: $ecret }", "ping_max: 3").await?.stdout == "Reloaded.\n");
+    ensure!(!node.monitoring("/problemz").await?.to_string().contains("reload_failed"));
+
+    reload("a: b", "a: $XDG_CONFIG_HOME").await?.refused("keeps the old value of XDG_CONFIG_HOME")
+}
+
+/// The ports of which `levee check` says that they take passwords in plain text.
+async fn unencrypted(dir: &Path, config: &str) -> Result<String> {
+    let report = check(dir, &format!("port: -1\njetstream: disabled\n{config}"), 0).await?;
+    let mut details =
+        report["checks"].as_array().into_iter().flatten().filter_map(|one| one["detail"].as_str());
+    let ports = details.find_map(|detail| Some(detail.split_once(": passwords that TLS")?.0));
+    Ok(ports.unwrap_or_default().replace(" (0.0.0.0:0)", ""))
+}
+
+#[tokio::test]
+async fn check_names_the_ports_that_expose_a_protected_password() -> Result<()> {
+    let dir = Dir::new("check")?;
+    levee(dir.path(), &["certs"]).await?;
+    let plain = "websocket { port: -1, no_tls: true }";
+    let restricted = USER.replace("secret", "secret, allowed_connection_types: [STANDARD]");
+
+    for (lines, ports) in [
+        ([TLS, USER, plain, "leafnodes { port: -1 }\nhttp_port: -1"], "http, websocket, leafnodes"),
+        ([TLS, USER, "allow_non_tls: true", ""], "listen"),
+        ([TLS, "authorization { token: secret }", plain, ""], "websocket"),
+        (["", USER, plain, ""], ""),
+        ([TLS, "", plain, ""], ""),
+        ([TLS, restricted.as_str(), plain, ""], ""),
+        ([TLS, USER, plain, "levee { unencrypted_ports: [websocket] }"], ""),
+        ([TLS, USER, "http_port: -1", "levee { console: off }"], ""),
+        ([TLS, USER, "leafnodes { host: 127.0.0.1, port: -1 }", ""], ""),
+        ([TLS, USER, "leafnodes { port: -1, authorization { user: b, password: own } }", ""], ""),
+    ] {
+        let found = unencrypted(dir.path(), &lines.join("\n")).await?;
+        ensure!(found == ports, "{lines:?}: {found}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn check_finds_certificates_that_peers_will_refuse_and_files_that_a_start_needs() -> Result<()> {
+    let dir = Dir::new("check")?;
+    levee(dir.path(), &["certs"]).await?;
+    for (name, year) in [("foreign", 2000), ("early", 2200)] {
+        let (key, mut own) = (KeyPair::generate()?, CertificateParams::new(["localhost".to_owned()])?);
+        own.not_before = date_time_ymd(year, 1, 1);
+        own.extended_key_usages.extend((name == "early").then_some(ExtendedKeyUsagePurpose::ServerAuth));
+        std::fs::write(dir.path().join(format!("{name}.pem")), own.self_signed(&key)?.pem())?;
+        std::fs::write(dir.path().join(format!("{name}.key")), key.serialize_pem())?;
+    }
+
+    for (files, detail) in [
+        ("certs/main/n2", "can not act as server \"n1\""),
+        ("foreign", "signed by no authority"),
+        ("early", "not valid yet"),
+        ("early", "lacks the extended key usage clientAuth"),
+    ] {
+        let config = format!(
+            "server_name: n1\nport: -1\njetstream: disabled\nlog_file: gone/log\n\
+             cluster {{ port: -1, tls {{ cert_file: {files}.pem, key_file: {files}.key, ca_file: certs/ca.pem }} }}"
+        );
+        let report = check(dir.path(), &config, 0).await?;
+        expect(&report, "certificate", "warning", detail)?;
+        expect(&report, "configuration", "warning", "log_file gone/log can not be written")?;
+    }
+    Ok(())
+}
