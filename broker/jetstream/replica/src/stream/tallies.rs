@@ -1,6 +1,6 @@
 //! Builds the tallies of very many subjects, and releases the stream's lock after each step (broker/design/reads.md).
 
-use levee_broker_core::stream::WantedTally;
+use levee_broker_core::stream::{StreamMachine, WantedTally};
 use levee_protocol::api::DeliverPolicy;
 use levee_protocol::command::entry::StreamCommand;
 use levee_runtime::blocking::run_blocking;
@@ -19,12 +19,16 @@ impl Replica {
         | StreamCommand::CopyConsumer { name, config, .. } = command
             && matches!(config.deliver_policy, DeliverPolicy::Last | DeliverPolicy::LastPerSubject)
         {
-            for _ in 0..ROUNDS_MAX {
-                let Some(wanted) = self.read(|machine, _| machine.tally_for_start(name, config)) else {
-                    return;
-                };
-                self.tally_round(&wanted);
-            }
+            self.complete_tally(|machine| machine.tally_for_start(name, config));
+        } else if let StreamCommand::Purge { request, .. } = command {
+            self.complete_tally(|machine| machine.tally_for_purge(request));
+        }
+    }
+
+    fn complete_tally(&self, lacking: impl Fn(&StreamMachine) -> Option<WantedTally>) {
+        for _ in 0..ROUNDS_MAX {
+            let Some(wanted) = self.read(|machine, _| lacking(machine)) else { return };
+            self.tally_round(&wanted);
         }
     }
 
@@ -43,7 +47,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::{ConsumerConfig, MessageSelector, StreamConfig};
+    use levee_protocol::api::{ConsumerConfig, MessageSelector, PurgeRequest, StreamConfig};
     use levee_protocol::ids::{ConsumerName, Seq};
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
@@ -53,7 +57,7 @@ mod tests {
     use crate::stream::testing::{Logged, create_consumer};
 
     #[test]
-    fn gets_and_new_watchers_tally_many_subjects_first() {
+    fn gets_new_watchers_and_sparse_purges_tally_many_subjects_first() {
         let (name, subjects, now) = ("S".into(), vec!["*.*".into()], Timestamp(2));
         let mut stream = Logged::new(StreamConfig { name, subjects, ..StreamConfig::default() });
         for first in (1..70_000).step_by(2000) {
@@ -78,5 +82,11 @@ mod tests {
 
         assert_eq!(found.unwrap().unwrap().seq, Seq(7));
         assert_eq!(["*.7", "s.*"].map(lacks), [false, false]);
+
+        for (filter, needs_none) in [("*.8", false), ("s.>", true)] {
+            let request = PurgeRequest { filter: filter.into(), seq: 0, keep: 0 };
+            replica.tally_before(&StreamCommand::Purge { now, request });
+            assert_eq!(lacks(filter), needs_none, "{filter}");
+        }
     }
 }

@@ -239,8 +239,16 @@ impl SubjectIndex {
         if filter.is_literal() {
             return self.get(filter.as_bytes()).into_iter().collect();
         }
-        let candidates = self.narrowed(filter).1.map(|position| self.at(position));
-        candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).take(max).collect()
+        let select = |positions: &mut dyn Iterator<Item = u32>| {
+            let candidates = positions.map(|position| self.at(position));
+            candidates
+                .filter(|entry| entry.first < below && filter.matches(entry.subject()))
+                .take(max)
+                .collect::<Vec<_>>()
+        };
+        let tallied =
+            self.with_tally(std::slice::from_ref(filter), None, |tally| select(&mut tally.subjects.iter()));
+        tallied.unwrap_or_else(|| select(&mut self.narrowed(filter).1))
     }
 
     /// The number of candidate subjects that must be examined to find those that match one of the filters.

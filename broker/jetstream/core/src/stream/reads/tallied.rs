@@ -1,5 +1,6 @@
 //! Queries about filters with very many candidate subjects, which use a tally instead of examining them (`index/tallies.rs`).
 
+use levee_protocol::api::PurgeRequest;
 use levee_protocol::ids::Seq;
 use levee_protocol::subject::{Filter, Filters};
 
@@ -38,6 +39,19 @@ impl StreamMachine {
     #[doc(hidden)]
     pub fn candidate_positions(&self, filter: &Filter) -> impl Iterator<Item = u32> + use<> {
         self.messages.subjects.candidate_positions(std::slice::from_ref(filter))
+    }
+
+    /// The tally without which a purge would examine very many subjects to find a few.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tally_for_purge(&self, request: &PurgeRequest) -> Option<WantedTally> {
+        let filter = Filter::parse(&request.filter).ok()?;
+        let wanted = self.wanted_tally(std::slice::from_ref(&filter), None)?;
+        // A purge stops its search once it has enough subjects for a sweep.
+        let subjects = &self.messages.subjects;
+        let first = subjects.branches.candidates(&filter).take(AT_ONCE_MAX);
+        let mut matching = first.filter(|position| filter.matches(subjects.at(*position).subject()));
+        matching.nth(self.messages.sweeps.subjects_max()).is_none().then_some(wanted)
     }
 
     /// Fails if the filters lack a tally, and the reader can release the stream's lock to build it.
