@@ -49,6 +49,7 @@ pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> Fet
     }
     let until = clock::monotonic() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut began = None;
+    let reader = request.reader.clone().map(Box::new);
     // Keeps a fetched message cached until it is read.
     let mut _fetch;
     loop {
@@ -72,21 +73,27 @@ pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> Fet
         // Registered before the read, so that a change in between is not missed.
         moved.as_mut().enable();
         let now = replica.now(host.server.clock());
-        let mut answer =
-            match replica.read_messages(|machine, view| server::respond_at(machine, view, &request, now)) {
-                Ok(answer) => answer,
-                Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
-                    Ok(fetch) => {
-                        _fetch = fetch;
-                        continue;
-                    }
-                    Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
-                },
-                Err(error) => {
-                    tracing::error!("stream '{}' can't be read: {error}", request.stream);
-                    return FetchAnswer::refused(&ApiError::stream_general(error));
+        let read = replica.read_messages(|machine, view| {
+            server::respond_at(machine, view, &request, now).inspect(|answer| {
+                if let Some(reader) = &reader {
+                    machine.note_fetch(reader, &request, answer, now);
                 }
-            };
+            })
+        });
+        let mut answer = match read {
+            Ok(answer) => answer,
+            Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
+                Ok(fetch) => {
+                    _fetch = fetch;
+                    continue;
+                }
+                Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
+            },
+            Err(error) => {
+                tracing::error!("stream '{}' can't be read: {error}", request.stream);
+                return FetchAnswer::refused(&ApiError::stream_general(error));
+            }
+        };
         let (identity, from) = began.get_or_insert_with(|| (answer.identity.clone(), answer.from));
         if *identity != answer.identity {
             // The stream was recreated meanwhile, so the saved start sequence does not apply.

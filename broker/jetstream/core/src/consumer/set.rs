@@ -34,7 +34,7 @@ pub(crate) struct Consumers {
     sourcing: usize,
     /// The total number of their filters.
     filters: usize,
-    /// Built on the first lookup. Streams with limits retention never build it.
+    /// Built on the first lookup. With limits retention, only evictions look it up.
     by_filter: OnceLock<Box<ByFilter>>,
     rows: LedgerRows,
     /// A promotion could not restore some consumer, which counts as needing every message.
@@ -136,6 +136,20 @@ impl Consumers {
         };
         let by_filter = self.by_filter();
         by_filter.filtered.find_match(subject, needs).is_some() || by_filter.unfiltered.iter().any(needs)
+    }
+
+    /// Visits at least the consumers that match a subject, some perhaps twice.
+    pub(crate) fn for_each_candidate(&self, subject: &[u8], mut visit: impl FnMut(&Ledger)) {
+        if self.filters <= FILTERS_FEW {
+            self.ledgers.values().for_each(visit);
+            return;
+        }
+        self.unfiltered().for_each(&mut visit);
+        self.by_filter().filtered.for_each_match(subject, |name| {
+            if let Some(ledger) = self.ledgers.get(name) {
+                visit(ledger);
+            }
+        });
     }
 
     /// The approximate number of rows that `dirty_rows` would write.

@@ -31,6 +31,8 @@ const IDS_MAX: usize = if cfg!(test) { 16 } else { 8192 };
 pub struct FeedSender {
     /// `from` is the next sequence to look at.
     request: FetchRequest,
+    /// The reader, as its first request describes it.
+    copy: Reader,
     /// Where the next update begins, if sequences were passed over since the last one.
     passed_from: Option<u64>,
     number: u64,
@@ -61,8 +63,8 @@ impl FeedSender {
     /// Starts a feed. A standby must be [registered](StreamMachine::standbys) and be a copy of this stream.
     pub fn new(machine: &StreamMachine, subscribe: Subscribe) -> Result<Self, ApiError> {
         let Subscribe { mut request, window_bytes, standby, .. } = subscribe;
-        let Reader { site, stream, .. } = request.reader.take().unwrap_or_default();
-        let reader = RemoteStream { site, stream };
+        let copy = request.reader.take().unwrap_or_default();
+        let reader = RemoteStream { site: copy.site.clone(), stream: copy.stream.clone() };
         let lease = standby.is_some().then(|| LeaseTracker::new(reader.clone()));
         request.until = 0;
         let standby = match standby {
@@ -79,6 +81,7 @@ impl FeedSender {
         };
         Ok(Self {
             request,
+            copy,
             passed_from: None,
             number: 0,
             sent_bytes: 0,
@@ -234,6 +237,7 @@ impl FeedSender {
     ) -> Result<(), ReadFailed> {
         let Some((tracker, seeded)) = &mut self.standby else {
             update.answer = respond_at(machine, view, &self.request, now)?;
+            machine.note_fetch(&self.copy, &self.request, &update.answer, now);
             return Ok(());
         };
         let from = self.request.from;

@@ -344,6 +344,17 @@ impl Messages {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        self.evict_observed(over, |_, _| {}, reads, removals)
+    }
+
+    /// Like [`Self::evict_while`], and passes the sequence and subject of each message to `observe`.
+    pub(crate) fn evict_observed(
+        &mut self,
+        over: &mut dyn FnMut(&Self, &Removals, Timestamp) -> bool,
+        mut observe: impl FnMut(u64, &[u8]),
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
         self.read_first_time(reads)?;
         if self.count == 0 || !over(self, removals, self.first_time) {
             return Ok(());
@@ -362,6 +373,7 @@ impl Messages {
                 missing = false;
                 return ControlFlow::Break(());
             }
+            observe(seq, record.subject);
             self.remove_record(seq, &record, removals);
             missing = self.count > 0;
             if missing { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

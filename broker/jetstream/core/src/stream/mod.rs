@@ -22,6 +22,7 @@
 //! | `transactions` | open transactions, their end, and the last stable sequence |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
+//! | `losses`, `losses/` | what readers have lost to limits, and as dead letters |
 //! | `footprint` | the memory that the state takes |
 //! | `query` | read-only queries |
 //! | `invariants` | what holds after every command |
@@ -60,6 +61,7 @@ mod footprint;
 pub(crate) mod index;
 pub(crate) mod invariants;
 mod inventory;
+mod losses;
 mod messages;
 pub mod mirror;
 pub mod outcome;
@@ -81,6 +83,8 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use losses::{Loss, Tally};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
@@ -150,6 +154,7 @@ pub struct StreamMachine {
     /// There may be messages on subjects that the stream no longer captures.
     has_foreign_subjects: bool,
     consumers: Consumers,
+    losses: losses::Losses,
     /// The stream is being restored from an archive.
     restoring: bool,
     /// The last sequence of the restored archive, or 0 if the stream was not restored.
@@ -203,6 +208,7 @@ impl StreamMachine {
             outcome.events.push(Event::Released);
         }
         self.note_overfull();
+        self.losses.drop_deleted(&outcome.events);
         self.note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
         self.record_in_journal(command, &outcome, view);
@@ -553,7 +559,7 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        settings.limits.enforce(&mut self.messages, self.clock, reads, removals)?;
+        self.evict(settings, reads, removals)?;
         self.messages.resolve_bounds(reads)?;
         self.queue_markers(removals);
         Ok(())
@@ -579,6 +585,7 @@ impl StreamMachine {
         let retention = settings.config.retention;
         let may_hold = retention::may_hold(retention, &self.consumers, self.level);
         for row in &progress.consumers {
+            self.losses.note_progress(&self.consumers, row, self.clock);
             let context =
                 ProgressContext { now: self.clock, first_live: Seq(self.messages.first), retention };
             let Some(settled) = self.consumers.apply_progress(row, context) else { continue };

@@ -480,6 +480,7 @@ impl Default for StreamMachine {
             last_msg_id: String::new(),
             has_foreign_subjects: false,
             consumers: Consumers::default(),
+            losses: super::losses::Losses::default(),
             restoring: false,
             restored_to: 0,
             dirty: false,

@@ -7,6 +7,7 @@ use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Messages, Removals};
+use crate::stream::losses::Evictions;
 use crate::stream::reads::Reads;
 use crate::stream::transactions::Hold;
 use crate::stream::view::ReadFailed;
@@ -39,6 +40,7 @@ impl Messages {
         now: Timestamp,
         reads: &Reads<'_>,
         removals: &mut Removals,
+        evictions: &mut Evictions<'_>,
     ) -> Result<(), ReadFailed> {
         self.read_first_time(reads)?;
         if self.next_aged_at(age).is_none_or(|due| due > now) {
@@ -60,6 +62,7 @@ impl Messages {
                     stays = Some(record.timestamp);
                     return ControlFlow::Break(());
                 }
+                evictions.note(seq, record.subject);
                 self.expire_record(seq, &record, removals);
                 next = self.next_aging(seq + 1);
                 if next.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

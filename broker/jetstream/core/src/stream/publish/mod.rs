@@ -132,7 +132,7 @@ impl StreamMachine {
         let reads = Reads::with_block(view, block, self.messages.last + 1);
         let mut removals = Removals::default();
         self.expire_before_block(settings, &reads, &mut removals)?;
-        settings.limits.enforce(&mut self.messages, self.clock, &reads, &mut removals)?;
+        self.evict(settings, &reads, &mut removals)?;
         if self.messages.sweeps.suspend_size_limits() {
             // Twice as many, so that publishers cannot outrun the sweep.
             self.advance_sweep(settings, 2 * u64::from(block.count()), &reads, &mut removals)?;
@@ -177,7 +177,7 @@ impl StreamMachine {
                 return Ok(Err(duplicate));
             }
             if intent.expected_last_subject_seq.is_some() {
-                settings.limits.enforce(&mut self.messages, self.clock, reads, removals)?;
+                self.evict(settings, reads, removals)?;
             }
             if let Err(error) = self.check_sequences(record, intent, *ahead) {
                 return refuse(error);

@@ -8,6 +8,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::purge::remove_all_but_newest;
 use crate::stream::index::subjects::HISTORY_MAX;
+use crate::stream::losses::Evictions;
 use crate::stream::messages::{Appended, Messages, REMOVAL_CHUNK_BYTES, REMOVAL_CHUNK_COUNT, Removals};
 use crate::stream::publish::batch::BatchEffects;
 use crate::stream::reads::Reads;
@@ -213,9 +214,10 @@ impl Limits {
         now: Timestamp,
         reads: &Reads<'_>,
         removals: &mut Removals,
+        evictions: &mut Evictions<'_>,
     ) -> Result<(), ReadFailed> {
         let first = messages.first;
-        self.evict(messages, now, reads, removals)?;
+        self.evict(messages, now, reads, removals, evictions)?;
         if let Some((_, evicted)) = removals.runs.last().filter(|_| messages.first > first) {
             messages.log_start.exact = messages.first.min(evicted + 1).max(messages.log_start.exact);
         }
@@ -228,6 +230,7 @@ impl Limits {
         now: Timestamp,
         reads: &Reads<'_>,
         removals: &mut Removals,
+        evictions: &mut Evictions<'_>,
     ) -> Result<(), ReadFailed> {
         let bounded = self.discard == DiscardPolicy::Old && !messages.sweeps.suspend_size_limits();
         // Records count from their commit on, since an abort could not bring back what they had evicted.
@@ -238,7 +241,7 @@ impl Limits {
         if let Some(age) = max_age
             && (messages.leaves_markers || !messages.exempt.is_empty())
         {
-            messages.evict_aged(age, now, reads, removals)?;
+            messages.evict_aged(age, now, reads, removals, evictions)?;
             max_age = None;
         }
         let most_leave = messages.count_before > max_msgs
@@ -251,6 +254,7 @@ impl Limits {
             && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES
             && !messages.is_slow_below(messages.start_of_newest(max_msgs, messages.last))
         {
+            evictions.note_all_but_newest(messages, max_msgs, reads);
             // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }
@@ -268,7 +272,7 @@ impl Limits {
             let is_free = |hold| !messages.transactions.is_held(hold, messages.first, now);
             (is_large && is_free(Hold::Brief)) || (is_old && is_free(Hold::Age))
         };
-        messages.evict_while(&mut over, reads, removals)
+        messages.evict_observed(&mut over, |seq, subject| evictions.note(seq, subject), reads, removals)
     }
 
     /// Enforces a lowered per-subject limit on all subjects.

@@ -54,6 +54,7 @@ impl StreamMachine {
             restoring: _,
             restored_to: _,
             // Not replicated.
+            losses: _,
             left_some_due: _,
             dirty: _,
             dirty_level: _,

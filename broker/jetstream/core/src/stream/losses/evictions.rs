@@ -1,0 +1,133 @@
+//! Hot path: finds the readers that still needed an evicted message. It takes no lock, and allocates only for a reader's first
+//! loss. The work has a budget, so a stream with thousands of readers checks only a sample of its evictions.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::{Nanos, Timestamp};
+
+use super::{ConsumerLosses, Losses};
+use crate::consumer::{Consumers, Ledger};
+use crate::stream::messages::{Messages, Removals};
+use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
+use crate::stream::{ReadFailed, StreamMachine};
+
+/// The budget for comparisons of a reader with a message.
+const CHECKS_PER_SECOND: i64 = 100_000;
+const CHECKS_PER_MESSAGE: i64 = 2;
+/// How many of the messages that are dropped all at once are read for their subjects.
+const SAMPLE_MAX: u64 = 1024;
+
+/// Observes what the stream-wide limits remove in one command.
+pub(crate) struct Evictions<'a> {
+    losses: &'a mut Losses,
+    consumers: &'a Consumers,
+    now: Timestamp,
+}
+
+impl StreamMachine {
+    /// Enforces `max_msgs`, `max_bytes` and `max_age`.
+    pub(in crate::stream) fn evict(
+        &mut self,
+        settings: &Settings,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let (losses, now) = (&mut self.losses, self.clock);
+        if now >= losses.refilled_at.plus(Nanos::from_secs(1)) {
+            (losses.checks_left, losses.refilled_at) = (CHECKS_PER_SECOND, now);
+        }
+        let mut evictions = Evictions { losses, consumers: &self.consumers, now };
+        settings.limits.enforce(&mut self.messages, now, reads, removals, &mut evictions)
+    }
+}
+
+impl Evictions<'_> {
+    /// Takes one message.
+    pub(crate) fn note(&mut self, seq: u64, subject: &[u8]) {
+        self.extend_run(seq..seq + 1);
+        let (losses, now) = (&mut *self.losses, self.now);
+        losses.checks_left += CHECKS_PER_MESSAGE;
+        if losses.checks_left <= 0 {
+            return;
+        }
+        losses.checks_left -= losses.copies.note_evicted(seq, subject) as i64;
+        self.consumers.for_each_candidate(subject, |ledger| {
+            losses.checks_left -= 1;
+            let state = &ledger.ack_state;
+            let is_unsent = Seq(seq) > state.delivered.stream || state.deferred.contains(&Seq(seq));
+            if is_unsent && is_watched(ledger, now) && ledger.needs(Seq(seq), subject) {
+                suspect(&mut losses.consumers, &ledger.name, seq..seq + 1, now);
+            }
+        });
+    }
+
+    /// Takes all messages but the newest, before a lowered limit drops them without reading them.
+    pub(crate) fn note_all_but_newest(&mut self, messages: &Messages, keep: u64, reads: &Reads<'_>) {
+        let (end, now) = (messages.start_of_newest(keep, messages.last), self.now);
+        let consumers = self.consumers;
+        let behind =
+            || consumers.values().filter(|ledger| is_watched(ledger, now) && ledger.first_needed().0 < end);
+        let has_gaps = messages.live_within(messages.first, end - 1) < end - messages.first;
+        let needs_sample = has_gaps
+            || self.losses.copies.has_filtered()
+            || behind().any(|ledger| ledger.needs_all_from().is_none());
+        let sampled = if needs_sample { messages.start_of_newest(SAMPLE_MAX, end - 1) } else { end };
+        if !has_gaps {
+            self.extend_run(messages.first..sampled);
+            for ledger in behind() {
+                let from = ledger.needs_all_from().map_or(sampled, |from| from.0.max(messages.first));
+                if from < sampled {
+                    suspect(&mut self.losses.consumers, &ledger.name, from..sampled, now);
+                }
+            }
+        }
+        if needs_sample {
+            // The removal does not depend on these messages, so it must not fail with them.
+            let _ = reads.scan(sampled, &mut |seq, record| {
+                if seq >= end {
+                    return ControlFlow::Break(());
+                }
+                if messages.is_live(seq) {
+                    self.note(seq, record.subject);
+                }
+                ControlFlow::Continue(())
+            });
+        }
+    }
+
+    fn extend_run(&mut self, seqs: Range<u64>) {
+        let run = &mut self.losses.last_evicted;
+        *run = if run.end == seqs.start { run.start..seqs.end } else { seqs };
+    }
+}
+
+/// Whether the consumer is meant to get every message, and its ledger shows how far it has come.
+fn is_watched(ledger: &Ledger, now: Timestamp) -> bool {
+    let config = &ledger.config;
+    // An idle trigger reads ahead without its consumer. One that is behind holds messages, or is paused.
+    let is_idle_trigger = || {
+        ledger.name.as_str().starts_with(TRIGGER_PREFIX)
+            && ledger.ack_state.unacked.is_empty()
+            && ledger.paused_until(now).is_none()
+    };
+    !(config.durable_name.is_empty() || config.direct || config.sourcing || is_idle_trigger())
+}
+
+fn suspect(
+    all: &mut BTreeMap<ConsumerName, ConsumerLosses>,
+    name: &ConsumerName,
+    seqs: Range<u64>,
+    now: Timestamp,
+) {
+    let count = seqs.end - seqs.start;
+    match all.get_mut(name) {
+        // Two filters of the consumer match the message.
+        Some(losses) if losses.unconfirmed.back().is_some_and(|last| last.seqs.end == seqs.end) => {}
+        Some(losses) => losses.suspect(seqs, count, now),
+        None => all.entry(name.clone()).or_default().suspect(seqs, count, now),
+    }
+}
