@@ -4,6 +4,8 @@
 
 pub mod inferred;
 pub mod kinds;
+#[doc(hidden)]
+pub mod readers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +54,7 @@ pub enum Severity {
     /// It loses data or blocks clients.
     #[default]
     Error,
-    /// It can become an error.
+    /// It can become an error, or concerns only one application.
     Warning,
 }
 

@@ -1,6 +1,7 @@
 //! Health checks of this node, or of a requested account, stream or consumer, and JetStream's part of the [`list()`] of
 //! problems.
 
+mod clients;
 mod dropped_options;
 mod list;
 mod machines;

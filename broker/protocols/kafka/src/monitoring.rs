@@ -84,5 +84,9 @@ pub(crate) fn problems(server: &Server) -> Vec<Problem> {
     let of_server = missing_level(server)
         .filter(|_| server.is_used.load(Ordering::Relaxed))
         .or_else(|| server.brokers.misconfiguration(&server.jetstream));
-    of_accounts.chain(of_server.map(|cause| FAILING.of(Affected::default(), cause))).collect()
+    let of_groups = server.accounts().into_iter().flat_map(|account| account.groups.problems());
+    of_accounts
+        .chain(of_groups)
+        .chain(of_server.map(|cause| FAILING.of(Affected::default(), cause)))
+        .collect()
 }

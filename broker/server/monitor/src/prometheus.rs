@@ -14,6 +14,7 @@
 //! | `cluster`, `streams`, `replication`, `tiering`, `leaves`, `super_cluster` | Levee's own gauges |
 
 mod backlog_age;
+mod clients;
 mod cluster;
 mod commits;
 mod jsz;
@@ -91,6 +92,7 @@ impl Scraper {
         cluster::write_meta(jetstream, &config.config.levee, &mut out);
         cluster::write_storage(jetstream, &config.config, &mut out);
         streams::write(jetstream, &samples, &mut out);
+        clients::write(jetstream, &samples, &mut out);
         tiering::write(jetstream, &samples, &mut out);
         replication::write_sites(jetstream, &mut out);
         replication::write(jetstream, &mut out);

@@ -82,6 +82,14 @@ pub const CONNECTIONS_REFUSED: Kind = warning("connections_refused", "LeveeConne
 #[doc(hidden)]
 pub const STREAM_TIME_AHEAD: Kind = warning("stream_time_ahead", "LeveeStreamTimeAhead");
 
+// What happens to the clients of one stream. None of these makes a cluster unhealthy.
+#[doc(hidden)]
+pub const PUBLISHES_REFUSED: Kind = warning("publishes_refused", "LeveePublishesRefused");
+#[doc(hidden)]
+pub const UNREAD_MESSAGES_REMOVED: Kind = warning("unread_messages_removed", "LeveeUnreadMessagesRemoved");
+#[doc(hidden)]
+pub const CONSUMER_DEAD_LETTERING: Kind = warning("consumer_dead_lettering", "LeveeConsumerDeadLettering");
+
 // The alerts of these compute the same condition from other metrics.
 #[doc(hidden)]
 pub const FSYNCS_SLOW: Kind = warning("fsyncs_slow", "LeveeSlowFsync");

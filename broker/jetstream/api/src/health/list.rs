@@ -15,8 +15,8 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, dropped_options, memory, partitions, replica_failure,
-    server_failure, sites, tier,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, dropped_options, memory, partitions,
+    replica_failure, server_failure, sites, tier,
 };
 use crate::JetStream;
 
@@ -57,6 +57,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));
         found.extend(time_ahead(jetstream, &led, &stream));
+        clients::add_stream(jetstream, &led.replica, &stream, &mut found);
         tier::add_stream(&jetstream.host, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }

@@ -129,7 +129,7 @@ impl Log {
             .and_then(|()| self.check_subjects(&run))
         {
             Ok(()) => self.enqueue(run, responder),
-            Err(error) => responder.respond(Err(error)),
+            Err(error) => self.refuse([(run, responder)], &error),
         }
         outcome.map(|outcome| outcome.expect("a responder responds when it is dropped"))
     }
@@ -236,7 +236,7 @@ impl Log {
                     runs.iter_mut().for_each(|(_, responder)| responder.is_proposed = true);
                     slot.send(InFlight { runs, block, proposed, write });
                 }
-                Err(error) => refuse(runs, &error),
+                Err(error) => self.refuse(runs, &error),
             }
         }
     }
@@ -299,7 +299,7 @@ impl Log {
             let replies = match proposed.replies().await.map_err(Refused::into_error) {
                 Ok(replies) => replies,
                 Err(error) => {
-                    refuse(runs, &error);
+                    self.refuse(runs, &error);
                     continue;
                 }
             };
@@ -312,7 +312,7 @@ impl Log {
                     PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => {
                         stored.push((*seq, responder))
                     }
-                    PublishReply::Rejected(error) => responder.respond(Err(error.clone())),
+                    PublishReply::Rejected(error) => self.refuse([(run, responder)], error),
                     PublishReply::Outdated | PublishReply::Skipped => {
                         responder.respond(Err(ApiError::not_available()))
                     }
@@ -372,8 +372,16 @@ impl Log {
                 .for_each(|(first, responder)| responder.respond(confirmed.clone().map(|()| first)));
         }
     }
-}
 
-fn refuse(runs: Vec<(Run, Responder)>, error: &ApiError) {
-    runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
+    fn refuse(&self, runs: impl IntoIterator<Item = (Run, Responder)>, error: &ApiError) {
+        for (run, responder) in runs {
+            self.replica.note_errors(std::iter::repeat_n(error, run.messages.items.len()));
+            responder.respond(Err(error.clone()));
+        }
+    }
+
+    /// Counts a batch that the frontend has refused for its contents, as one publish.
+    pub fn note_refused(&self, reason: &str) {
+        self.replica.note_refused(1, reason);
+    }
 }

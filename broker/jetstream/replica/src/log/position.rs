@@ -1,6 +1,7 @@
 //! Where a log begins and ends, and its history across sites.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,9 @@ pub struct Position {
     /// The [summaries](OpenTransaction::summary) of its open transactions, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transactions: Vec<OpenTransaction>,
+    /// The latest consecutive sequences that its limits have removed. Earlier releases neither send nor read it.
+    #[serde(default)]
+    pub evicted: Range<u64>,
 }
 
 impl Position {
@@ -61,6 +65,7 @@ impl Position {
             restored_to: machine.restored_to(),
             first_unstable: machine.has_unstable().then(|| machine.stable_seq().next()),
             transactions: machine.open_transactions().map(OpenTransaction::summary).collect(),
+            evicted: machine.last_evicted(),
         })
     }
 }

@@ -219,6 +219,7 @@ impl Ingest {
         PubAck::encode_rejection(&self.stream.name, &error, &mut text);
         let (fast, rest): (Vec<InboundItem>, Vec<InboundItem>) =
             std::mem::take(&mut batch.items).into_iter().partition(is_fast_in(&batch.chunk));
+        replica.note_refused(fast.len() as u64, &error.description);
         let mut route = host.server.router().batch();
         for to in fast.iter().filter(|_| !no_ack).map(|item| item.reply.of(&batch.chunk)) {
             route.answer(account, to, &text);
@@ -443,6 +444,7 @@ impl Ingest {
         let (composed, mut at_once) = replica
             .read(|machine, view| composer.compose(&self.stream, composition, (machine, view), arrived, now));
         at_once.advise(&host.server, &self.stream);
+        replica.note_errors(at_once.errors());
         let is_partial = !at_once.left.is_empty();
         self.put_back(std::mem::take(&mut at_once.left));
         if !no_acks(replica) {
@@ -547,6 +549,7 @@ impl Ingest {
                     }
                 };
                 self.note_refused_copies(&batches, &replies);
+                replica.note_replies(&replies);
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
                 let full = route.capacity();
                 drop(answering);
@@ -602,6 +605,9 @@ impl Ingest {
         let has_rejections = replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_)));
         if has_rejections {
             self.note_refused_copies(batches, &replies);
+            if let Some(replica) = self.replica.upgrade() {
+                replica.note_replies(&replies);
+            }
             self.release(batches, Fate::Answered);
         }
         // With `no_ack`, a failed expectation is not reported either.

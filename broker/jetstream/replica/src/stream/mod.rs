@@ -26,6 +26,7 @@ pub mod probe;
 mod read_failures;
 pub mod read_queue;
 pub mod reads;
+mod refusals;
 pub mod remote_info;
 mod repair_wait;
 pub mod replicas;
@@ -99,6 +100,7 @@ pub struct Replica {
     archive_cursors: Mutex<Vec<Weak<dyn ArchiveReader>>>,
     /// Reads the messages that have moved to the object store.
     pub tier_reader: TierReader,
+    refusals: Mutex<refusals::Refusals>,
     leader: ArcSwapOption<Leader>,
 }
 
@@ -132,6 +134,7 @@ impl Replica {
             tally_turn: Mutex::new(()),
             archive_cursors: Mutex::default(),
             tier_reader: TierReader::default(),
+            refusals: Mutex::default(),
             leader: ArcSwapOption::empty(),
         }))
     }

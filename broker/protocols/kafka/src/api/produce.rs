@@ -94,7 +94,9 @@ impl Producer {
         };
         for topic in request.topic_data {
             let partitions = topic.partition_data.into_iter().map(|data| {
-                (data.index, checked.clone().and_then(|()| self.append(&user, &topic.name, data, &mut state)))
+                let index = data.index;
+                let stored = checked.clone().and_then(|()| self.append(&user, &topic.name, data, &mut state));
+                (index, stored.inspect_err(|refusal| note_invalid(&user, &topic.name, index, refusal)))
             });
             // The name and the header are copied, so that the frame's memory is free for the next one.
             topics.push((TopicName(topic.name.to_string().into()), partitions.collect()));
@@ -218,6 +220,16 @@ impl Producer {
     }
 }
 
+/// Counts a batch that is refused for its contents before it reaches its log.
+fn note_invalid(user: &User, topic: &str, partition: i32, refusal: &Refusal) {
+    if matches!(refusal.code, Code::MessageTooLarge | Code::InvalidRecord | Code::CorruptMessage)
+        && let Some(reason) = &refusal.message
+        && let Ok(log) = stream_name(topic).and_then(|stream| user.log(&stream, partition))
+    {
+        log.note_refused(reason.as_str());
+    }
+}
+
 fn append(log: &Log, run: Run) -> impl Future<Output = Result<Seq, Refusal>> + use<> {
     log.append(run).map(|outcome| outcome.map_err(|error| Refusal::of_append(&error)))
 }
@@ -233,7 +245,13 @@ fn append_after(
 ) -> impl Future<Output = Result<Seq, Refusal>> {
     let task = tasks::spawn("deferred Kafka batch", async move {
         if let Some(verdict) = verdict {
-            verdict.await.map_err(|error| Refusal::of_append(&error))?;
+            verdict.await.map_err(|error| {
+                let refusal = Refusal::of_append(&error);
+                if matches!(refusal.code, Code::InvalidRecord) {
+                    log.note_refused(&error.description);
+                }
+                refusal
+            })?;
         }
         if let Some(request) = enlist {
             let (name, adds) = (request.name.clone(), request.adds);

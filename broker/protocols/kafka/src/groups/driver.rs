@@ -17,6 +17,7 @@ use levee_runtime::{clock, tasks};
 use tokio::sync::{mpsc, oneshot};
 
 use super::catalog::Catalog;
+use super::losses::Losses;
 use super::{WAITING_MAX, lag, store, transactions};
 use crate::server::{Account, Server};
 use crate::user::User;
@@ -75,6 +76,7 @@ pub(super) async fn run(
         account.failure.record(&account.name, error.description);
     }
     account.groups.report.lock().clear();
+    account.groups.problems.lock().clear();
 }
 
 async fn coordinate(
@@ -90,6 +92,7 @@ async fn coordinate(
     let now_ms = || began_ms + began.elapsed().as_millis() as i64;
     let (mut coordinator, mut last) = load(log, now_ms).await?;
     let (mut lag_due, mut _metrics) = (began, Vec::new());
+    let mut losses = Losses::default();
     let deliveries = tasks::Scope::default();
     while store::is_writable(log) {
         let reads_offsets = calls.iter().any(Call::reads_offsets);
@@ -135,8 +138,10 @@ async fn coordinate(
         // A client may have disconnected.
         responses.into_iter().for_each(|(respond, response)| drop(respond.send(response)));
         if is_lag_due {
+            let (summaries, now) = (coordinator.summaries(), server.jetstream.server.clock().now());
+            *account.groups.problems.lock() = losses.check(&account.name, &summaries, &catalog, now);
             let measure = |group| lag::measure(&account.name, &group, &catalog);
-            let groups: Vec<_> = coordinator.summaries().into_iter().map(measure).collect();
+            let groups: Vec<_> = summaries.into_iter().map(measure).collect();
             (lag_due, _metrics) =
                 (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups, &catalog));
             *account.groups.report.lock() = groups;

@@ -7,12 +7,14 @@
 //! | `catalog` | the account's topics, as the coordinator sees them |
 //! | `transactions` | what passes between the coordinator and the partitions of a transaction |
 //! | `lag` | how far each group is behind |
+//! | `losses` | what retention has removed ahead of each group |
 //! | `console` | the requests of the web console |
 
 mod catalog;
 mod console;
 mod driver;
 mod lag;
+mod losses;
 mod store;
 pub(crate) mod transactions;
 
@@ -32,6 +34,7 @@ use levee_protocol::api::site::Role;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::GROUPS_STREAM;
+use levee_reports::problemz::Problem;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -58,12 +61,18 @@ pub(crate) struct Groups {
     /// Closed when the coordinator has ended.
     queue: Mutex<Option<mpsc::Sender<Call>>>,
     report: Mutex<Vec<report::Group>>,
+    problems: Mutex<Vec<Problem>>,
 }
 
 impl Groups {
     /// The groups as of a few seconds ago. None unless the coordinator runs here.
     pub(crate) fn report(&self) -> Vec<report::Group> {
         self.report.lock().clone()
+    }
+
+    /// Their problems at that time.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        self.problems.lock().clone()
     }
 }
 

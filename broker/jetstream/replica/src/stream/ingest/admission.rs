@@ -175,6 +175,9 @@ impl Ingest {
     /// A peer's link can't be stopped for one stream, so what exceeds the queue's bound is rejected.
     fn refuse_overflow(&self, account: &AccountName, batch: &Inbound) {
         metrics::counter!(levee_runtime::metric_names::FORWARDS_REFUSED).increment(batch.items.len() as u64);
+        if let Some(replica) = self.replica.upgrade() {
+            replica.note_refused(batch.items.len() as u64, &ApiError::too_many_requests().description);
+        }
         if let Some(host) = self.host.upgrade() {
             host.forwarder().answer_error(account, self.group, batch, &ApiError::too_many_requests());
         }

@@ -107,6 +107,10 @@ impl ImmediateResults {
         }
     }
 
+    pub(crate) fn errors(&self) -> impl Iterator<Item = &ApiError> {
+        self.answers.iter().filter_map(|(_, _, error)| error.as_ref())
+    }
+
     pub(crate) fn send(self, stream: &PubAckStream, route: &mut RouteBatch) {
         let mut text = Vec::new();
         for (account, to, error) in self.answers {
