@@ -5,7 +5,9 @@ mod observation;
 mod report;
 mod summary;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use async_nats::Client;
 use futures::future::join_all;
@@ -20,6 +22,12 @@ use crate::table::print;
 
 /// `/jsz` pages by account.
 pub(crate) const ALL_ACCOUNTS: u32 = 1_000_000;
+/// The reports are taken at different moments, so during a leader transfer no server may claim a stream. They are then requested
+/// again after a pause, until the same leader is missing twice.
+const ROUNDS_MAX: usize = 4;
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// A server that does not respond makes each round slow, so none begins after this time.
+const ROUNDS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show the health of a cluster: its problems, servers and unhealthy streams.
 ///
@@ -44,7 +52,7 @@ impl Status {
 
     async fn status(&self) -> anyhow::Result<ExitCode> {
         let client = self.connection.connect("levee status").await?;
-        let summary = summarize(&client, &discover(&client, self.connection.timeout()).await?).await;
+        let summary = self.settled_summary(&client).await?;
         if self.json {
             print(&format!("{}\n", serde_json::to_string_pretty(&summary)?));
         } else {
@@ -54,6 +62,22 @@ impl Status {
             ));
         }
         Ok(if summary.healthy { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
+    }
+
+    async fn settled_summary(&self, client: &Client) -> anyhow::Result<Summary> {
+        let (began, timeout) = (tokio::time::Instant::now(), self.connection.timeout());
+        let mut summary = summarize(client, &discover(client, timeout).await?).await;
+        let mut before = BTreeSet::new();
+        for _ in 1..ROUNDS_MAX {
+            let missing = summary.leaderless();
+            if missing.is_empty() || !missing.is_disjoint(&before) || began.elapsed() > ROUNDS_TIMEOUT {
+                break;
+            }
+            tokio::time::sleep(ROUND_PAUSE).await;
+            let Ok(servers) = discover(client, timeout).await else { break };
+            (summary, before) = (summarize(client, &servers).await, missing);
+        }
+        Ok(summary)
     }
 }
 

@@ -6,7 +6,7 @@ use levee_kafka_wire::report as kafka;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::topic;
 use levee_reports::jsz::{self, OfflineStream};
-use levee_reports::problemz::{self, Affected, Problem, inferred, kinds};
+use levee_reports::problemz::{self, Affected, Problem, Problemz, inferred, kinds};
 use serde::Serialize;
 
 use super::observation::Observation;
@@ -66,9 +66,17 @@ pub(super) struct Stream {
 type Streams = BTreeMap<(String, String), Stream>;
 
 impl Summary {
+    /// The streams without a leader, and the cluster if it has no meta leader.
+    pub(super) fn leaderless(&self) -> BTreeSet<Affected> {
+        let is_meant =
+            |problem: &&Problem| inferred::is_leaderless(problem) || problem.is(kinds::NO_META_LEADER);
+        self.problem_details.iter().filter(is_meant).map(|problem| problem.affected.clone()).collect()
+    }
+
     pub(super) fn of(observations: &[Observation<'_>]) -> Self {
         let mut streams = streams(observations);
-        let mut details = problemz::merge(observations.iter().map(Observation::problemz));
+        let mut details =
+            problemz::merge(observations.iter().map(|seen| overruled_by_leaders(seen, &streams)));
         // These run, but this command's server cannot forward its requests to them.
         let mut cut_off = problemz::behind_broken_links(&details);
         cut_off.retain(|name| observations.iter().all(|seen| seen.server.name != *name));
@@ -150,6 +158,21 @@ impl Server {
         let replicas = streams.values().filter(|stream| stream.replicas.contains(name)).count() as u64;
         Self { name: name.to_owned(), replicas, ..Self::default() }
     }
+}
+
+/// A server's list. If it misses the leader of a stream that another server reports to lead, that is its own problem.
+fn overruled_by_leaders(seen: &Observation<'_>, streams: &Streams) -> Problemz {
+    let (mut report, server) = (seen.problemz(), &seen.server.name);
+    for problem in report.problems.iter_mut().filter(|problem| inferred::is_leaderless(problem)) {
+        let leader = problem.affected.stream_key().and_then(|key| streams.get(&key)?.leader.as_ref());
+        if leader.is_some_and(|leader| leader != server) {
+            *problem = Problem {
+                since: problem.since,
+                ..inferred::out_of_contact(problem.affected.clone(), server)
+            };
+        }
+    }
+    report
 }
 
 fn streams(observations: &[Observation<'_>]) -> Streams {

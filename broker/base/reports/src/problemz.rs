@@ -235,9 +235,12 @@ pub fn merge(reports: impl IntoIterator<Item = Problemz>) -> Vec<Problem> {
         .filter(|report| report.meta_leader.is_some())
         .map(|report| report.server_name.clone())
         .collect();
-    let (mut problems, mut has_meta_leader) = (Vec::new(), false);
-    for report in reports {
-        has_meta_leader |= report.meta_leader.is_some();
+    let (mut problems, has_meta_leader) = (Vec::new(), !running.is_empty());
+    for mut report in reports {
+        if has_meta_leader && report.meta_leader.is_none() {
+            // A server that is starting or cut off misses every leader. The others know which are really missing.
+            report.problems.retain(|problem| !inferred::is_leaderless(problem));
+        }
         problems.extend(report.problems.into_iter().map(|problem| match &problem.affected.server {
             Some(server) if problem.is(kinds::SERVER_OFFLINE) && running.contains(server) => {
                 Problem { since: problem.since, ..inferred::broken_link(&report.server_name, server) }
@@ -311,6 +314,15 @@ mod tests {
     #[test]
     fn the_meta_leader_is_missing_only_if_no_server_sees_one() {
         let isolated = report(&[NO_META_LEADER.of(Affected::default(), "none")]);
+        let led = Problemz { meta_leader: Some("n1".to_owned()), ..Problemz::default() };
+
+        assert_eq!(merge([isolated.clone(), Problemz::default()]), isolated.problems);
+        assert_eq!(merge([isolated, led]), []);
+    }
+
+    #[test]
+    fn a_server_that_is_cut_off_makes_no_stream_unavailable() {
+        let isolated = report(&[inferred::no_leader(Affected::stream("A", "S"))]);
         let led = Problemz { meta_leader: Some("n1".to_owned()), ..Problemz::default() };
 
         assert_eq!(merge([isolated.clone(), Problemz::default()]), isolated.problems);

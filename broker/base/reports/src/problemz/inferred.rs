@@ -10,6 +10,9 @@ use super::kinds::{
 use super::{Affected, Problem};
 use crate::healthz;
 
+const NO_LEADER: &str = "no leader";
+const ALL_OFFLINE: &str = "all replicas are offline";
+
 #[must_use]
 pub fn server_offline(name: &str) -> Problem {
     SERVER_OFFLINE.of(Affected::server(name), format!("server {name} is offline"))
@@ -30,12 +33,26 @@ pub fn no_meta_leader() -> Problem {
 
 #[must_use]
 pub fn no_leader(stream: Affected) -> Problem {
-    STREAM_UNAVAILABLE.of(stream, "no leader")
+    STREAM_UNAVAILABLE.of(stream, NO_LEADER)
 }
 
 #[must_use]
 pub fn all_replicas_offline(stream: Affected) -> Problem {
-    STREAM_UNAVAILABLE.of(stream, "all replicas are offline")
+    STREAM_UNAVAILABLE.of(stream, ALL_OFFLINE)
+}
+
+/// Whether the problem is that a stream has no leader. A leader can report its stream as unavailable for other reasons.
+#[doc(hidden)]
+#[must_use]
+pub fn is_leaderless(problem: &Problem) -> bool {
+    problem.is(STREAM_UNAVAILABLE) && [NO_LEADER, ALL_OFFLINE].contains(&problem.cause.as_str())
+}
+
+/// The stream has a leader, but `server` sees none.
+#[doc(hidden)]
+#[must_use]
+pub fn out_of_contact(stream: Affected, server: &str) -> Problem {
+    SERVER_UNHEALTHY.of(stream.on(server), format!("{server} is not in contact with the stream's leader"))
 }
 
 /// A failure of the health check of `server`.

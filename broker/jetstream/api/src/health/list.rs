@@ -166,11 +166,12 @@ fn add_replicas(jetstream: &JetStream, connectivity: &Connectivity<'_>, found: &
         let stream = Affected::stream(account.as_str(), &name);
         let leaderless =
             jetstream.host.replica(group).filter(|replica| replica.group().leader_seen().is_none());
-        found.extend(leaderless.map(|replica| connectivity.missing_leader(&replica.assignment())));
         if !failure.ends_with(NO_LEADER) {
             let kind = if is_corrupt(jetstream, group) { kinds::CORRUPTION } else { kinds::SERVER_UNHEALTHY };
             found.push(kind.of(stream.on(server), format!("{server} {failure}")));
         }
+        let announced = jetstream.server.directory().ready_leader(group);
+        found.extend(leaderless.map(|replica| connectivity.missing_leader(&replica.assignment(), announced)));
     }
 }
 

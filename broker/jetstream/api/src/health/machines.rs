@@ -1,6 +1,7 @@
 //! The problems of disks and of the links between servers, as the Raft heartbeats measure them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use levee_meta::nodes::Nodes;
 use levee_protocol::command::meta::StreamAssignment;
@@ -10,6 +11,9 @@ use levee_replica::stream::members;
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use crate::JetStream;
+
+/// The announcement of a leader counts until its server has missed this many seconds of heartbeats.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Distinguishes the servers that are down from those that only this server cannot reach.
 pub(super) struct Connectivity<'a> {
@@ -58,12 +62,21 @@ impl<'a> Connectivity<'a> {
 
     /// The problem of a stream whose local replica sees no leader. If the other voters can have one behind a broken link,
     /// only they know whether the stream is unavailable.
-    pub(super) fn missing_leader(&self, stream: &StreamAssignment) -> Problem {
+    ///
+    /// A leader that has `announced` itself has the last word: it lists the stream itself once it no longer leads.
+    pub(super) fn missing_leader(&self, stream: &StreamAssignment, announced: Option<NodeId>) -> Problem {
+        let responds = |node: NodeId| {
+            node != self.nodes.node()
+                && self.reaches(node)
+                && self.nodes.peers().silent_for(node) < LEADER_SILENCE_MAX
+        };
         let voters = members::voters(stream);
         let others = voters.iter().filter(|node| **node != self.nodes.node() && self.runs(**node)).count();
         let affected = Affected::stream(stream.account.as_str(), &stream.config.name);
         if 2 * others > voters.len() && voters.iter().any(|node| self.is_behind_broken_link(*node)) {
             self.cut_off(affected)
+        } else if announced.is_some_and(responds) {
+            inferred::out_of_contact(affected, &self.nodes.identity().name)
         } else {
             inferred::no_leader(affected)
         }
