@@ -488,6 +488,9 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="storage_limit_reached", server="n1"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="tier_unreachable", server="n1"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="account_limit_reached", account="A"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="publishes_refused", account="A", stream="S"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="unread_messages_removed", account="A", stream="S"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="consumer_dead_lettering", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="dead_letters_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="copies_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="transaction_blocking", account="A", stream="S"}', values: 1x6}
@@ -511,6 +514,9 @@ tests:
           - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeTierUnreachable", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeAccountLimitReached", job="levee", account="A"}', value: 1}
+          - {labels: '{alertname="LeveePublishesRefused", job="levee", account="A", stream="S"}', value: 1}
+          - {labels: '{alertname="LeveeUnreadMessagesRemoved", job="levee", account="A", stream="S"}', value: 1}
+          - {labels: '{alertname="LeveeConsumerDeadLettering", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeDeadLettersWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeTransactionBlocking", job="levee", account="A", stream="S"}', value: 1}

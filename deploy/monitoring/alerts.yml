@@ -403,6 +403,30 @@ groups:
           summary: "Consumer {{ $labels.consumer }} of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconsumerlagging
 
+      - alert: LeveePublishesRefused
+        expr: max by (job, account, stream) (levee_problem{kind="publishes_refused"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Stream {{ $labels.stream }} refuses publishes."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepublishesrefused
+
+      - alert: LeveeUnreadMessagesRemoved
+        expr: max by (job, account, stream) (levee_problem{kind="unread_messages_removed"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The limits of stream {{ $labels.stream }} have removed unread messages."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeunreadmessagesremoved
+
+      - alert: LeveeConsumerDeadLettering
+        expr: max by (job, account, stream) (levee_problem{kind="consumer_dead_lettering"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages of stream {{ $labels.stream }} have become dead letters."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconsumerdeadlettering
+
       - alert: LeveeDeadLettersWaiting
         expr: max by (job, account, stream) (levee_problem{kind="dead_letters_waiting"})
         for: 5m

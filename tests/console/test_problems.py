@@ -24,6 +24,7 @@ from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
+JOBS["application"] = 1
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -121,6 +122,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink, c
         scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
+        scenarios.create_task(a_full_stream_and_a_failing_worker(scraped))
         scenarios.create_task(a_full_account_dead_letters_and_a_hook(scraped))
         scenarios.create_task(an_unreachable_cluster(scraped, tmp_path))
         scenarios.create_task(mistakes_in_the_configuration(scraped, tmp_path / "mistakes"))
@@ -642,6 +644,32 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await of_east.sees(two_origins="both sites accept writes")
     await east.levee("site", "rejoin", "--from", "west", "--stream", "S", "--yes", "--no-context")
     await of_east.sees_end("two_origins", "clients_misdirected")
+
+
+async def a_full_stream_and_a_failing_worker(scraped):
+    watcher, node = scraped("application")
+    await run(node)
+    api, client = node.api, await node.nats()
+    await api.create_stream("FULL", "full", max_msgs=1, discard="new")
+    await api.create_stream("S", "s", max_msgs=1)
+    await api.create_stream("DEAD", "dead")
+    await api.create_consumer("S", "worker", metadata={"levee.dead_letter": "dead"})
+    await fill(node, "s", 4, size=1)
+    pull = await client.jetstream().pull_subscribe_bind("worker", "S")
+    await (await pull.fetch(timeout=TIMEOUT))[0].term()
+    await fill(node, "full", 3, size=1)
+    await watcher.sees(
+        publishes_refused="stream FULL: has refused 2 publishes: maximum messages exceeded",
+        unread_messages_removed="unread messages: 3 for consumer worker",
+        consumer_dead_lettering="dead letters: 1 for consumer worker",
+    )
+    await node.ready()
+    await watcher.sees_end(healthy=True)
+
+    await api.jetstream("STREAM.UPDATE.FULL", {"name": "FULL", "subjects": ["full"]})
+    await api.jetstream("CONSUMER.DELETE.S.worker")
+    await watcher.sees_end(*watcher.alerts)
+    await client.close()
 
 
 async def a_full_account_dead_letters_and_a_hook(scraped):

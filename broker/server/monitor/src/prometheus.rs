@@ -11,6 +11,7 @@
 //! | [`metric_scope`] | counters and gauges of the protocols, which end with what they describe |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (broker/design/operations.md) |
 //! | `problems` | the list of problems |
+//! | `clients` | the counters of refused publishes and lost messages |
 //! | `cluster`, `streams`, `replication`, `tiering`, `leaves`, `super_cluster` | Levee's own gauges |
 
 mod backlog_age;
