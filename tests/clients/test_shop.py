@@ -1,7 +1,7 @@
 """The shop of deploy/clients is started once, and must not notice maintenance."""
 
 import pytest
-from shop import procedures
+from shop import mistakes, procedures
 from shop.run import running_shop
 
 
@@ -13,8 +13,13 @@ async def check(directory, steps, **setup):
             assert report.violations == {}, f"in {procedure.__name__}; the logs are in {directory}"
 
 
-async def test_a_reload_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
-    await check(tmp_path, [procedures.reload, procedures.rolling_restart])
+async def test_a_full_stream_a_reload_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
+    await check(tmp_path, [mistakes.full_stream, procedures.reload, procedures.rolling_restart])
+
+
+@pytest.mark.slow
+async def test_the_status_names_each_mistake_and_the_shop_recovers(tmp_path):
+    await check(tmp_path, mistakes.ALL)
 
 
 @pytest.mark.slow

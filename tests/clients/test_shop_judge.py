@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from shop.agreement import Status, false_alarms, has_unexplained_pause
 from shop.judge import judge, violations
 from shop.parts import Line, Part
 
@@ -55,3 +56,25 @@ def test_an_item_that_others_overtake_shows_as_a_delay():
     outcome = judge(part, SOURCE, start=1, due=3, end=6)
 
     assert (outcome.pause, outcome.delay) == (1, 4)
+
+
+def test_an_alarm_is_false_if_the_stream_serves_or_no_mistake_was_made():
+    def alarms(kind, answers, expected=()):
+        status = Status(4, 5, [{"kind": kind, "stream": "S", "cause": "why"}])
+        return false_alarms([status], {"S": answers}, set(expected))
+
+    steady = [quarter / 4 for quarter in range(40)]
+
+    assert alarms("stream_unavailable", steady) == ["S: why"]
+    assert alarms("stream_unavailable", steady[:16] + steady[20:]) == []
+    assert alarms("publishes_refused", steady) == ["S: why"]
+    assert alarms("publishes_refused", steady, ["publishes_refused"]) == []
+
+
+def test_a_long_pause_needs_a_cause_in_time():
+    def named_at(time):
+        return [Status(at, at + 1, [{"kind": "disk_full"}] if at == time else []) for at in range(40)]
+
+    assert not has_unexplained_pause(named_at(10), [0, 30])
+    assert has_unexplained_pause(named_at(20), [0, 30])
+    assert not has_unexplained_pause(named_at(None), [0, 15, 30])

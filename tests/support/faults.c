@@ -43,13 +43,17 @@ ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
 }
 
 int connect(int socket, const struct sockaddr *address, socklen_t length) {
-    const char *from = getenv("DETOUR_FROM"), *to = getenv("DETOUR_TO");
+    char *from = getenv("DETOUR_FROM"), *to = getenv("DETOUR_TO");
     struct sockaddr_in detour;
     if (from && to && address->sa_family == AF_INET) {
         detour = *(const struct sockaddr_in *)address;
-        if (detour.sin_port == htons(atoi(from))) {
-            detour.sin_port = htons(atoi(to));
-            address = (const struct sockaddr *)&detour;
+        for (long port; (port = strtol(from, &from, 10));) {
+            long other = strtol(to, &to, 10);
+            if (detour.sin_port == htons(port)) {
+                detour.sin_port = htons(other);
+                address = (const struct sockaddr *)&detour;
+                break;
+            }
         }
     }
     return syscall(SYS_connect, socket, address, length);

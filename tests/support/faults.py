@@ -9,6 +9,8 @@ from typing import Self
 
 from support.harness import Node, free_port
 
+PACKET_BYTES_MAX = 1400
+
 
 def preloading(name: str, directory: Path) -> list[str]:
     """A launcher that loads the C file of this name into a server. Variables can be appended to it."""
@@ -18,20 +20,25 @@ def preloading(name: str, directory: Path) -> list[str]:
 
 
 class Link:
-    """Carries the traffic between two servers that have not started yet. `launcher` loads `faults.c`."""
+    """Carries the traffic between one server and others, from their next start. `launcher` loads `faults.c`."""
 
-    def __init__(self, launcher: list[str], one: Node, other: Node) -> None:
-        self.launcher, self.ends = launcher, [(one, other), (other, one)]
+    def __init__(self, launcher: list[str], one: Node, *others: Node) -> None:
+        self.launcher, self.ends = launcher, [(one, list(others)), *((other, [one]) for other in others)]
         self.delay_seconds = 0.0
         # While it is clear, nothing arrives and no connection is reset, as when all packets are lost.
         self.works = asyncio.Event()
         self.works.set()
+        # While it is clear, a connection stops at its first large packet, as with a wrong MTU.
+        self.passes_large = asyncio.Event()
+        self.passes_large.set()
         self.listeners: list[asyncio.Server] = []
         self.tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
-        for near, far in self.ends:
-            near.launcher = [*self.launcher, f"DETOUR_FROM={far.route}", f"DETOUR_TO={await self.proxy(far)}"]
+        for near, peers in self.ends:
+            routes = " ".join(str(far.route) for far in peers)
+            proxies = " ".join([str(await self.proxy(far)) for far in peers])
+            near.launcher = [*self.launcher, f"DETOUR_FROM={routes}", f"DETOUR_TO={proxies}"]
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -70,6 +77,8 @@ class Link:
                     due, data = await in_flight.get()
                     await asyncio.sleep(due - time.monotonic())
                     await self.works.wait()
+                    if len(data) > PACKET_BYTES_MAX:
+                        await self.passes_large.wait()
                     if not data or writer.is_closing():
                         return
                     writer.write(data)

@@ -55,7 +55,9 @@ class Server(Node):
 
     def start(self):
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([self.binary, "-c", self.config], stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [*self.launcher, self.binary, "-c", self.config], stdout=log, stderr=log
+            )
 
     async def stop(self, how=signal.SIGUSR2):
         """The default is the signal of deploy/debian/levee.service."""
@@ -173,14 +175,18 @@ class Cluster:
         return await execute(LEVEE, *arguments, *access, check=check)
 
     async def status(self):
-        """What `levee status` says, in a few words and in full."""
+        """What `levee status` says, in a few words and in full, and its problems."""
         output = await self.levee("status", "--json", check=False)
         try:
             status = json.loads(output)
         except json.JSONDecodeError:
-            return "no response", output
+            return "no response", output, None
         kinds = sorted({problem["kind"] for problem in status["problem_details"]})
-        return ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds]), output
+        return (
+            ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds]),
+            output,
+            status["problem_details"],
+        )
 
     async def client(self, user):
         """The harness's own connection, which does not wait before it tries another member."""

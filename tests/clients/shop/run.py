@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import aiohttp
-from support.harness import LEVEE, STEADY, TIMEOUT
+from support.harness import LEVEE, STEADY, TIMEOUT, until
 
+from shop.agreement import NOTICE_SECONDS, PROBE_SECONDS, Status, false_alarms, has_unexplained_pause
 from shop.cluster import Cluster
 from shop.failovers import SWITCHOVERS
 from shop.judge import judge, longest_gap, violations
@@ -19,6 +20,7 @@ from shop.procedures import MAINTENANCE, PLANNED
 from shop.sites import Sites
 
 WRONG_LAST_SEQUENCE = 10071
+PROBED = {"ORDERS": "orders.probe", "KV_prices": "$KV.prices.probe", "KV_locks": "$KV.locks.probe"}
 
 
 def latest_release():
@@ -27,7 +29,7 @@ def latest_release():
 
 @dataclass
 class Report:
-    # Both by the name of the part.
+    # Both by the name of the part. The status can have violations too.
     outcomes: dict
     violations: dict
     # The longest time in which ORDERS answered no publish of the harness, in seconds.
@@ -55,14 +57,14 @@ async def running_shop(
     directory, binary=LEVEE, replicas=3, levee_settings=STEADY, two_sites=False, bridges=False
 ):
     """The directory gets the logs of the servers and the parts, and each part's items with their times."""
-    async with aiohttp.ClientSession() as http:
+    async with aiohttp.ClientSession() as http, contextlib.AsyncExitStack() as cleanup:
         setup = directory, http, binary, levee_settings
         cluster = Sites(*setup, size=replicas) if two_sites else Cluster(*setup)
         shop = Shop(directory, {**cluster.settings(), "SHOP_REPLICAS": str(replicas)}, bridges)
         try:
             await cluster.start()
             await shop.start()
-            run = Run(cluster, shop)
+            run = Run(cluster, shop, cleanup)
             await run.settle()
             run.start = time.monotonic()
             yield run
@@ -72,23 +74,29 @@ async def running_shop(
 
 
 class Run:
-    def __init__(self, cluster, shop):
+    def __init__(self, cluster, shop, cleanup):
         self.cluster, self.shop, self.parts = cluster, shop, shop.parts
+        # For what a procedure sets up until the servers stop.
+        self.cleanup = cleanup
+        # The runs of `levee status` in the current procedure, and the kinds of problems that it has caused.
+        self.seen, self.caused = [], set()
         # Each report begins where the previous one has ended.
         self.start = time.monotonic()
 
     async def through(self, procedure):
-        answers, statuses, over = [], [], asyncio.Event()
+        answers, statuses, over = {stream: [] for stream in PROBED}, [], asyncio.Event()
+        self.seen, self.caused = [], set()
         timeouts = await self.timeouts()
         async with asyncio.TaskGroup() as observers:
-            observers.create_task(self.probe_stream(answers, over))
+            for stream, subject in PROBED.items():
+                observers.create_task(self.probe_stream(subject, answers[stream], over))
             if self.cluster.is_levee:
                 observers.create_task(self.watch_status(statuses, over))
             command = await procedure(self)
             outcomes, unacknowledged = await self.settle()
             end = time.monotonic()
             over.set()
-        found = {}
+        found = {"status": self.disagreements(answers, end)}
         for name, part in self.parts.items():
             planned = procedure in PLANNED or (procedure in SWITCHOVERS and not part.repeats_when_moved)
             found[name] = violations(part, outcomes[name], planned)
@@ -98,11 +106,44 @@ class Run:
         if procedure in MAINTENANCE:
             for (name, kind), count in (await self.timeouts() - timeouts).items():
                 found[name][kind] = count
-        outage, _ = longest_gap(answers, self.start, end)
+        outage, _ = longest_gap(answers["ORDERS"], self.start, end)
         ends = {name: outcome.resumed for name, outcome in outcomes.items()}
         self.start = end
         found = {name: found[name] for name in found if found[name]}
         return Report(outcomes, found, outage, statuses, command.seconds_until(ends) if command else {})
+
+    def disagreements(self, answers, end):
+        def is_unexplained(part):
+            times = [self.start, *(line.time for line in part.lines if self.start < line.time < end), end]
+            return has_unexplained_pause(self.seen, times)
+
+        # A reader or the holder of a lock also pauses for its own timeouts.
+        writers = [part for part in self.parts.values() if not part.source and not part.locked]
+        found = {
+            "false alarms": false_alarms(self.seen, answers, self.caused),
+            "unexplained pauses": [part.name for part in writers if is_unexplained(part)],
+        }
+        return {name: found[name] for name in found if found[name]}
+
+    async def next_status(self):
+        now = time.monotonic()
+        return await until(lambda: next((status for status in self.seen if status.start > now), None))
+
+    async def named(self, kind, text):
+        """Returns the cause with this text. A status that was requested after the notice time must have it."""
+        self.caused.add(kind)
+        deadline = time.monotonic() + NOTICE_SECONDS
+        while True:
+            status = await self.next_status()
+            if cause := next((cause for cause in status.causes(kind) if text in cause), None):
+                return cause
+            assert status.start < deadline, f"no {kind} with {text!r} in {status.problems}"
+
+    async def ended(self, kind):
+        async def is_absent():
+            return not (await self.next_status()).causes(kind)
+
+        await until(is_absent, 2 * TIMEOUT)
 
     async def settle(self):
         """Waits until each part has finished all that is due now, and something newer, or for long enough.
@@ -140,18 +181,20 @@ class Run:
         info = await self.cluster.request(f"$JS.API.CONSUMER.INFO.ORDERS.{self.parts[name].consumer}")
         return (info or {}).get("ack_floor", {}).get("stream_seq", 0)
 
-    async def probe_stream(self, answers, over):
+    async def probe_stream(self, subject, answers, over):
         """Only a leader refuses a publish for its expected sequence, and it stores nothing."""
-        headers = {"Nats-Expected-Last-Sequence": "1"}
+        headers = {"Nats-Expected-Last-Sequence": str(2**62)}
         while not over.is_set():
-            response = await self.cluster.request("orders.probe", timeout=0.5, headers=headers)
+            response = await self.cluster.request(subject, timeout=0.5, headers=headers)
             if response and response["error"]["err_code"] == WRONG_LAST_SEQUENCE:
                 answers.append(time.monotonic())
-            await asyncio.sleep(0.25)
+            await asyncio.sleep(PROBE_SECONDS)
 
     async def watch_status(self, statuses, over):
         while not over.is_set():
-            said, output = await self.cluster.status()
+            start = time.monotonic()
+            said, output, problems = await self.cluster.status()
+            self.seen.append(Status(start, time.monotonic(), problems))
             if not statuses or statuses[-1][1] != said:
                 statuses.append((time.monotonic() - self.start, said))
                 with (self.cluster.directory / "status.log").open("a") as log:

@@ -133,8 +133,10 @@ class Sites:
         await until(passes_drill)
 
     async def status(self):
-        (east, in_east), (west, in_west) = [await site.status() for site in self.both]
-        return f"east {east} / west {west}", in_east + in_west
+        """The problems are those of the site where the clients belong."""
+        active = self.active
+        (east, in_east, of_east), (west, in_west, of_west) = [await site.status() for site in self.both]
+        return f"east {east} / west {west}", in_east + in_west, of_east if active is self.east else of_west
 
     async def request(self, *arguments, **options):
         return await self.active.request(*arguments, **options)
