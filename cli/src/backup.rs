@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_backup::verify::Which;
-use levee_backup::{Cluster, Denials, create, prune, restore, verify};
+use levee_backup::{Cluster, create, prune, restore, verify};
 use levee_protocol::api::duration_text::parse_with_days;
 use levee_protocol::time::Timestamp;
 use serde::Serialize;
 
 use self::store::Store;
-use crate::connection::{Connection, connect_with};
+use crate::connection::Connection;
 use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
@@ -255,11 +255,7 @@ impl Restore {
 
 impl Target {
     async fn connect(&self) -> anyhow::Result<Cluster> {
-        let (connection, denials) = (&self.connection, Denials::default());
-        let options = denials.watch(connection.options().await?.name("levee backup"));
-        let nats = connect_with(options, connection.servers()?).await?;
-        Ok(Cluster::new(levee_client::Client::new(nats, connection.api_prefix()?), denials, self.wait)
-            .await?)
+        Ok(Cluster::new(self.connection.client("levee backup").await?, self.wait).await?)
     }
 }
 

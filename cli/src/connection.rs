@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use async_nats::{Client, ConnectOptions, Event, ServerAddr, ServerError};
+use async_nats::{ConnectOptions, Event, ServerAddr, ServerError};
 use futures::future::BoxFuture;
+use levee_client::{Client, Denials};
 use levee_protocol::api::call;
 use levee_protocol::api::duration_text::parse_with_days;
 
 use self::context::Context;
-pub(crate) use self::diagnosis::connect_with;
+use self::diagnosis::connect_with;
 
 pub(crate) const HEADING: &str = "Connection";
 const DEFAULT_SERVER: &str = "nats://127.0.0.1:4222";
@@ -80,14 +81,8 @@ impl Connection {
         Self { no_context: true, ..self.clone() }
     }
 
-    /// Like [`Self::connect`], for a command that uses the JetStream API.
-    pub(crate) async fn client(&self, name: &str) -> anyhow::Result<levee_client::Client> {
-        let prefix = self.api_prefix()?;
-        Ok(levee_client::Client::new(self.connect(name).await?, prefix))
-    }
-
     /// Connects to any of the servers. `name` is the client name that monitoring shows.
-    pub(crate) async fn connect(&self, name: &str) -> anyhow::Result<Client> {
+    pub(crate) async fn client(&self, name: &str) -> anyhow::Result<Client> {
         self.connect_to(self.servers()?, name).await
     }
 
@@ -109,9 +104,14 @@ impl Connection {
         name: &'a str,
     ) -> BoxFuture<'a, anyhow::Result<Client>> {
         Box::pin(async move {
-            let options =
-                self.options().await?.name(name).event_callback(|event| async move { show_denial(&event) });
-            connect_with(options, servers).await
+            let (prefix, denials) = (self.api_prefix()?, Denials::default());
+            let observer = denials.clone();
+            let options = self.options().await?.name(name).event_callback(move |event| {
+                show_denial(&event);
+                observer.observe(&event);
+                std::future::ready(())
+            });
+            Ok(Client::new(connect_with(options, servers).await?, prefix).with_denials(denials))
         })
     }
 
@@ -131,7 +131,7 @@ impl Connection {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 
-    /// The password and the token that [`Self::connect`] would send.
+    /// The password and the token that [`Self::client`] would send.
     pub(crate) fn secrets(&self) -> Vec<String> {
         match self.load_context().and_then(|context| self.credentials(&context)) {
             Ok((token, Identity::Password { password, .. })) => token.into_iter().chain([password]).collect(),
@@ -268,7 +268,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s, 5m or 2d".to_owned())
 }
 
-/// A server does not respond to a request that it denies, so the command itself reports only a timeout.
+/// A command may go on without a denied request, and the server may name the subject that a mapping chose.
 fn show_denial(event: &Event) {
     if let Event::ServerError(ServerError::Other(text)) = event
         && text.starts_with("Permissions Violation")

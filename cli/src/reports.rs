@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use async_nats::{Client, StatusCode};
+use async_nats::StatusCode;
 use futures::StreamExt as _;
-use levee_client::Error;
+use levee_client::{Client, Error};
 use levee_reports::decode;
 use levee_reports::system::Response;
 use levee_reports::varz::Varz;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
+
+const DISCOVERY_SUBJECT: &str = "$SYS.REQ.SERVER.PING.VARZ";
 
 /// A server that responded.
 pub(crate) struct Responder {
@@ -24,9 +26,18 @@ pub(crate) struct Responder {
 /// The servers of the client's cluster, sorted by name. Waits until `timeout` only for a server that is connected to the
 /// client's server and does not respond.
 pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Result<Vec<Responder>> {
-    let inbox = client.new_inbox();
+    let inbox = client.nats().new_inbox();
+    let responders = collect(client.nats(), inbox.clone(), timeout);
+    client.denials().guard(&[DISCOVERY_SUBJECT, inbox.as_str()], responders).await?
+}
+
+async fn collect(
+    client: &async_nats::Client,
+    inbox: String,
+    timeout: Duration,
+) -> anyhow::Result<Vec<Responder>> {
     let mut responses = client.subscribe(inbox.clone()).await?;
-    client.publish_with_reply("$SYS.REQ.SERVER.PING.VARZ", inbox, "".into()).await?;
+    client.publish_with_reply(DISCOVERY_SUBJECT, inbox, "".into()).await?;
     let (deadline, own) = (Instant::now() + timeout, client.server_info());
     let (mut servers, mut expected) = (Vec::new(), 1_usize);
     // No server forwards the request around a broken link, so the routes of the client's server are the limit.
@@ -58,10 +69,7 @@ pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Resu
             });
         }
     }
-    ensure!(
-        !servers.is_empty(),
-        "no response to $SYS.REQ.SERVER.PING.VARZ; the user may lack permission for it"
-    );
+    ensure!(!servers.is_empty(), "no response to {DISCOVERY_SUBJECT}");
     servers.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(servers)
 }
@@ -70,9 +78,9 @@ impl Responder {
     /// One report, such as `JSZ`, as it was sent.
     pub(crate) async fn report(&self, client: &Client, kind: &str, options: &Value) -> anyhow::Result<Value> {
         let subject = format!("$SYS.REQ.SERVER.{}.{kind}", self.id);
-        let payload = match client.request(subject, options.to_string().into()).await.map_err(Error::from) {
-            Err(error) if error.is_unanswered() => bail!("no response to {kind}"),
-            response => response?.payload,
+        let payload = match client.request(subject, options.to_string().into()).await {
+            Err(Error::NoResponders | Error::TimedOut { .. }) => bail!("no response to {kind}"),
+            response => response?,
         };
         let Response { data, error, .. } = response(&payload)?;
         if let Some(error) = error {

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use async_nats::Client;
 use futures::future::join_all;
+use levee_client::Client;
 use serde_json::json;
 
 use self::observation::Observation;
@@ -51,7 +51,7 @@ impl Status {
     }
 
     async fn status(&self) -> anyhow::Result<ExitCode> {
-        let client = self.connection.connect("levee status").await?;
+        let client = self.connection.client("levee status").await?;
         let summary = self.settled_summary(&client).await?;
         if self.json {
             print(&format!("{}\n", serde_json::to_string_pretty(&summary)?));

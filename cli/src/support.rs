@@ -106,8 +106,8 @@ impl Support {
 
     async fn add_cluster(&self, bundle: &mut Bundle) -> anyhow::Result<()> {
         let client = self.connection.client("levee support").await?;
-        let servers = discover(client.nats(), self.connection.timeout()).await?;
-        bundle.add_json("status.json", Ok(json!(status::summarize(client.nats(), &servers).await)));
+        let servers = discover(&client, self.connection.timeout()).await?;
+        bundle.add_json("status.json", Ok(json!(status::summarize(&client, &servers).await)));
         for (number, server) in (1..).zip(&servers) {
             if !self.json {
                 eprintln!("collecting the reports of {}", printable(&server.name));
@@ -116,7 +116,7 @@ impl Support {
             bundle.add_json(&format!("{dir}/varz.json"), Ok(server.varz_json.clone()));
             let wanted = reports();
             let responses =
-                join_all(wanted.iter().map(|(kind, options)| server.report(client.nats(), kind, options)));
+                join_all(wanted.iter().map(|(kind, options)| server.report(&client, kind, options)));
             for ((kind, _), report) in wanted.iter().zip(responses.await) {
                 bundle.add_json(&format!("{dir}/{}.json", kind.to_ascii_lowercase()), report);
             }

@@ -132,14 +132,12 @@ fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
 /// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
 /// servers that it advertises are tried too.
 async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
-    let prefix = connection.api_prefix()?;
     let mut known = connection.servers()?;
     let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();
     let (mut has_first_release, mut failure) = (false, None);
     while let Some(server) = untried.pop_front() {
         let response = async {
-            let nats = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
-            let client = Client::new(nats, prefix.as_str());
+            let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
             let status = call_if_supported(&client, call::upgrade_status()).await?;
             anyhow::Ok((client, status))
         };

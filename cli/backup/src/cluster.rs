@@ -1,46 +1,21 @@
 //! Requests in the accounts that the user reaches, and their retries.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::connection::State;
-use async_nats::{ConnectOptions, Event, ServerError};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use levee_client::{Client, largest_payload};
 use levee_protocol::api::backup::{Contents, staged_name};
 use levee_protocol::api::{Call, StreamSource, Target, call, code};
 use serde_json::Value;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The subjects that the server has refused. It reports those on the connection, and does not respond to the request.
-#[derive(Clone, Default)]
-pub struct Denials {
-    subjects: Arc<watch::Sender<BTreeSet<String>>>,
-}
-
-impl Denials {
-    /// Makes a connection record them.
-    #[must_use]
-    pub fn watch(&self, options: ConnectOptions) -> ConnectOptions {
-        let denied = Arc::clone(&self.subjects);
-        options.event_callback(move |event| {
-            if let Event::ServerError(ServerError::Other(text)) = event
-                && let Some((_, subject)) = text.split_once("Permissions Violation for Publish to ")
-            {
-                denied.send_if_modified(|denied| denied.insert(subject.trim_matches('"').to_owned()));
-            }
-            async {}
-        })
-    }
-}
 
 /// What carries the requests to a cluster: a NATS connection, or a client in the simulation.
 pub trait Transport: Send + Sync {
@@ -85,7 +60,6 @@ pub(crate) struct Api {
     transport: Arc<dyn Transport>,
     /// That of the API's subjects.
     prefix: String,
-    denials: Denials,
     /// How long a request is retried.
     pub(crate) wait: Duration,
     /// The cluster's JetStream domain, or empty.
@@ -100,12 +74,12 @@ pub(crate) struct Retries<'a> {
 
 impl Cluster {
     /// Finds out what the user is. A step that fails for want of a leader is retried for `wait`.
-    pub async fn new(client: Client, denials: Denials, wait: Duration) -> Result<Self, Error> {
+    pub async fn new(client: Client, wait: Duration) -> Result<Self, Error> {
         let prefix = client.prefix().to_owned();
         let named =
             prefix.strip_prefix("$JS.").and_then(|rest| rest.split_once('.')).map(|(domain, _)| domain);
         let connected = named.map(str::to_owned).or_else(|| client.nats().server_info().domain);
-        let mut cluster = Self::over(Arc::new(client), prefix, denials, wait).await?;
+        let mut cluster = Self::over(Arc::new(client), prefix, wait).await?;
         // The third release does not tell its domain with its contents.
         if cluster.api.domain.is_empty() {
             cluster.api.domain = connected.unwrap_or_default();
@@ -114,13 +88,8 @@ impl Cluster {
     }
 
     /// Like [`Self::new`], for any transport and the API under `prefix`.
-    pub async fn over(
-        transport: Arc<dyn Transport>,
-        prefix: String,
-        denials: Denials,
-        wait: Duration,
-    ) -> Result<Self, Error> {
-        let api = Api { transport, prefix, denials, wait, domain: String::new() };
+    pub async fn over(transport: Arc<dyn Transport>, prefix: String, wait: Duration) -> Result<Self, Error> {
+        let api = Api { transport, prefix, wait, domain: String::new() };
         let (domain, own) = match api.probe(call::backup_contents()).await {
             // An ordinary account without JetStream is refused, or gets no response from an earlier release.
             Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
@@ -196,12 +165,10 @@ impl Api {
     }
 
     async fn send(&self, subject: String, body: Vec<u8>) -> Result<Bytes, Error> {
-        let mut denied = self.denials.subjects.subscribe();
-        let is_denied = async { denied.wait_for(|denied| denied.contains(&subject)).await.is_ok() };
-        tokio::select! {
-            response = self.transport.request(subject.clone(), body.into()) => Ok(response?),
-            true = is_denied => Err(Error::Denied(subject.clone())),
-        }
+        self.transport.request(subject, body.into()).await.map_err(|error| match error {
+            levee_client::Error::Denied(subject) => Error::Denied(subject),
+            other => other.into(),
+        })
     }
 
     /// The largest request that the connection takes, up to `wanted`. It tries imports into a stream that does not exist.

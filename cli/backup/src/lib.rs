@@ -31,7 +31,7 @@ pub mod verify;
 use levee_runtime::tasks;
 pub use levee_tier::{Credentials, Location, Settings};
 
-pub use crate::cluster::{Cluster, Denials, Transport};
+pub use crate::cluster::{Cluster, Transport};
 pub use crate::error::Error;
 pub use crate::format::{NameTags, Omission, Summary};
 pub use crate::key::Key;

@@ -21,6 +21,12 @@ pub enum Error {
         /// nats-server and earlier releases ignore this request unless it comes from the system account.
         needs_system_account: bool,
     },
+    /// The user's permissions deny this subject.
+    #[error("the user lacks a permission for {0}")]
+    Denied(String),
+    /// No response can arrive. The request may or may not have been carried out.
+    #[error("the user may not subscribe to {0}, and so gets no responses; pass a permitted --inbox-prefix")]
+    InboxDenied(String),
     /// The response is not the expected document.
     #[error("malformed response: {0}")]
     Malformed(String),
@@ -54,10 +60,10 @@ impl Error {
         self.api().is_some_and(|error| error.err_code == err_code)
     }
 
-    /// Whether there was no responder, or no response in time.
+    /// Whether there was no responder, no response in time, or no permission to ask.
     #[must_use]
     pub const fn is_unanswered(&self) -> bool {
-        matches!(self, Self::NoResponders | Self::NoStream | Self::TimedOut { .. })
+        matches!(self, Self::NoResponders | Self::NoStream | Self::TimedOut { .. } | Self::Denied(_))
     }
 }
 

@@ -10,6 +10,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `error` | the ways in which a request fails |
+//! | `denials` | ends the wait for a request that the user's permissions deny |
 //! | `lists` | lists that take several pages |
 //! | `configs` | configurations as plain JSON, with the fields that Levee does not know |
 //! | `payload` | the largest request that a connection takes |
@@ -22,6 +23,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod configs;
+mod denials;
 mod error;
 mod lists;
 mod payload;
@@ -36,6 +38,7 @@ use futures::future::BoxFuture;
 use levee_protocol::api::endpoint::Caller;
 use levee_protocol::api::{Call, Target};
 
+pub use crate::denials::Denials;
 pub use crate::error::Error;
 pub use crate::payload::largest_payload;
 pub use crate::publish::{header_map, pub_ack};
@@ -52,13 +55,26 @@ pub struct Client {
     prefix: String,
     /// `None` is the connection's request timeout.
     timeout: Option<Duration>,
+    denials: Denials,
 }
 
 impl Client {
     /// `prefix` is `$JS.API`, or that of a domain or an import, without a dot at its end.
     #[must_use]
     pub fn new(nats: async_nats::Client, prefix: impl Into<String>) -> Self {
-        Self { nats, prefix: prefix.into(), timeout: None }
+        Self { nats, prefix: prefix.into(), timeout: None, denials: Denials::default() }
+    }
+
+    /// Makes denied requests fail at once. `denials` must observe the connection's events.
+    #[must_use]
+    pub fn with_denials(self, denials: Denials) -> Self {
+        Self { denials, ..self }
+    }
+
+    /// The connection's denials, for requests that are sent through [`Self::nats`].
+    #[must_use]
+    pub const fn denials(&self) -> &Denials {
+        &self.denials
     }
 
     /// A client of another API, such as that of a linked site, on the same connection.
@@ -122,6 +138,9 @@ impl Client {
     /// Boxed, because the body of an `async fn` is compiled again in every crate that awaits it.
     fn exchange(&self, subject: String, request: Request) -> BoxFuture<'_, Result<Message, Error>> {
         let request = if self.timeout.is_some() { request.timeout(self.timeout) } else { request };
-        Box::pin(async move { Ok(self.nats.send_request(subject, request).await?) })
+        Box::pin(async move {
+            let response = self.nats.send_request(subject.clone(), request);
+            Ok(self.denials.guard(&[subject.as_str()], response).await??)
+        })
     }
 }

@@ -4,6 +4,7 @@ use anyhow::{Context as _, bail};
 use async_nats::jetstream::{self, kv};
 use bytes::Bytes;
 use levee_client::{CONNECTOR_BUCKET_DESCRIPTION, Client};
+use levee_protocol::api::Endpoint;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -24,11 +25,22 @@ pub(crate) async fn open(client: &Client, settings: &Settings) -> anyhow::Result
         num_replicas: nats::replicas(client, settings.replicas),
         ..kv::Config::default()
     };
-    context(client).create_key_value(config).await.with_context(|| format!("open bucket {}", settings.bucket))
+    let (jetstream, bucket) = (context(client), &settings.bucket);
+    let info = client.subject(&Endpoint::AccountInfo.target(&[]));
+    let create = subject(client, Endpoint::StreamCreate, bucket);
+    let store =
+        client.denials().guard(&[info.as_str(), create.as_str()], jetstream.create_key_value(config)).await?;
+    store.with_context(|| format!("open bucket {bucket}"))
 }
 
 pub(crate) async fn open_existing(client: &Client, bucket: &str) -> anyhow::Result<kv::Store> {
-    context(client).get_key_value(bucket).await.with_context(|| format!("open bucket {bucket}"))
+    let (jetstream, info) = (context(client), subject(client, Endpoint::StreamInfo, bucket));
+    let store = client.denials().guard(&[info.as_str()], jetstream.get_key_value(bucket)).await?;
+    store.with_context(|| format!("open bucket {bucket}"))
+}
+
+fn subject(client: &Client, endpoint: Endpoint, bucket: &str) -> String {
+    client.subject(&endpoint.target(&[format!("KV_{bucket}").as_str()]))
 }
 
 fn context(client: &Client) -> jetstream::Context {

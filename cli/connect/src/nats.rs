@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use async_nats::{ConnectOptions, Event, ServerAddr};
 use futures::future::BoxFuture;
-use levee_client::{Client, with_remedy};
+use levee_client::{Client, Denials, with_remedy};
 
 /// Three unanswered pings close a connection.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
@@ -26,13 +26,16 @@ impl Nats {
     /// ever would send its buffered publishes after any outage, when another instance may long have stored them.
     pub(crate) async fn connect(&self, connector: &str, purpose: &str) -> anyhow::Result<Client> {
         let name = connector.to_owned();
+        let denials = Denials::default();
+        let observer = denials.clone();
         let options = (self.options)()
             .await?
             .name(format!("levee connect {connector} ({purpose})"))
             .ping_interval(PING_INTERVAL)
             .max_reconnects(self.servers.len().max(RECONNECTS_MIN))
             .event_callback(move |event| {
-                // A permission violation has no other symptom than a timeout.
+                observer.observe(&event);
+                // A denied publish of a message has no other symptom than a timeout.
                 if let Event::ServerError(error) = event {
                     tracing::warn!("connector {name}: the NATS server reports: {error}");
                 }
@@ -40,7 +43,7 @@ impl Nats {
             });
         let nats = options.connect(self.servers.clone()).await;
         let nats = nats.map_err(|error| anyhow!("connect to NATS: {}", with_remedy(&error)))?;
-        Ok(Client::new(nats, self.api_prefix.as_str()))
+        Ok(Client::new(nats, self.api_prefix.as_str()).with_denials(denials))
     }
 }
 

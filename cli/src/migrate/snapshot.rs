@@ -74,10 +74,13 @@ struct Snapshot<'a> {
 impl<'a> Snapshot<'a> {
     async fn request(source: &'a Side, stream: &str) -> anyhow::Result<Self> {
         let inbox = source.client.nats().new_inbox();
-        let chunks = source.client.nats().subscribe(inbox.clone()).await?;
-        let request = SnapshotRequest { deliver_subject: inbox, ..SnapshotRequest::default() };
-        source.call(call::stream_snapshot(stream, &request)).await?;
-        Ok(Self { source, chunks })
+        let request = SnapshotRequest { deliver_subject: inbox.clone(), ..SnapshotRequest::default() };
+        let begin = async {
+            let chunks = source.client.nats().subscribe(inbox.clone()).await?;
+            source.call(call::stream_snapshot(stream, &request)).await?;
+            anyhow::Ok(Self { source, chunks })
+        };
+        source.client.denials().guard(&[inbox.as_str()], begin).await?
     }
 
     async fn read_archive(mut self) -> anyhow::Result<States> {

@@ -178,7 +178,7 @@ impl Api {
     fn explain(&self, error: Error, target: &Target) -> anyhow::Error {
         let subject = self.client.subject(target);
         match error {
-            Error::TimedOut { .. } => anyhow!("no response to {subject}; the user may lack permission for it"),
+            Error::TimedOut { .. } => anyhow!("no response to {subject}"),
             Error::NoResponders => anyhow::Error::new(error).context(format!(
                 "no server responds to {subject}: connect to a Levee server that has JetStream and supports sites"
             )),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use levee_backup::{Cluster, Denials, Error, Key, Progress, Repository, Transport, create, restore};
+use levee_backup::{Cluster, Error, Key, Progress, Repository, Transport, create, restore};
 use levee_protocol::api::call;
 use levee_tier::Files;
 
@@ -63,7 +63,7 @@ pub(crate) async fn open(
     let (files, key) = (Files::with_store(Arc::new(bucket.clone())), Key::new(&[b'k'; 32])?);
     let repository = Repository::with_files(files, bucket.to_string(), key, None).await?;
     let (client, prefix) = (Arc::new(Client::of(world, site)), call::DEFAULT_PREFIX.to_owned());
-    Ok((repository, Cluster::over(client, prefix, Denials::default(), wait).await?))
+    Ok((repository, Cluster::over(client, prefix, wait).await?))
 }
 
 impl Transport for Client {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::context::Context;
 use crate::mapping::Message;
 
-/// A request that the user is not permitted to make gets no response, and holds up the connector for this long.
+/// A request that gets no response holds up the connector for this long.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
