@@ -3,6 +3,8 @@
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+#[doc(hidden)]
+pub mod account_access;
 mod authenticator;
 pub mod callout;
 pub(crate) mod cert_users;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
+use crate::account_access::AccountAccess;
 use crate::users::TOKEN_USER;
 use crate::{CalloutAuth, ClientDetails, ExternalAuth, Identity, Issued, OperatorAuth, Rejection, operator};
 
@@ -66,6 +67,7 @@ pub struct Standing {
 pub struct RecordedUsers {
     /// By name, each with the digest of its password or token.
     users: HashMap<String, (Identity, [u8; 32])>,
+    access: AccountAccess,
     is_open: bool,
     operator: Option<OperatorAuth>,
     callout: Option<CalloutAuth>,
@@ -92,7 +94,7 @@ impl RecordedUsers {
         }
         let (operator, callout) = (OperatorAuth::of(config), CalloutAuth::of(config));
         let is_open = !config.has_credentials() && operator.is_none() && callout.is_none();
-        Self { users, is_open, operator, callout, external }
+        Self { users, access: AccountAccess::of(config), is_open, operator, callout, external }
     }
 
     /// Fetches the JWT of an account if the resolver loads them on first use. It precedes [`Self::check`]. Cancel safe.
@@ -133,7 +135,7 @@ impl RecordedUsers {
                     .users
                     .get(user)
                     .ok_or_else(|| Rejection::other("the configuration has no such user"))?;
-                Some(known.0.clone())
+                Some(self.access.enter(&known.0, account.as_str()).unwrap_or_else(|| known.0.clone()))
             }
         };
         if identity.as_ref().is_some_and(|identity| identity.account != *account) {

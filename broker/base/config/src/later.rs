@@ -5,12 +5,15 @@ use std::time::Duration;
 use levee_protocol::api::envelope::Strictness;
 
 use crate::Config;
+use crate::levee::AccountGrant;
 
 /// Kept in [`Config::frontends`], which has private fields.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct LaterOptions {
+    /// `levee { account_access }`: the users of the system account that may act in other accounts. Default: none.
+    pub account_access: Vec<AccountGrant>,
     /// `levee { low_memory_refuses_subjects }`: whether leaders refuse new subjects while the streams' state is near the limit of
     /// the server's memory. Default: no.
     pub low_memory_refuses_subjects: bool,

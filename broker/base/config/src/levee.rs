@@ -1,5 +1,6 @@
 //! The `levee` block: options that nats-server does not have.
 
+mod account_access;
 mod console;
 mod event_gateway;
 mod links;
@@ -13,6 +14,8 @@ use std::time::Duration;
 
 pub use levee_tier::Settings as Tiering;
 
+#[doc(hidden)]
+pub use self::account_access::AccountGrant;
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
@@ -100,6 +103,7 @@ impl Levee {
             return Err("levee.tiering needs JetStream on this server: add `jetstream {}`".to_owned());
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
+        config.later().account_access.iter().try_for_each(|grant| grant.validate(config))?;
         self.rate_limits.iter().try_for_each(|limit| limit.validate(config))
     }
 
@@ -111,6 +115,8 @@ impl Levee {
 
 pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) -> Result<(), Vec<Problem>> {
     let mut levee = Levee::default();
+    // This block replaces an earlier one, and so withdraws its grants.
+    config.later_mut().account_access.clear();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         read_key(config, &mut levee, entry, key, readers).map_err(|problems| {
             if is_unknown(entry, key, &problems) && options::is_top_key(entry, key) {
@@ -139,6 +145,7 @@ fn read_key(
     readers: &[BlockReader],
 ) -> Result<(), Vec<Problem>> {
     let done = match key {
+        "account_access" => return account_access::read(config, entry),
         "backup_max_age" => max_age(config, entry, key).map(|age| levee.backup_max_age = age),
         "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
         "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),

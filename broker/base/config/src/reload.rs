@@ -164,6 +164,7 @@ impl Config {
             ),
             ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
+            ("levee.account_access", self.later().account_access != new.later().account_access),
             ("mappings", self.mappings != new.mappings),
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use levee_auth::account_access::AccountAccess;
 use levee_config::{Addresses, Config, Listen};
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
@@ -35,6 +36,7 @@ impl NatsPorts {
         client: Port,
         websocket: Option<Port>,
     ) -> Self {
+        sessions.account_access.store(Arc::new(AccountAccess::of(config)));
         let encrypted = client.keyring.map(|keyring| ClientTlsAcceptor::new(keyring, config.allow_non_tls));
         let handshake = encrypted.map_or(Handshake::Plain, Handshake::Encrypted);
         let mut waiting = vec![("client port", client.listener, handshake)];
@@ -98,6 +100,7 @@ impl Frontend for NatsPorts {
             self.sessions.close_unpinned(tls);
         }
         let auth = settings::auth(config, config.tls.as_ref(), |types| types.standard);
+        self.sessions.account_access.store(Arc::new(AccountAccess::of(config)));
         self.sessions.change(settings::session_limits(config), auth);
     }
 

@@ -6,6 +6,7 @@
 //! | this one | the read loop and its backpressure |
 //! | [`ops`] | the protocol operations |
 //! | [`authenticate`] | the credentials of CONNECT |
+//! | [`other_account`] | an operator's connection in another account |
 //! | [`message_trace`] | message tracing |
 //! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
@@ -27,6 +28,7 @@ mod message_trace;
 mod moved;
 mod observer;
 mod ops;
+mod other_account;
 #[cfg(test)]
 mod permission_tests;
 mod reauthorize;
@@ -79,6 +81,8 @@ pub(crate) struct Session {
     connected: bool,
     ponged: bool,
     client: Arc<ClientInfo>,
+    /// Whether it is an operator's connection in another account, whose changes are logged.
+    is_in_other_account: bool,
     admission: Admission,
     violations: Violations,
     /// The limits and listener settings in effect until the next reload signal.
@@ -185,6 +189,7 @@ impl Session {
             options: ConnectOptions::default(),
             connected: false,
             ponged: false,
+            is_in_other_account: false,
             admission: Admission::default(),
             violations: Violations::default(),
             trace_backpressure: Vec::new(),

@@ -77,6 +77,9 @@ impl Session {
                 return Ok(0);
             }
         };
+        if self.is_in_other_account {
+            self.log_if_change(subject, op.payload.of(buf));
+        }
         if self.options.verbose {
             self.publisher.stage.own().extend_from_slice(encode::OK);
         }
@@ -248,6 +251,7 @@ impl Session {
         self.handle.liveness.auth_due.store(0, Ordering::Relaxed);
         let identity = self.identify(&options).await?;
         let identity = identity.map_err(|rejection| self.authentication_failed(&options, &rejection))?;
+        let identity = self.enter_requested_account(identity, &options.name)?;
         if self.connected || identity.account != self.client.account {
             // This includes subscriptions made as a guest of another account.
             self.drop_subscriptions();

@@ -52,6 +52,8 @@ impl Session {
         };
         self.listener = listener;
         let identity = identity.map_err(|rejection| self.reauthentication_failed(&rejection))?;
+        let name = self.options.name.clone();
+        let identity = self.enter_requested_account(identity, &name)?;
         if identity.account != self.client.account {
             return Err(Ending::silently(CloseReason::ClientClosed));
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use foldhash::HashMap;
+use levee_auth::account_access::AccountAccess;
 use levee_auth::hashing::Hashing;
 use levee_auth::permissions::PermissionChecker;
 use levee_auth::rate_limits::RateLimits;
@@ -49,6 +50,8 @@ pub struct Sessions {
     limits: ArcSwap<SessionLimits>,
     /// The settings of the client port. WebSocket connections carry their own.
     listener: ArcSwap<ListenerConfig>,
+    /// Replace it before [`Self::change`], which makes the sessions check it again.
+    pub(crate) account_access: ArcSwap<AccountAccess>,
     quota: ConnectionQuota,
     /// For the messages that clients and leaf nodes have not read yet.
     pub(crate) unread: ArcSwap<Budget>,
@@ -133,6 +136,7 @@ impl Sessions {
             domain_prefix: (!info.domain.is_empty())
                 .then(|| format!("{}.", call::domain_prefix(&info.domain)).into_bytes().into()),
             listener: ArcSwap::from_pointee(listener),
+            account_access: ArcSwap::default(),
             hashing,
             external_auth,
             info: RwLock::new(info),

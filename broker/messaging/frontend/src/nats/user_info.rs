@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::nats::Sessions;
 
-const SUBJECT: &[u8] = b"$SYS.REQ.USER.INFO";
+pub(super) const SUBJECT: &[u8] = b"$SYS.REQ.USER.INFO";
 /// Requests of one read chunk that are answered at once. A response may have any number of subscribers, so a task that
 /// yields answers the rest.
 const INLINE_MAX: usize = 4;
