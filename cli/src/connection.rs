@@ -1,6 +1,7 @@
 //! The connection flags of commands that are NATS clients. Their names, variables and precedence are those of the `nats` CLI:
 //! a flag wins over its variable, and both win over the context.
 
+mod account;
 mod context;
 mod diagnosis;
 pub(crate) mod raw;
@@ -11,10 +12,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_nats::{ConnectOptions, Event, ServerAddr, ServerError};
 use futures::future::BoxFuture;
+use levee_broker::auth::account_access::ACCESS_DENIED;
 use levee_client::{Client, Denials};
 use levee_protocol::api::call;
 use levee_protocol::api::duration_text::parse_with_days;
+use levee_protocol::ids::AccountName;
 
+pub(crate) use self::account::AccountConnection;
 use self::context::Context;
 use self::diagnosis::connect_with;
 
@@ -73,6 +77,9 @@ pub(crate) struct Connection {
     /// Ignore the context that `nats context select` chose.
     #[arg(long, help_heading = HEADING)]
     pub(crate) no_context: bool,
+    /// The account to act in, which only an [`AccountConnection`] has a flag for.
+    #[arg(skip)]
+    pub(crate) account: Option<AccountName>,
 }
 
 impl Connection {
@@ -106,12 +113,14 @@ impl Connection {
         Box::pin(async move {
             let (prefix, denials) = (self.api_prefix()?, Denials::default());
             let observer = denials.clone();
-            let options = self.options().await?.name(name).event_callback(move |event| {
+            let options = self.options().await?.name(self.client_name(name)).event_callback(move |event| {
                 show_denial(&event);
                 observer.observe(&event);
                 std::future::ready(())
             });
-            Ok(Client::new(connect_with(options, servers).await?, prefix).with_denials(denials))
+            let client = Client::new(connect_with(options, servers).await?, prefix).with_denials(denials);
+            self.confirm_account(&client).await?;
+            Ok(client)
         })
     }
 
@@ -271,7 +280,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// A command may go on without a denied request, and the server may name the subject that a mapping chose.
 fn show_denial(event: &Event) {
     if let Event::ServerError(ServerError::Other(text)) = event
-        && text.starts_with("Permissions Violation")
+        && (text.starts_with("Permissions Violation") || text == ACCESS_DENIED)
     {
         eprintln!("the server reports: {}", crate::table::printable(text));
     }

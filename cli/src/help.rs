@@ -11,7 +11,7 @@ use crate::{Arguments, command_line, connection};
 const COLUMNS_DEFAULT: usize = 80;
 const COLUMNS_MIN: usize = 60;
 /// The connection flags that `-h` lists. `--help` lists all.
-const COMMON_CONNECTION_FLAGS: [&str; 2] = ["server", "context"];
+const COMMON_CONNECTION_FLAGS: [&str; 3] = ["server", "context", "account"];
 
 /// The headings of `levee --help`, and the commands under each.
 const GROUPS: [(&str, &[&str]); 5] = [
@@ -55,6 +55,7 @@ const EXAMPLES: &[&str] = &[
     "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",
     "levee option list",
     "levee option list ORDERS",
+    "levee option list ORDERS --context ops --account APP",
     "levee option set ORDERS sync_site=west compression=zstd",
     "levee option set ORDERS --consumer billing dead_letter=dead.billing",
     "levee option set ORDERS consumer.max_deliver=5 consumer.nak_delays=1s,30s",

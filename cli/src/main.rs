@@ -155,7 +155,7 @@ fn describe(error: &anyhow::Error) -> String {
     }
     if api_error::has_code(error, code::NOT_ENABLED_FOR_ACCOUNT) {
         line.push_str(
-            "; connect as a user of the account with the streams, which is never the system account",
+            "; connect as a user of the account with the streams, or as an operator with --account NAME",
         );
     }
     // Errors quote servers and their clients.

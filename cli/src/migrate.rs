@@ -49,7 +49,7 @@ use self::operator::Operator;
 use self::report::{Report, State};
 use self::side::Side;
 use self::source::Source;
-use crate::connection::{Connection, duration};
+use crate::connection::{AccountConnection, Connection, duration};
 use crate::progress::confirm;
 
 const SOURCE: &str = "Source";
@@ -104,7 +104,7 @@ pub(crate) struct Migrate {
     #[command(flatten)]
     source: SourceFlags,
     #[command(flatten)]
-    target: Connection,
+    target: AccountConnection,
 }
 
 /// The connection flags of the source. The `NATS_*` variables and the selected context apply only to the target.
@@ -176,6 +176,7 @@ impl SourceFlags {
             inbox_prefix: self.from_inbox_prefix.clone(),
             context: self.from_context.clone(),
             no_context: true,
+            account: None,
         }
     }
 }
@@ -229,7 +230,7 @@ impl Migrate {
         );
         let source = Side::connect("source", self.source.connection(self.target.timeout)).await;
         let source = source.map_err(|error| with_source_flags(&error))?;
-        let target = Side::connect("target", self.target.clone()).await?;
+        let target = Side::connect("target", Connection::clone(&self.target)).await?;
         let status = plan::target_status(&target).await?;
         let sides = Sides { source, target, domain: status.site, options: self };
         let names = plan::check(&sides, status.servers, report).await?;

@@ -22,7 +22,7 @@ use levee_protocol::topic::{PARTITIONS_KEY, configs};
 use serde_json::{Value, json};
 
 use crate::apply;
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::progress::confirm;
 use crate::table::{print, printable};
 
@@ -93,7 +93,7 @@ pub(crate) struct Owner {
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 impl Owner {

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use self::bystanders::Bystanders;
 use self::publisher::Publisher;
-use crate::connection::Connection;
+use crate::connection::{AccountConnection, Connection};
 
 const CLIENT_NAME: &str = "levee redrive";
 /// How often progress is printed.
@@ -44,7 +44,7 @@ pub(crate) struct Redrive {
     /// The stream that has the dead letters.
     stream: String,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
     /// Return each stored original to the consumer that failed on it. Without this, the message is published again, and every
     /// consumer of its subject gets it. The originals of triggers are returned in any case.
     #[arg(long)]
@@ -111,7 +111,7 @@ impl Redrive {
 
     async fn redrive(&self) -> anyhow::Result<()> {
         let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
-        let connection = self.connection.clone();
+        let connection = Connection::clone(&self.connection);
         let client = connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
         let stream = stream.with_context(|| format!("stream {}", self.stream))?;

@@ -12,7 +12,7 @@ use levee_protocol::topic::is_or_partition_of;
 use serde_json::json;
 
 use crate::api_error::explain_unavailable;
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::progress::confirm;
 
 /// Remove the messages of a stream of which neither a replica nor the object store has a good copy.
@@ -23,7 +23,7 @@ pub(crate) struct Skip {
     /// The stream.
     stream: String,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
     /// Only show what is lost.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,

@@ -7,7 +7,7 @@ use levee_client::Client;
 use serde_json::Value;
 
 use crate::apply::gateway::{accepted, encode_segment, send};
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::table::{print, printable, render};
 
 /// Show what each trigger of a bus did with an event, or send it to one sink again.
@@ -30,7 +30,7 @@ pub(crate) struct Trace {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 impl Trace {

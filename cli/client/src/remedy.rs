@@ -3,7 +3,11 @@
 use async_nats::{ConnectError, ConnectErrorKind};
 
 /// Parts of error messages, in lowercase, and their remedies. async-nats does not expose the errors of rustls as types.
-const REMEDIES: [(&str, &str); 8] = [
+const REMEDIES: [(&str, &str); 9] = [
+    (
+        "account access denied",
+        "--account needs an account that exists, and that `levee { account_access }` on the server grants to this user",
+    ),
     (
         "invalidcontenttype",
         "this port does not use TLS here: use a nats:// URL without --tlsfirst, and check that it is the client port",

@@ -17,7 +17,7 @@ use levee_protocol::subject;
 use serde_json::{Map, Value, json};
 
 use super::{Target, gateway, jetstream, schedule, units};
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 
 /// The settings that MQTT gives its streams. With any other, an operator has edited the stream.
 const SET_BY_MQTT: [&str; 9] = [
@@ -39,7 +39,7 @@ pub(crate) struct Export {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 /// A stream, and the settings of the consumers that users made.

@@ -29,7 +29,7 @@ pub(crate) use self::export::Export;
 use self::file::Described;
 use self::plan::{Flags, Plan, Step};
 use self::schedule::Schedule;
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::progress::confirm;
 use crate::table::{print, printable};
 
@@ -52,7 +52,7 @@ pub(crate) struct Apply {
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 /// One thing that a file describes. The order of the variants is the order in which they can be created.

@@ -97,6 +97,7 @@ impl RawClient {
             client = client.secured(&tls, server).await?;
         }
 
+        let name = connection.client_name(name);
         let mut connect = json!({
             "verbose": false, "pedantic": false, "tls_required": is_secure, "name": name, "lang": "rust",
             "headers": true, "no_responders": true,

@@ -51,7 +51,7 @@ struct KafkaSides {
 
 pub(super) async fn migrate(options: Migrate, report: &mut Report) -> anyhow::Result<()> {
     let source = Cluster::new(&options)?;
-    let target = Side::connect("target", options.target.clone()).await?;
+    let target = Side::connect("target", (*options.target).clone()).await?;
     let status = plan::target_status(&target).await?;
     ensure!(
         status.feature_level >= Some(FeatureLevel::V3),

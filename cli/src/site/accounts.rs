@@ -39,6 +39,7 @@ impl Accounts {
         all_accounts: bool,
         from: Option<&str>,
     ) -> Result<Self> {
+        ensure!(!all_accounts || connection.account.is_none(), "pass either --account or --all-accounts");
         let client = connection.client("levee site").await?;
         let read = async |account: &str| {
             Snapshot::read(Api::new(client.clone(), connection.timeout(), account)).await

@@ -9,7 +9,7 @@ use levee_protocol::api::site::clients::{ClientsStatus, Detail, Home, HomeState,
 use levee_protocol::feature_level::FeatureLevel;
 use serde_json::json;
 
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::site_name;
@@ -39,7 +39,7 @@ pub(crate) struct Clients {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 impl Clients {

@@ -16,7 +16,7 @@ use levee_protocol::api::site::resources::MQTT_PREFIX;
 
 use self::report::{Report, Row};
 use crate::EXIT_PROBLEMS;
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings};
@@ -46,7 +46,7 @@ pub(crate) struct Drill {
     #[arg(short = 'y', long = "yes", hide = true)]
     _yes: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 impl Drill {

@@ -31,7 +31,7 @@ use levee_failover::Selection;
 use levee_protocol::ids::StreamName;
 use levee_protocol::subject::is_valid_literal;
 
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::progress::{self, Progress, Unit, Visibility};
 use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
@@ -106,7 +106,7 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 impl Options {

@@ -58,8 +58,8 @@ impl Republish {
         );
         let (sites, mut report) = options.connect().await?;
         let here = &sites[0];
-        let local = Side::connect("stream's site", options.connection.clone()).await?;
-        let mut remote = Side::connect("other site", options.connection.clone()).await?;
+        let local = Side::connect("stream's site", (*options.connection).clone()).await?;
+        let mut remote = Side::connect("other site", (*options.connection).clone()).await?;
         remote.client = remote.client.with_prefix(call::domain_prefix(from));
         // What a promotion has set aside here does not have to wait for a lost site.
         let there =

@@ -15,7 +15,7 @@ use levee_protocol::api::site::{
 };
 use serde::Serialize;
 
-use crate::connection::Connection;
+use crate::connection::AccountConnection;
 use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
@@ -43,7 +43,7 @@ pub(crate) struct Status {
     #[arg(short = 'y', long = "yes", hide = true)]
     _yes: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: AccountConnection,
 }
 
 /// The fields of [`SiteStatus`](levee_protocol::api::site::SiteStatus), for any number of accounts, and what the checks found.

@@ -53,7 +53,7 @@ impl<'a> Transfer<'a> {
         (here, side): (&'a Snapshot, &'a Side),
         plan: &'a Plan<'a>,
     ) -> Self {
-        let publisher = Publisher::new(side.client.clone(), command.options.connection.clone());
+        let publisher = Publisher::new(side.client.clone(), (*command.options.connection).clone());
         Self {
             command,
             here,
