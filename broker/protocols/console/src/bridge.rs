@@ -19,7 +19,7 @@ use levee_stream_handle::{Error, Message};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::access::User;
+use crate::access::Actor;
 use crate::console::{Console, forbidden, no_response};
 use crate::input;
 
@@ -72,7 +72,7 @@ struct Connection {
 
 pub(crate) async fn jetstream(
     State(console): State<Arc<Console>>,
-    User(client): User,
+    actor: Actor,
     body: Body,
 ) -> Result<Json<Value>, Problem> {
     let call: ApiCall = input::json(body, BODY_BYTES_MAX).await?;
@@ -84,11 +84,16 @@ pub(crate) async fn jetstream(
     if is_write {
         console.require_read_write()?;
     }
+    let is_for_cluster = endpoint.caller() == Caller::System;
+    let client = if is_for_cluster { &actor.own } else { &actor.client };
     // JetStream would ignore the request.
-    if endpoint.caller() == Caller::System && *client.account() != console.policy().accounts.operator() {
+    if is_for_cluster && *client.account() != console.policy().accounts.operator() {
         return Err(needs_system_account());
     }
     client.require(&subject)?;
+    if is_write && !is_for_cluster {
+        actor.log(format_args!("publish {subject:?}"));
+    }
     let response = client.api(&call.endpoint, &call.body).await;
     if is_write {
         console.inventories.invalidate();
@@ -99,7 +104,7 @@ pub(crate) async fn jetstream(
 /// Reads any of the gateway's resources, writes a trigger or resends an event. The response is the gateway's, with its ETag.
 pub(crate) async fn gateway(
     State(console): State<Arc<Console>>,
-    User(client): User,
+    actor: Actor,
     request: Request,
 ) -> Result<Response, Problem> {
     if console.config().levee.event_gateway.is_none() {
@@ -114,6 +119,9 @@ pub(crate) async fn gateway(
     if is_write && !is_trigger {
         return Err(forbidden("of the gateway's resources, the console changes only triggers"));
     }
+    if !head.method.is_safe() {
+        actor.log(format_args!("gateway \"{} {}\"", head.method, path.escape_debug()));
+    }
     let path = head.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut forwarded = http::Request::builder().method(head.method).uri(path);
     for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
@@ -122,12 +130,12 @@ pub(crate) async fn gateway(
         }
     }
     let body = Body::from(input::bytes(body, BODY_BYTES_MAX).await?);
-    management.send(&client, forwarded.body(body).map_err(Problem::bad_request)?).await
+    management.send(&actor.client, forwarded.body(body).map_err(Problem::bad_request)?).await
 }
 
 pub(crate) async fn disconnect(
     State(console): State<Arc<Console>>,
-    User(mut client): User,
+    Actor { own: mut client, .. }: Actor,
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let Connection { server_id, cid } = input::json(body, BODY_BYTES_MAX).await?;

@@ -94,6 +94,8 @@ fn document(console: &Console, viewer: &Viewer, level: FeatureLevel) -> Value {
         "access": access,
         "user": client.and_then(|client| policy.user_name(client)),
         "account": client.map(|client| client.account()),
+        "system_account": client.map(|client| client.account()).filter(|account| policy.is_system(account)),
+        "granted_accounts": client.map(|client| policy.granted_accounts(client)).unwrap_or_default(),
         "operator": client.is_some_and(|client| policy.is_operator(client)),
         "may_disconnect": client.is_some_and(|client| policy.may_disconnect(client)),
         "login": policy.has_logins(),

@@ -1,6 +1,7 @@
 //! Who a request is from. The monitoring port has no password, so a request is anonymous unless it has the token of a login,
 //! or is local and the server accepts clients without credentials.
 
+mod actor;
 mod attempts;
 pub(crate) mod login;
 mod policy;
@@ -16,6 +17,7 @@ use levee_gateway::policy::check_local;
 use levee_gateway::{Client, Problem};
 use levee_monitor::http_port::ConnectionSlot;
 
+pub(crate) use self::actor::Actor;
 pub(crate) use self::attempts::Attempts;
 pub(crate) use self::policy::Policy;
 pub(crate) use self::sessions::Sessions;
@@ -59,19 +61,14 @@ impl FromRequestParts<Arc<Console>> for Viewer {
     }
 }
 
-/// The client of a request that is not anonymous.
+/// The client of an [`Actor`], for a route that changes nothing.
 pub(crate) struct User(pub(crate) Arc<Client>);
 
 impl FromRequestParts<Arc<Console>> for User {
     type Rejection = Problem;
 
     async fn from_request_parts(request: &mut Parts, console: &Arc<Console>) -> Result<Self, Problem> {
-        match Viewer::from_request_parts(request, console).await? {
-            Viewer::Local(client) | Viewer::LoggedIn(client) => Ok(Self(client)),
-            Viewer::Anonymous(reason) => {
-                Err(unauthorized(console.policy().notice(reason).unwrap_or("this needs a login")))
-            }
-        }
+        Ok(Self(Actor::from_request_parts(request, console).await?.client))
     }
 }
 

@@ -1,10 +1,12 @@
 //! The access rules of one configuration: who can log in, and which users operate the cluster.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use levee_auth::account_access::AccountAccess;
 use levee_auth::users::{Credentials, Identity};
 use levee_auth::{Authenticator, ClientDetails, Rejection};
 use levee_config::Config;
@@ -32,6 +34,9 @@ pub(crate) struct Policy {
     authenticator: Authenticator,
     /// The client that local requests share.
     guest: Mutex<Option<Arc<Client>>>,
+    access: AccountAccess,
+    /// The clients of users in other accounts: at most one for each user and account of the grants.
+    entered: Mutex<BTreeMap<(String, AccountName), Arc<Client>>>,
 }
 
 /// What a user logs in with. The secret is never empty, because NATS would then accept `no_auth_user`, or a user whose only
@@ -46,6 +51,8 @@ impl Policy {
         Self {
             authenticator: sessions.authenticator(settings::auth(&config, None, |types| types.standard)),
             accounts: Accounts::of(&config),
+            access: AccountAccess::of(&config),
+            entered: Mutex::default(),
             config,
             sessions: Arc::clone(sessions),
             guest: Mutex::default(),
@@ -87,6 +94,21 @@ impl Policy {
 
     pub(crate) fn connect(&self, identity: Identity) -> Arc<Client> {
         Client::named(&self.sessions, identity, "web console")
+    }
+
+    /// The client of a user in another account. `None` without a grant.
+    pub(super) fn enter(&self, own: &Client, account: &str) -> Option<Arc<Client>> {
+        let identity = self.access.enter(&own.identity, account)?;
+        let key = (identity.user.clone(), identity.account.clone());
+        let mut entered = self.entered.lock();
+        entered.retain(|_, client| !client.streams.is_closed());
+        Some(Arc::clone(entered.entry(key).or_insert_with(|| self.connect(identity))))
+    }
+
+    /// The other accounts with JetStream in which a user may act.
+    pub(super) fn granted_accounts(&self, own: &Client) -> Vec<&AccountName> {
+        let granted = self.access.accounts(&own.identity).into_iter().flatten();
+        granted.filter(|account| self.accounts.may_have_streams(account)).collect()
     }
 
     /// Checks a login, or checks it again after a reload if it had the identity `before`.

@@ -30,7 +30,7 @@ use super::keys::Bucket;
 use super::publish::store;
 use super::source;
 use super::subjects::{Names, Subjects};
-use crate::access::User;
+use crate::access::{Actor, User};
 use crate::console::{Console, forbidden};
 use crate::input::{self, Paging, Params};
 
@@ -124,7 +124,7 @@ pub(crate) async fn get(
 
 pub(crate) async fn put(
     State(console): State<Arc<Console>>,
-    User(client): User,
+    actor: Actor,
     Params(object): Params<Object>,
     headers: HeaderMap,
     body: Body,
@@ -134,6 +134,8 @@ pub(crate) async fn put(
     if length.is_some_and(|length| length > UPLOAD_BYTES_MAX as u64) {
         return Err(input::too_large("the object", UPLOAD_BYTES_MAX));
     }
+    actor.log(format_args!("put object {:?} of bucket {:?}", object.name, object.bucket.as_str()));
+    let client = actor.client;
     // In a task, so that the chunks of an upload that the browser abandons are still removed.
     let upload = tasks::spawn("console upload", async move { object.replace(&console, &client, body).await });
     let outcome = upload.await.ok().flatten();
@@ -142,9 +144,11 @@ pub(crate) async fn put(
 
 pub(crate) async fn delete(
     State(console): State<Arc<Console>>,
-    User(client): User,
+    actor: Actor,
     Params(object): Params<Object>,
 ) -> Result<StatusCode, Problem> {
+    actor.log(format_args!("delete object {:?} of bucket {:?}", object.name, object.bucket.as_str()));
+    let client = actor.client;
     let info = object.existing(&client).await?;
     object.require_purge(&client)?;
     let mtime = console.monitor.clock.now();

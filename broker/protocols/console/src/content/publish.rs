@@ -12,7 +12,7 @@ use levee_router::local_client::RequestError;
 use levee_stream_handle::{Appended, Error, Message};
 use serde::{Deserialize, Serialize};
 
-use crate::access::User;
+use crate::access::Actor;
 use crate::console::{forbidden, no_response};
 use crate::input;
 
@@ -38,10 +38,10 @@ pub(crate) struct Stored {
     duplicate: bool,
 }
 
-pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Stored>, Problem> {
+pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Stored>, Problem> {
     // Base64 and JSON's escapes make the body larger than the message.
     let draft: Draft =
-        input::json(body, client.max_payload.saturating_mul(2).saturating_add(64 << 10)).await?;
+        input::json(body, actor.client.max_payload.saturating_mul(2).saturating_add(64 << 10)).await?;
     let payload = match (draft.data, draft.data_base64) {
         (text, None) => text.unwrap_or_default().into_bytes(),
         (None, Some(encoded)) => STANDARD
@@ -52,8 +52,10 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Stored>,
         }
     };
     let header = header_block(&draft.headers)?.into();
+    actor.log(format_args!("publish {:?}", draft.subject));
     let ack =
-        store(&client, Message { subject: draft.subject.into(), header, payload: payload.into() }).await?;
+        store(&actor.client, Message { subject: draft.subject.into(), header, payload: payload.into() })
+            .await?;
     Ok(Json(Stored { stream: ack.stream().to_owned(), seq: ack.seq.0, duplicate: ack.duplicate }))
 }
 

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::publish::store;
-use crate::access::User;
+use crate::access::Actor;
 use crate::input::{self, LIMIT_MAX};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -59,11 +59,13 @@ enum Outcome {
     Failed(String),
 }
 
-pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, Problem> {
+pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Value>, Problem> {
     let Letters { stream, seqs, to } = input::json(body, BODY_BYTES_MAX).await?;
     if seqs.len() > LIMIT_MAX {
         return Err(Problem::bad_request(format_args!("a request has at most {LIMIT_MAX} sequences")));
     }
+    actor.log(format_args!("redrive {seqs:?} of stream {:?}", stream.as_str()));
+    let client = actor.client;
     client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let (mut results, mut awaited) = (Vec::new(), Vec::new());

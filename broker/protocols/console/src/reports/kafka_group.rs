@@ -22,7 +22,7 @@ use levee_protocol::topic::{GROUPS_STREAM, partition_name};
 use serde::Deserialize;
 
 use super::Scope;
-use crate::access::User;
+use crate::access::Actor;
 use crate::console::{Console, no_jetstream};
 use crate::input::{self, Params};
 
@@ -78,7 +78,7 @@ pub(crate) async fn get(
 
 pub(crate) async fn reset(
     State(console): State<Arc<Console>>,
-    User(client): User,
+    actor: Actor,
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let Reset { group, topic, to } = input::json(body, BODY_BYTES_MAX).await?;
@@ -86,6 +86,8 @@ pub(crate) async fn reset(
         Start::parse(&to).ok().filter(|start| matches!(start, Start::All | Start::New | Start::Time(_)));
     let start = start.ok_or_else(|| Problem::bad_request("to: expected all, new or an RFC 3339 time"))?;
     let stream = stream_of_topic(&topic).ok_or_else(|| Problem::not_found("topic", &topic))?;
+    actor.log(format_args!("reset group {group:?} in topic {topic:?} to {to:?}"));
+    let client = actor.client;
     // As for a commit of a Kafka client.
     client.require_api(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
     let request = GroupRequest { account: client.account().to_string(), name: group, reset: None };

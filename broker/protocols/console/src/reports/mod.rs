@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 use self::history::Recorder;
 pub(crate) use self::inventory::Inventories;
-use crate::access::Viewer;
+use crate::access::{Actor, Viewer};
 use crate::console::{Console, blocking};
 use crate::input::Listing;
 
@@ -64,11 +64,10 @@ impl FromRequestParts<Arc<Console>> for Scope {
     type Rejection = Problem;
 
     async fn from_request_parts(request: &mut Parts, console: &Arc<Console>) -> Result<Self, Problem> {
-        Ok(match Viewer::from_request_parts(request, console).await?.client() {
-            None => Self::Server,
-            Some(client) if console.policy().is_operator(client) => Self::Cluster(Arc::clone(client)),
-            Some(client) => Self::Account(Arc::clone(client)),
-        })
+        let viewer = Viewer::from_request_parts(request, console).await?;
+        let Some(own) = viewer.client() else { return Ok(Self::Server) };
+        let client = Actor::new(console, request, Arc::clone(own))?.client;
+        Ok(if console.policy().is_operator(own) { Self::Cluster(client) } else { Self::Account(client) })
     }
 }
 

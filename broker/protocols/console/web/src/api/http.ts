@@ -3,6 +3,7 @@
 import { isObject, parseJson, toJson } from "../lib/json";
 import { type Params, queryString } from "../lib/router";
 import { Store } from "../lib/store";
+import { enteredAccount } from "./account";
 import { login } from "./login";
 
 const TIMEOUT_MS = 30_000;
@@ -49,6 +50,9 @@ export async function send(
 ): Promise<ArrayBuffer> {
   const headers = new Headers({ ...extra, "Levee-Console": "1" });
   if (login.value) headers.set("Levee-Session", login.value.token);
+  // A header takes one character for each byte.
+  if (enteredAccount.value)
+    headers.set("Levee-Account", String.fromCharCode(...new TextEncoder().encode(enteredAccount.value)));
   if (body !== undefined)
     headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
   const timeout = AbortSignal.timeout(timeoutMs);

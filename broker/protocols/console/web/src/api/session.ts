@@ -2,6 +2,7 @@
 
 import { asError, refresh } from "../lib/query";
 import { Store, useStore } from "../lib/store";
+import { chooseAccount, enteredAccount, pickAccount } from "./account";
 import { ApiError, decode, hasStatus, isConnected, send } from "./http";
 import { login, storeLogin } from "./login";
 
@@ -9,7 +10,11 @@ export interface Session {
   mode: "read_only" | "read_write";
   access: "anonymous" | "local" | "user";
   user: string | null;
+  /** The account in which the pages act. The server sends the user's own. */
   account: string | null;
+  /** The user's own account, if that is the system account. A server of an earlier release sends neither. */
+  system_account?: string | null;
+  granted_accounts?: string[];
   operator: boolean;
   may_disconnect: boolean;
   login: boolean;
@@ -62,7 +67,21 @@ export async function logIn(credentials: Credentials): Promise<void> {
   remembered = credentials;
   storeLogin({ token, method: "token" in credentials ? "token" : "password" });
   hasExpired.set(false);
-  session.set(document);
+  show(document);
+}
+
+/** Does nothing unless the user may act in the account. */
+export function switchAccount(account: string): void {
+  const current = session.value;
+  if (!current?.system_account) return;
+  if (account !== current.system_account && !current.granted_accounts?.includes(account)) return;
+  chooseAccount(account);
+  show({ ...current, account: current.system_account });
+}
+
+function show(document: Session): void {
+  const next = { ...document, account: pickAccount(document.account, document.granted_accounts ?? []) };
+  if (JSON.stringify(next) !== JSON.stringify(session.value)) session.set(next);
 }
 
 export async function logOut(): Promise<void> {
@@ -77,6 +96,7 @@ export async function logOut(): Promise<void> {
 /** Like `send`, but renews a session that has ended. A request that got 401 had no effect, so it is safe to repeat. */
 export async function sendInSession(...request: Parameters<typeof send>): Promise<ArrayBuffer> {
   const used = login.value;
+  const account = enteredAccount.value;
   try {
     return await send(...request);
   } catch (error) {
@@ -84,6 +104,8 @@ export async function sendInSession(...request: Parameters<typeof send>): Promis
     if (login.value === used || renewal) await (renewal ??= renew().finally(() => (renewal = undefined)));
     // Another tab's login may be another user's, in whose name a write must not be repeated.
     else if (request[0] !== "GET") throw error;
+    // The renewed session may have lost the grant, and be in another account.
+    if (enteredAccount.value !== account) throw error;
     return send(...request);
   }
 }
@@ -121,7 +143,7 @@ async function beat(): Promise<void> {
     // A login or logout since the request has made its response obsolete.
     if (login.value !== used) return;
     if (document.user !== session.value?.user) remembered = undefined;
-    if (JSON.stringify(document) !== JSON.stringify(session.value)) session.set(document);
+    show(document);
     heartbeatError.set(undefined);
     if (!isConnected.value) refresh();
     isConnected.set(true);

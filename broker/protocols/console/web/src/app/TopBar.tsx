@@ -8,6 +8,7 @@ import { Badge } from "../components/Page";
 import { Clipped, Text } from "../components/Text";
 import { useStore } from "../lib/store";
 import { theme, toggleTheme } from "../lib/theme";
+import { AccountSwitch } from "./AccountSwitch";
 import { LoginDialog } from "./Login";
 import { ShortcutsDialog } from "./shortcuts";
 
@@ -60,13 +61,15 @@ export function TopBar() {
   );
 }
 
-function Identity({ session: { access, user, account, login, notice } }: { session: Session }) {
+function Identity({ session: { access, user, account, system_account, granted_accounts = [], login, notice } }: { session: Session }) {
   const expired = useStore(hasExpired);
   if (access === "user") {
+    const canSwitch = account && system_account && granted_accounts.length > 0;
     return (
       <>
+        {canSwitch && <AccountSwitch accounts={[...granted_accounts, system_account]} current={account} />}
         <span class="muted">
-          <Clipped value={[user, account].filter(Boolean).join(" · ")} />
+          <Clipped value={[user, !canSwitch && account].filter(Boolean).join(" · ")} />
         </span>
         <button class="small" onClick={() => void logOut()}>
           Log out

@@ -3,6 +3,7 @@ import type { ComponentChildren } from "preact";
 import { useSession } from "../api/session";
 import type { Stream } from "../api/streams";
 import { bytes, count } from "../lib/format";
+import { queryString } from "../lib/router";
 import { Search } from "./Field";
 import { PagedList } from "./PagedList";
 import type { Column } from "./Table";
@@ -30,9 +31,9 @@ const SUBJECTS: Column<Stream>[] = [
   { title: "Messages", kind: "number", sort: "-messages", cell: ({ state }) => count(state?.messages) },
 ];
 
-/** The streams or buckets of the user's account, as links to their contents. */
+/** The streams or buckets that the user sees, with links to the contents that it may read. */
 export function StreamPicker({ label, kind, link, details = SUBJECTS, tabs, empty }: StreamPickerProps) {
-  const { account } = useSession();
+  const { account, granted_accounts } = useSession();
   const nameOf = (stream: Stream) => stream.name.slice(PREFIXES[kind].length);
   const columns: Column<Stream>[] = [
     {
@@ -41,6 +42,8 @@ export function StreamPicker({ label, kind, link, details = SUBJECTS, tabs, empt
       cell: (stream) =>
         stream.account === account ? (
           <Clipped value={nameOf(stream)} href={link(nameOf(stream))} />
+        ) : granted_accounts?.includes(stream.account) ? (
+          <Clipped value={`${nameOf(stream)} (in ${stream.account})`} href={link(nameOf(stream)) + queryString({ account: stream.account })} />
         ) : (
           <span class="muted">
             <Clipped value={`${nameOf(stream)} (in ${stream.account})`} />

@@ -1,7 +1,10 @@
 /** The links to other sites, and the streams that are replicated over them. */
 
+import { grantedAccount, isInSystemAccount } from "../api/access";
+import { useSession } from "../api/session";
 import { type Lag, type Link, loadStatus, type Replication } from "../api/sites";
 import { Search } from "../components/Field";
+import { InOtherAccounts } from "../components/InOtherAccounts";
 import { Badge, Card, Page, type Tone } from "../components/Page";
 import { Empty, Loaded } from "../components/States";
 import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "../components/Table";
@@ -82,6 +85,18 @@ const PAIR_COLUMNS: Column<Pair>[] = [
 ];
 
 export function Sites() {
+  if (!isInSystemAccount(useSession())) return <SitesOfAccount />;
+  return (
+    <Page title="Sites">
+      <InOtherAccounts what="Replicated streams">
+        <code>levee site status --all-accounts</code> shows them all, with their links.
+      </InOtherAccounts>
+    </Page>
+  );
+}
+
+function SitesOfAccount() {
+  const account = grantedAccount(useSession());
   const query = useQuery([], loadStatus, { everyMs: POLL_MS });
   const search = useRoute().params.q?.toLowerCase() ?? "";
   const offset = useOffset();
@@ -106,7 +121,7 @@ export function Sites() {
           if (links.length === 0 && pairs.length === 0 && !search) {
             return (
               <div class="card">
-                <Empty title="No links to other sites">
+                <Empty title={account ? `No links to other sites in account ${account}` : "No links to other sites"}>
                   A link replicates streams to another cluster, for failover. Try it with{" "}
                   <code>levee dev --sites 2</code>.
                 </Empty>

@@ -1,9 +1,11 @@
 /** The gateway's triggers with their last errors, and its buses. */
 
+import { grantedAccount, isInSystemAccount } from "../../api/access";
 import { type Bus, filtersOf, listBuses, type Trigger, withStatus } from "../../api/gateway";
 import { useSession } from "../../api/session";
 import { Action } from "../../components/Action";
 import { Search } from "../../components/Field";
+import { InOtherAccounts } from "../../components/InOtherAccounts";
 import { Badge, Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "../../components/Table";
@@ -114,7 +116,8 @@ const BUS_COLUMNS: Column<Bus>[] = [
 ];
 
 export function Buses() {
-  if (useSession().gateway) return <Gateway />;
+  const session = useSession();
+  if (session.gateway) return isInSystemAccount(session) ? <InOtherAccounts what="Buses and triggers" /> : <Gateway />;
   return (
     <div class="card">
       <Empty title="The event gateway is off on this server">
@@ -125,6 +128,7 @@ export function Buses() {
 }
 
 function Gateway() {
+  const account = grantedAccount(useSession());
   const search = useRoute().params.q?.toLowerCase() ?? "";
   const offset = useOffset();
   const load = async (signal: AbortSignal) => {
@@ -144,7 +148,7 @@ function Gateway() {
       {({ buses, triggers, total }) =>
         buses.length === 0 ? (
           <div class="card">
-            <Empty title="No buses">
+            <Empty title={account ? `No buses in account ${account}` : "No buses"}>
               Create one with <code>PUT /v1/buses/NAME</code> on the gateway, or with <code>levee apply</code>
               .
             </Empty>

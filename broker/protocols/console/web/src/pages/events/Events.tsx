@@ -1,3 +1,6 @@
+import { isInSystemAccount } from "../../api/access";
+import { useSession } from "../../api/session";
+import { InOtherAccounts } from "../../components/InOtherAccounts";
 import { Page, Tabs } from "../../components/Page";
 import { href } from "../../lib/router";
 import { Buses } from "./Buses";
@@ -13,13 +16,14 @@ const TABS = {
 };
 
 export function Events({ path: [tab = "buses", stream] }: { path: string[] }) {
+  const trace = isInSystemAccount(useSession()) ? <InOtherAccounts what="Events" /> : <EventTrace />;
   return (
     <Page title="Events">
       <Tabs label="Events" titles={TABS} current={tab} link={(name) => href(["events", name])} />
       {tab === "dead" ? (
         <DeadLetters stream={stream} />
       ) : tab === "trace" ? (
-        <EventTrace />
+        trace
       ) : tab === "tester" ? (
         <FilterTester />
       ) : (

@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 
-import { writeRefusal } from "../../api/access";
+import { grantedAccount, writeRefusal } from "../../api/access";
 import { checkName, jetstream } from "../../api/client";
 import { login } from "../../api/login";
 import { type Session, useSession } from "../../api/session";
@@ -52,7 +52,9 @@ export function ReplayDialog({ stream, seq, subject: filter = "" }: Replay) {
       </div>
       <h3>Or read from here in a terminal</h3>
       <Command label="nats" line={natsCommand(session, replay)} />
-      {curl ? (
+      {grantedAccount(session) ? (
+<small>Reading with curl needs a user of this account.</small>
+) : curl ? (
         <Command label="curl" line={curl} />
       ) : (
         <small>Reading with curl needs the event gateway, which is off on this server.</small>
@@ -75,10 +77,12 @@ function passwordUser({ access, user }: Session): string | null {
 
 function natsCommand(session: Session, { stream, seq, subject }: Replay): string {
   const user = passwordUser(session);
+  const account = grantedAccount(session);
   return commandLine([
     "nats",
     `--server=nats://${location.hostname}:${session.client_port}`,
     ...(user ? [`--user=${user}`] : []),
+    ...(account ? [`--connection-name=levee.account=${account}`] : []),
     "subscribe",
     `--stream=${stream}`,
     `--start-sequence=${seq}`,
