@@ -14,6 +14,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
 use serde::{Deserialize, Serialize};
 
+use super::extras::Losses;
 use super::inventory::{self, Detail, Inventory, Stream, partitioned};
 use super::{Report, Scope};
 use crate::console::Console;
@@ -43,6 +44,7 @@ pub(crate) struct Consumer {
     /// The age of the oldest of them, if it was found.
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
+    losses: Option<Losses>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -142,6 +144,7 @@ async fn document(
         spanning: !stream.partitions.is_empty(),
         lag: lag(consumer),
         lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
+        losses: stream.extras.losses.get(&consumer.name).copied(),
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),
     }
 }

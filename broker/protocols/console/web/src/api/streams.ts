@@ -115,6 +115,8 @@ export interface Consumer {
   lag: Int;
   lag_seconds: number | null;
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
+  /** Since its leader's server started. Recent ones are listed as a problem. */
+  losses?: { unread: Int; dead_letters: Int; is_recent: boolean } | null;
 }
 
 export function subjectsOf({ filter_subject, filter_subjects }: ConsumerConfig): string[] {

@@ -5,14 +5,34 @@ import { useSession } from "../../api/session";
 import { type Consumer, parsePartition, storingStream } from "../../api/streams";
 import { Badge } from "../../components/Page";
 import { Time } from "../../components/Text";
-import { NONE } from "../../lib/format";
+import { count, NONE } from "../../lib/format";
 import { href } from "../../lib/router";
 
 /** A consumer counts as behind once its oldest unfinished message is this old. */
 const BEHIND_SECONDS = 60;
 
-export function ConsumerStatus({
-  consumer: { paused, lag, lag_seconds, num_ack_pending, config },
+export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
+  const { unread = 0, dead_letters = 0, is_recent } = consumer.losses ?? {};
+  const tone = is_recent ? "warn" : "neutral";
+  return (
+    <>
+      <Progress consumer={consumer} />{" "}
+      {unread > 0 && (
+        <Badge tone={tone} title="A limit of the stream removed these messages before they were delivered.">
+          {`${count(unread)} lost`}
+        </Badge>
+      )}{" "}
+      {dead_letters > 0 && (
+        <Badge tone={tone} title="The count includes dead letters that have been redriven since.">
+          {`${count(dead_letters)} dead ${dead_letters > 1 ? "letters" : "letter"}`}
+        </Badge>
+      )}
+    </>
+  );
+}
+
+function Progress({
+  consumer: { losses, paused, lag, lag_seconds, num_ack_pending, config },
 }: {
   consumer: Consumer;
 }) {
@@ -29,7 +49,8 @@ export function ConsumerStatus({
     );
   }
   if ((lag_seconds ?? 0) >= BEHIND_SECONDS) return <Badge tone="warn">Behind</Badge>;
-  return lag > 0 ? <Badge>Pending</Badge> : <Badge tone="good">Caught up</Badge>;
+  if (lag > 0) return <Badge>Pending</Badge>;
+  return losses ? null : <Badge tone="good">Caught up</Badge>;
 }
 
 export function OldestUnacked({
