@@ -361,8 +361,6 @@ async def test_a_sink_that_has_a_history_does_not_run_without_the_lineage(kafka,
     instance.stop()
 
     await nodes[0].reload(top=users("permissions: { publish: { deny: '$JS.API.LEVEE.>' } }"))
-    # A denied request gets no response.
-    instance.env["NATS_TIMEOUT"] = "1s"
     instance.start()
 
     await instance.reaches("failing", "read the lineage of stream IN")

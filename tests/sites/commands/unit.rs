@@ -101,7 +101,7 @@ async fn a_chain_of_republishing_streams_moves_under_load_without_a_gap() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_that_fails_before_a_promotion_is_called_off() -> Result<()> {
-    // This user's requests to fence the second stream get no response.
+    // This user's requests to fence the second stream are denied.
     let mut plan = Plan::new(1, 1);
     plan.site("west").extra = r#"
         authorization { users: [
