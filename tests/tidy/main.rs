@@ -160,7 +160,13 @@ const NAMES: &[(&str, &[&str])] = &[
     ("quinn", &["broker/messaging/cluster/src/site/"]),
     (
         "tokio::net",
-        &["broker/base/runtime/src/net/", "cli/connect/src/http.rs", "cli/src/connection/", "cli/src/dev"],
+        &[
+            "broker/base/runtime/src/net/",
+            "cli/connect/src/http.rs",
+            "cli/src/connection/",
+            "cli/src/dev",
+            "cli/src/reload/socket.rs",
+        ],
     ),
     // Only answers and advisories differ.
     (
