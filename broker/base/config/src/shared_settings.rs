@@ -23,6 +23,7 @@ impl Config {
         all.add("max_payload", [self.max_payload]);
         all.add("system_account", [self.system_account()]);
         all.add("mappings", &self.mappings);
+        all.add("levee.account_access", &self.later().account_access);
         all.add(
             "operator",
             self.operator.iter().map(|operator| (&operator.trust, &operator.pinned_accounts)),
