@@ -18,7 +18,9 @@ use super::transport::Connector;
 use crate::settings::parse_endpoint;
 use crate::{AccessKey, Credentials, InvalidSettings, Settings};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Includes the lookup, which takes 5 s while the first name server is down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The variables through which Kubernetes and ECS give a role to a process.
 const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", AmazonS3ConfigKey::WebIdentityTokenFile),
@@ -86,7 +88,7 @@ fn builder(settings: &Settings, environment: Environment<'_>) -> Result<AmazonS3
         |own: &Option<String>, names: [&str; 2]| own.clone().or_else(|| names.into_iter().find_map(variable));
     // Callers retry for as long as it makes sense to them.
     let retry =
-        RetryConfig { backoff: BackoffConfig::default(), max_retries: 2, retry_timeout: CONNECT_TIMEOUT };
+        RetryConfig { backoff: BackoffConfig::default(), max_retries: 2, retry_timeout: RETRY_TIMEOUT };
     // Not every compatible store has bulk deletes.
     let mut builder = AmazonS3Builder::new().with_retry(retry).with_disable_bulk_delete(true);
     let mut options = ClientOptions::new().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
