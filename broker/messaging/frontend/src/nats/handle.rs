@@ -22,7 +22,8 @@ use crate::nats::listener_config::WebSocketInfo;
 use crate::nats::reload_signal::ReloadSignal;
 
 /// A client that has sent nothing for this long is taken to expect no reply.
-const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+/// It is no round time, because the close would then meet the next request of a client with that period.
+const REPLY_TIME_MAX: Duration = Duration::from_millis(1300);
 /// A request that depends on a reply, such as an update after a get, follows it within this time.
 const FOLLOW_UP_TIME: Duration = Duration::from_millis(20);
 const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -197,6 +198,7 @@ impl SessionHandle {
 
     /// Waits until an active client has had replies to its next requests. A close is then least likely to make one time out.
     pub(super) async fn wait_for_reply(&self, deadline: Instant) {
+        let deadline = deadline.min(clock::monotonic() + REPLY_TIME_MAX);
         let (received, delivered, mut answered_at) = (self.received().msgs, self.outbound.tally().msgs, None);
         let is_active = || clock::since(self.liveness.last_received.load(Ordering::Relaxed)) < REPLY_TIME_MAX;
         while received > 0 && is_active() && clock::monotonic() < deadline {

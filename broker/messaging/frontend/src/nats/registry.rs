@@ -428,10 +428,11 @@ impl Sessions {
             self.handles().into_iter().partition(|handle| self.router().is_worker(handle.cid));
         handles.extend(workers.into_iter().skip(LAST_WORKERS_MAX));
         let (mut rng, mut next) = (Rng::new(), clock::monotonic());
-        let between =
-            (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
+        let share = spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX);
+        let (between, mut latest) = (share.min(CLOSE_SPACING_MAX), next);
         for handle in handles {
-            handle.wait_for_reply(next + between / 2).await;
+            latest += share;
+            handle.wait_for_reply(latest).await;
             handle.outbound.end(CloseReason::ServerShutdown, &[]);
             // Between half of the interval and all of it, so that clients do not reconnect in step.
             next += between / 2 + (between / 2).mul_f64(rng.below(1000) as f64 / 1000.0);
@@ -789,7 +790,7 @@ const FIRST_PING: Duration = Duration::from_secs(2);
 const ROUND_TRIP_FRESH: Duration = Duration::from_secs(3600);
 /// The most workers that lame duck mode leaves to the stop, after which they all reconnect at once.
 const LAST_WORKERS_MAX: usize = 1024;
-/// In lame duck mode, two closes are at most that far apart.
+/// In lame duck mode, the closes of two idle clients are at most that far apart.
 const CLOSE_SPACING_MAX: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -904,8 +905,8 @@ mod tests {
         handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
         server.sessions.alive.write().insert(1, Arc::clone(&handle));
         let reply = async {
-            for request in ["get", "update"] {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+            for (request, after_ms) in [("get", 480), ("update", 5)] {
+                tokio::time::sleep(Duration::from_millis(after_ms)).await;
                 handle.count_received(one);
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 assert_eq!(outbound.ended(), None, "the {request} has no reply yet");
