@@ -166,6 +166,8 @@ struct ReaderPath {
     window: Window,
     /// The time of the last reply, or before that of the first message.
     round_began: Option<Timestamp>,
+    /// The bytes that were sent since then.
+    round_bytes: u64,
     /// That of the last request.
     round_trip: Option<Nanos>,
     /// Stands for the distance of a reader that reports none.
@@ -176,6 +178,7 @@ impl ReaderPath {
     const UNKNOWN: Self = Self {
         window: Window::FIRST,
         round_began: None,
+        round_bytes: 0,
         round_trip: None,
         shortest_round_trip: Nanos(i64::MAX),
     };
@@ -193,7 +196,9 @@ impl ReaderPath {
         self.shortest_round_trip = self.shortest_round_trip.min(busy);
         let (store_time, distance) =
             (store_time.unwrap_or_default(), distance.unwrap_or(self.shortest_round_trip));
-        self.window.adjust(Round { bytes: asked.covers, elapsed, busy, store_time, distance });
+        // A reply also covers messages that arrived in the round before. After a cut they would pass for a faster link.
+        let bytes = asked.covers.min(std::mem::take(&mut self.round_bytes));
+        self.window.adjust(Round { bytes, elapsed, busy, store_time, distance });
         self.round_trip = Some(busy);
     }
 }
@@ -243,6 +248,7 @@ impl Flow {
         self.sent_at = now;
         if let Some(path) = &mut self.path {
             path.round_began.get_or_insert(now);
+            path.round_bytes += size;
         }
         self.outstanding += size;
         if let Some(asked) = &mut self.request
@@ -390,6 +396,32 @@ mod tests {
         assert!(eighth(6000, b"NATS/1.0\r\nLevee-Store-Time: 3000000000\r\n\r\n") > 16_000);
         assert!(eighth(3000, b"NATS/1.0\r\nLevee-Distance: 3000000000\r\n\r\n") > 16_000);
         assert!((1..=5).contains(&eighth(60_000, b"")));
+    }
+
+    #[test]
+    fn twenty_readers_never_queue_more_than_a_request_would_wait_for() {
+        let header = b"NATS/1.0\r\nLevee-Distance: 50000000\r\n\r\n";
+        for kbit in [1000, 2000, 10_000] {
+            let mut replies: std::collections::VecDeque<(Timestamp, Push, Option<Notice>)> =
+                (0..20).map(|_| (NOW, to_reader(), None)).collect();
+            let mut free_at = NOW;
+            for _ in 0..600 {
+                let (now, mut push, mut request) = replies.pop_front().unwrap();
+                if let Some(request) = request.take() {
+                    assert!(push.on_flow_reply(&request.reply.unwrap(), header, now));
+                }
+                let mut reply_at = now;
+                while push.open() {
+                    free_at = free_at.max(now).plus(Nanos(1024 * 8_000_000 / kbit));
+                    if let Some(notice) = push.sent(1024, AckCapacity::Available, now) {
+                        (request, reply_at) = (Some(notice), free_at.plus(Nanos::from_millis(50)));
+                    }
+                }
+                let queue = free_at.since(now);
+                assert!(queue < Nanos::from_secs(5), "{queue:?} at {kbit} kbit/s");
+                replies.push_back((reply_at, push, request));
+            }
+        }
     }
 
     #[test]
