@@ -19,7 +19,7 @@ export function AccountSwitch({ accounts, current }: { accounts: string[]; curre
   };
   return (
     <>
-      <label class="muted" for="account-switch">
+      <label class="muted" htmlFor="account-switch">
         Account
       </label>
       <select id="account-switch" value={current} onChange={(event) => select(event.currentTarget.value)}>

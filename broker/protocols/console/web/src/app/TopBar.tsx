@@ -61,7 +61,11 @@ export function TopBar() {
   );
 }
 
-function Identity({ session: { access, user, account, system_account, granted_accounts = [], login, notice } }: { session: Session }) {
+function Identity({
+  session: { access, user, account, system_account, granted_accounts = [], login, notice },
+}: {
+  session: Session;
+}) {
   const expired = useStore(hasExpired);
   if (access === "user") {
     const canSwitch = account && system_account && granted_accounts.length > 0;

@@ -43,7 +43,10 @@ export function StreamPicker({ label, kind, link, details = SUBJECTS, tabs, empt
         stream.account === account ? (
           <Clipped value={nameOf(stream)} href={link(nameOf(stream))} />
         ) : granted_accounts?.includes(stream.account) ? (
-          <Clipped value={`${nameOf(stream)} (in ${stream.account})`} href={link(nameOf(stream)) + queryString({ account: stream.account })} />
+          <Clipped
+            value={`${nameOf(stream)} (in ${stream.account})`}
+            href={link(nameOf(stream)) + queryString({ account: stream.account })}
+          />
         ) : (
           <span class="muted">
             <Clipped value={`${nameOf(stream)} (in ${stream.account})`} />

@@ -121,7 +121,11 @@ function SitesOfAccount() {
           if (links.length === 0 && pairs.length === 0 && !search) {
             return (
               <div class="card">
-                <Empty title={account ? `No links to other sites in account ${account}` : "No links to other sites"}>
+                <Empty
+                  title={
+                    account ? `No links to other sites in account ${account}` : "No links to other sites"
+                  }
+                >
                   A link replicates streams to another cluster, for failover. Try it with{" "}
                   <code>levee dev --sites 2</code>.
                 </Empty>

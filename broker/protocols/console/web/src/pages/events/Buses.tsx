@@ -117,7 +117,8 @@ const BUS_COLUMNS: Column<Bus>[] = [
 
 export function Buses() {
   const session = useSession();
-  if (session.gateway) return isInSystemAccount(session) ? <InOtherAccounts what="Buses and triggers" /> : <Gateway />;
+  if (session.gateway)
+    return isInSystemAccount(session) ? <InOtherAccounts what="Buses and triggers" /> : <Gateway />;
   return (
     <div class="card">
       <Empty title="The event gateway is off on this server">

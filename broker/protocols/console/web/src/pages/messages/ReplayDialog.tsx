@@ -53,8 +53,8 @@ export function ReplayDialog({ stream, seq, subject: filter = "" }: Replay) {
       <h3>Or read from here in a terminal</h3>
       <Command label="nats" line={natsCommand(session, replay)} />
       {grantedAccount(session) ? (
-<small>Reading with curl needs a user of this account.</small>
-) : curl ? (
+        <small>Reading with curl needs a user of this account.</small>
+      ) : curl ? (
         <Command label="curl" line={curl} />
       ) : (
         <small>Reading with curl needs the event gateway, which is off on this server.</small>
