@@ -143,6 +143,12 @@ impl Messages {
         self.subjects.omits_single_lists = true;
     }
 
+    /// The most messages that the next step removes. In a large subject index, each lookup misses the processor's caches.
+    fn step_max(&self) -> u64 {
+        let is_large = self.subjects.len() as u64 > self.sweeps.whole_max();
+        if is_large { self.sweeps.step.div_ceil(4) } else { self.sweeps.step }
+    }
+
     /// Whether an inclusive range has too many messages for one command.
     pub(crate) fn exceeds_step(&self, (first, last): (u64, u64)) -> bool {
         self.sweeps.is_enabled && self.live_within(first, last) > self.sweeps.step
@@ -264,7 +270,7 @@ impl StreamMachine {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         let Some(mut sweep) = self.messages.sweeps.queue.pop_front() else { return Ok(()) };
-        let (count, before) = (count.clamp(1, self.messages.sweeps.step), removals.count);
+        let (count, before) = (count.clamp(1, self.messages.step_max()), removals.count);
         self.step((&mut sweep, count), settings, reads, removals)?;
         self.messages.resolve_bounds(reads)?;
         sweep.removed += removals.count - before;

@@ -340,6 +340,13 @@ fn a_former_mirror_searches_for_the_position_of_a_silent_source_once() {
     }
 }
 
+#[test]
+fn a_step_among_many_subjects_is_a_quarter_as_large() {
+    let bench = stream(FeatureLevel::V6, &[publish(0..100, b""), purge("", 50, 0), TICK]);
+
+    assert_eq!(bench.machine.state().messages, 100 - STEP / 4);
+}
+
 /// Commands whose results do not depend on how far an earlier sweep has come.
 fn overlapping() -> impl Strategy<Value = StreamCommand> {
     let filter = prop::sample::select(vec!["", "s.1.x", "s.*.x"]);
