@@ -705,7 +705,8 @@ async def mistakes_in_the_configuration(scraped, directory):
     for name in ("own", "foreign"):
         (directory / name).mkdir(parents=True)
         names = [f"--server={node.name}=127.0.0.1" for node in nodes]
-        subprocess.run([harness.LEVEE, "certs", *names], cwd=directory / name, check=True)
+        command = [harness.LEVEE, "certs", *names]
+        await asyncio.to_thread(subprocess.run, command, cwd=directory / name, check=True)
     for node in nodes:
         certs = shutil.copytree(directory / "own/certs", directory / node.name)
         own = certs / "main" / node.name
@@ -720,6 +721,7 @@ async def mistakes_in_the_configuration(scraped, directory):
     for node in nodes:
         await until(lambda node=node: node.knows(3))
 
+    watcher.api = await first.login("ops")
     reword(first, "user: bob, password: pw", "user: bob, password: new")
     reword(first, "[leafnodes]", "[]")
     (directory / "config2/main/config2.key").unlink()
