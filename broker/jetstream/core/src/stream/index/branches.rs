@@ -199,13 +199,15 @@ impl Branches {
             let mut ahead = tokens(text(member)).skip(depth as usize);
             ahead.next().filter(|_| ahead.next().is_some())
         };
+        // Each lookup of a subject misses the cache, so it is done once.
+        let next_tokens: Vec<_> = looked_at.iter().map(|member| next_token(*member)).collect();
         let mut shared: HashMap<&[u8], u32, RandomState> = HashMap::default();
-        for token in looked_at.iter().filter_map(|member| next_token(*member)) {
+        for token in next_tokens.iter().copied().flatten() {
             *shared.entry(token).or_default() += 1;
         }
         let mut children = BTreeSet::new();
-        for member in looked_at {
-            let home = match next_token(member) {
+        for (member, token) in looked_at.into_iter().zip(next_tokens) {
+            let home = match token {
                 Some(token) if shared[token] >= BRANCH_MIN => {
                     let child = self.child(number, token).unwrap_or_else(|| self.grow(number, token));
                     children.insert(child);
@@ -360,8 +362,7 @@ mod tests {
                 subjects[number as usize].as_bytes()
             });
 
-            // A split looks at each subject twice.
-            let examined = (lookups.take() - BLOCK) / 2;
+            let examined = lookups.take() - BLOCK;
             assert!(examined < 2 * SPLIT_DEBT_MAX, "{examined} subjects at {first}");
         }
     }
