@@ -8,7 +8,7 @@ use levee_runtime::blocking::run_blocking;
 use crate::stream::Replica;
 
 /// A reader runs again after this many steps, and may then find that it is no longer needed.
-const STEPS_PER_ROUND: usize = 16;
+const STEPS_PER_ROUND: usize = 64;
 /// After this many rounds, which suffice for billions of subjects, they are examined in one piece.
 pub(super) const ROUNDS_MAX: usize = 1 << 14;
 
@@ -26,22 +26,22 @@ impl Replica {
     }
 
     fn complete_tally(&self, lacking: impl Fn(&StreamMachine) -> Option<WantedTally>) {
+        let Some(wanted) = self.read(|machine, _| lacking(machine)) else { return };
         for _ in 0..ROUNDS_MAX {
-            let Some(wanted) = self.read(|machine, _| lacking(machine)) else { return };
-            self.tally_round(&wanted);
+            if self.tally_round(&wanted) {
+                return;
+            }
         }
     }
 
-    /// Takes some steps towards a tally.
-    pub(super) fn tally_round(&self, wanted: &WantedTally) {
+    /// Takes some steps towards a tally. Returns whether it is complete.
+    pub(super) fn tally_round(&self, wanted: &WantedTally) -> bool {
         run_blocking(|| {
-            for _ in 0..STEPS_PER_ROUND {
+            (0..STEPS_PER_ROUND).any(|_| {
                 let _turn = self.tally_turn.lock();
-                if self.read_lock().tally_step(wanted) {
-                    return;
-                }
-            }
-        });
+                self.read_lock().tally_step(wanted)
+            })
+        })
     }
 }
 

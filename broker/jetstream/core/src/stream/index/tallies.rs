@@ -19,8 +19,8 @@ use super::token_index::SlowLookup;
 
 /// The most subjects that a reader examines in one piece.
 pub(crate) const AT_ONCE_MAX: usize = if cfg!(test) { 6 } else { 64 << 10 };
-/// The subjects that one step examines.
-pub(crate) const STEP_SUBJECTS: usize = if cfg!(test) { 4 } else { 16 << 10 };
+/// The subjects that one step examines. A publish takes the lock several times, and may wait for a step each time.
+pub(crate) const STEP_SUBJECTS: usize = if cfg!(test) { 4 } else { 4096 };
 /// The most positions that are copied from the branches. Beyond that, a pass visits all positions.
 const COPIED_MAX: usize = if cfg!(test) { 20 } else { 1 << 20 };
 /// The most tallies of a stream. The complete one that was used least recently makes room.

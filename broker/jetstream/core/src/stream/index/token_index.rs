@@ -120,10 +120,10 @@ impl TokenIndexes {
         }
     }
 
-    /// Takes a step of an index that is being built, if there is one.
+    /// Takes a short step of an index that is being built, if there is one.
     pub(crate) fn continue_build<'a>(&self, end: u32, text: impl Fn(u32) -> &'a [u8]) {
         if let Some(index) = self.lock().indexes.iter_mut().find(|index| !index.is_built()) {
-            index.build(BUILD_STEP, end, text);
+            index.build(BUILD_STEP / 4, end, text);
         }
     }
 
@@ -311,7 +311,7 @@ mod tests {
             indexes.insert(number, |at| subjects[at as usize].as_bytes());
         }
         let text = |at: u32| subjects[at as usize].as_bytes();
-        for _ in 0..2 {
+        for _ in 0..8 {
             assert_eq!(indexes.count(&filter, text), None);
             indexes.continue_build(end, text);
         }
