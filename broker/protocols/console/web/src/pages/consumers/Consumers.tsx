@@ -42,7 +42,14 @@ function ConsumerList({ stream }: { stream: string | undefined }) {
       ),
     },
     ...accountColumn<Consumer>(session),
-    { title: "Status", cell: (consumer) => <ConsumerStatus consumer={consumer} /> },
+    {
+      title: "Status",
+      cell: (consumer) => (
+        <div class="statuses">
+          <ConsumerStatus consumer={consumer} />
+        </div>
+      ),
+    },
     { title: "Lag", kind: "number", sort: "-lag", cell: ({ lag }) => count(lag) },
     { title: "Lag in time", kind: "number", cell: ({ lag_seconds }) => seconds(lag_seconds ?? undefined) },
     {
