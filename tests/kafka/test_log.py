@@ -74,3 +74,19 @@ def test_only_the_journal_gets_priorities(servers, tmp_path, monkeypatch, is_jou
     for level, prefix in ("[INF]", ""), ("[WRN]", "<4>"), ("[ERR]", "<3>"):
         assert {line.split("[")[0] for line in lines if level in line} == {prefix if is_journal else ""}
     assert lines[-1].startswith("<3>") == is_journal
+
+
+def test_a_log_file_is_reopened_and_rotated(servers, tmp_path):
+    file = tmp_path / "own.log"
+    (node,) = servers.start(top=f"logfile: '{file}'")
+
+    file.rename(tmp_path / "moved.log")
+    node.process.send_signal(signal.SIGUSR1)
+    until(lambda: file.exists() and "File log re-opened" in file.read_text())
+
+    node.configure([node], top=f"logfile: '{file}', log_size_limit: 1")
+    node.process.send_signal(signal.SIGHUP)
+    until(lambda: list(tmp_path.glob("own.log.*")))
+    node.kill(signal.SIGTERM)
+    rotated = "".join(one.read_text() for one in tmp_path.glob("own.log*"))
+    assert "Rotated log" in rotated and "Server Exiting" in rotated
