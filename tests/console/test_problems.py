@@ -24,7 +24,7 @@ from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
-JOBS["application"] = 1
+JOBS |= {"application": 1, "replica": 3}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -553,6 +553,27 @@ async def test_a_full_disk(small_disk, scraped):
 
     (small_disk / "filler").unlink()
     await watcher.sees_end(*watcher.alerts)
+
+
+async def test_a_replica_with_a_full_disk_does_not_make_its_stream_unavailable(small_disk, scraped):
+    watcher, *nodes = scraped("replica")
+    full = nodes[2]
+    full.store = small_disk / "store"
+    full.configure(nodes)
+    await run_with_stream_led_by(full, nodes)
+
+    with (small_disk / "filler").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(small_disk).free - (30 << 20))
+    await expect_service(nodes, leaders=nodes[:2])
+
+    async def blames_only_the_server():
+        problems, _ = await watcher.look()
+        kinds = {one["kind"] for one in problems if one["stream"] == "S"}
+        # The alerts read each server's own list.
+        is_alerted = 'kind="stream_unavailable"' in await full.metrics()
+        return "server_unhealthy" in kinds and "stream_unavailable" not in kinds and not is_alerted
+
+    await watcher.until(blames_only_the_server, "only the server is unhealthy")
 
 
 async def an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path):
