@@ -18,8 +18,13 @@ async def test_a_full_stream_a_reload_and_a_rolling_restart_miss_and_repeat_noth
 
 
 @pytest.mark.slow
-async def test_the_status_names_each_mistake_and_the_shop_recovers(tmp_path):
-    await check(tmp_path, mistakes.ALL)
+@pytest.mark.parametrize(
+    "steps",
+    [mistakes.OF_APPLICATIONS, mistakes.OF_THE_CONFIGURATION, mistakes.OF_MACHINES],
+    ids=["applications", "configuration", "machines"],
+)
+async def test_the_status_names_each_mistake_and_the_shop_recovers(tmp_path, steps):
+    await check(tmp_path, steps, levee_settings=mistakes.SETTINGS)
 
 
 @pytest.mark.slow

@@ -3,11 +3,17 @@
 import asyncio
 import contextlib
 import json
+import os
+import shutil
 import signal
 
 from support.faults import Link, preloading
-from support.harness import TIMEOUT, until
+from support.harness import STEADY, TIMEOUT, free_port, until
 
+from shop.cluster import execute
+
+# By default, servers may differ for the minutes that a rolling change takes.
+SETTINGS = f"{STEADY}, settings_grace_period: '2s'"
 # Longer than the failure timeout of the shop's servers.
 PAUSE_SECONDS = 4
 
@@ -77,6 +83,57 @@ async def failed_reload(run):
     await run.ended("restart_will_fail")
 
 
+async def user_on_one_server(run):
+    server = await run.cluster.leader()
+    valid = server.config.read_text()
+    server.config.write_text(valid.replace("APP { users [", "APP { users [{ user: new, password: pw }, "))
+    await server.reload("")
+    await run.named("settings_differ", "users")
+    server.config.write_text(valid)
+    await server.reload("")
+    await run.ended("settings_differ")
+
+
+async def missing_key(run):
+    key = (await run.cluster.leader()).certificate.with_suffix(".key")
+    moved = key.rename(key.with_suffix(".moved"))
+    await run.named("restart_will_fail", "key_file")
+    moved.rename(key)
+    await run.ended("restart_will_fail")
+
+
+async def port_without_tls(run):
+    server = await run.cluster.leader()
+    valid = server.config.read_text()
+
+    async def restart_with(config):
+        await server.stop()
+        server.config.write_text(config)
+        await run.cluster.start_servers(server)
+
+    await restart_with(f"{valid}\nleafnodes {{ port: {free_port()} }}\n")
+    await run.named("passwords_unencrypted", "leafnodes")
+    await restart_with(valid)
+    await run.ended("passwords_unencrypted")
+
+
+async def full_disk(run):
+    """A server gets a small disk, which another program fills. The shop continues on the others."""
+    server = await run.cluster.leader()
+    await server.stop()
+    await execute("mount", "-t", "tmpfs", "-o", "size=400m", "levee-tests", server.store)
+    run.cleanup.push_async_callback(execute, "umount", "--lazy", server.store)
+    await run.cluster.start_servers(server)
+    filler = server.store / "filler"
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(server.store).free - (30 << 20))
+    await run.named("disk_full", "stores no new messages")
+    await run.settle()
+    filler.unlink()
+    await run.ended("disk_full")
+    await server.ready()
+
+
 async def short_pause(run):
     """The server gets leaderships back."""
     server = await run.cluster.leader()
@@ -123,5 +180,7 @@ async def wrong_mtu(run):
     link.passes_large.set()
 
 
-# One cluster can go through these in this order.
-ALL = [full_stream, dead_letters, failed_reload, stopped_worker, short_pause, wrong_mtu]
+# One cluster can go through each of these lists.
+OF_APPLICATIONS = [full_stream, dead_letters, stopped_worker]
+OF_THE_CONFIGURATION = [failed_reload, user_on_one_server, missing_key, port_without_tls]
+OF_MACHINES = [short_pause, full_disk, wrong_mtu]
