@@ -7,6 +7,7 @@
 
 mod clients;
 mod feed;
+mod limits;
 mod oracle;
 mod site;
 mod world;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::site::terms::Term;
-use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig, StreamSource};
+use levee_protocol::api::{ApiError, StreamSource};
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::{Changes, ConsumerNames, OriginState, SourcePosition, StandbyPosition, Update};
 use levee_protocol::history::History;
@@ -14,7 +14,6 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::cuts::Cuts;
 use crate::stream::StreamMachine;
-use crate::stream::retention::limits::Limits;
 
 /// No further consumer is added to an update with this many bytes of them.
 const CONSUMER_BYTES_MAX: usize = if cfg!(test) { 1 } else { 512 << 10 };
@@ -31,8 +30,6 @@ pub(super) struct ChangeTracker {
     unsent: BTreeSet<ConsumerName>,
     /// The state version and drained sequence that were sent.
     state: Option<(u64, Option<u64>)>,
-    /// The size limits that were sent.
-    limits: Option<SizeLimits>,
     /// The sequence at which the standby may be drained already, by this feed or by an earlier one.
     maybe_drained_seq: Option<u64>,
     /// Of a mirror: the history of its origin that was sent.
@@ -65,7 +62,6 @@ impl ChangeTracker {
             version: None,
             unsent: BTreeSet::new(),
             state: None,
-            limits: None,
             maybe_drained_seq: has_lineage.then_some(position.last_seq),
             mirrored: None,
             term: None,
@@ -157,18 +153,8 @@ impl ChangeTracker {
         let drained_seq = is_drained.then_some(machine.last_seq().0);
         self.maybe_drained_seq = drained_seq;
         let state = Some((machine.journal().state_version, drained_seq));
-        let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
-        let own = SizeLimits::of(config);
-        // With a lower limit but without the removals that made room for it, a promotion would evict messages that should stay.
-        let earlier = self
-            .limits
-            .filter(|sent| *sent != own && (self.cuts.has_backlog(machine) || machine.has_unswept_excess()))
-            .map(|sent| sent.loosen(config));
-        let earlier = earlier.filter(|earlier| Limits::of(config).evict_before(&Limits::of(earlier)));
-        let config = earlier.as_ref().unwrap_or(config);
-        let limits = Some(SizeLimits::of(config));
-        if (self.state, self.limits) != (state, limits) {
-            (self.state, self.limits) = (state, limits);
+        if std::mem::replace(&mut self.state, state) != state {
+            let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
             changes.origin = Some(OriginState {
                 drained_seq,
                 home: machine.home_for_standby(),
@@ -214,31 +200,6 @@ impl ChangeTracker {
                 bytes += state.document.len();
                 changes.consumers.push(state);
             }
-        }
-    }
-}
-
-/// The part of a configuration by which a full stream evicts messages.
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct SizeLimits {
-    max_msgs: i64,
-    max_bytes: i64,
-    discard: DiscardPolicy,
-}
-
-impl SizeLimits {
-    fn of(config: &StreamConfig) -> Self {
-        Self { max_msgs: config.max_msgs, max_bytes: config.max_bytes, discard: config.discard }
-    }
-
-    /// `config` with each of these that evicts less than its own.
-    fn loosen(self, config: &StreamConfig) -> StreamConfig {
-        let higher = |one: i64, other: i64| if one.min(other) > 0 { one.max(other) } else { one.min(other) };
-        StreamConfig {
-            max_msgs: higher(self.max_msgs, config.max_msgs),
-            max_bytes: higher(self.max_bytes, config.max_bytes),
-            discard: if self.discard == DiscardPolicy::New { self.discard } else { config.discard },
-            ..config.clone()
         }
     }
 }

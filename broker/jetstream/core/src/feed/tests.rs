@@ -346,27 +346,3 @@ fn a_standby_below_level_3_stores_only_the_fields_of_a_promotion_that_older_repl
     };
     assert_eq!([&origin, &standby].map(newer_fields), [(true, NOW.0), (false, 0)]);
 }
-
-#[test]
-fn a_lower_limit_does_not_overtake_the_removals_that_made_room_for_it() {
-    let lowered = StreamConfig { max_msgs: 30, ..config() };
-    for updates in 1..=12 {
-        let (mut origin, mut standby) = (origin(60), empty_standby());
-        let mut sender = follow(&origin, &mut standby);
-        delete(&mut origin, (2..=60).step_by(2));
-        configure(&mut origin, lowered.clone(), NOW);
-
-        for _ in 0..updates {
-            if let Next::Send(mut update) = sender.poll(&origin.machine, &origin.view, NOW).unwrap() {
-                let changes = standby::take_changes(&standby.machine, &mut update).unwrap();
-                site(&mut standby, SiteCommand::Follow(changes));
-            }
-        }
-        let followed = standby.machine.origin_config().unwrap();
-        assert!(updates < 12 || *followed == lowered);
-        let promoted = promoted_config(standby.machine.config().unwrap(), followed, None);
-        configure(&mut standby, promoted, NOW);
-
-        assert_eq!(standby.machine.first_seq(), Seq(1), "after {updates} updates");
-    }
-}

@@ -207,6 +207,7 @@ impl StreamMachine {
         if stable.0 < last && self.stable_seq() > stable {
             outcome.events.push(Event::Released);
         }
+        self.settle_size_limits(&mut outcome);
         self.note_overfull();
         self.losses.drop_deleted(&outcome.events);
         self.note_erasures(command, &mut outcome);

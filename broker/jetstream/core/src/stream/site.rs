@@ -21,6 +21,7 @@
 //! | `follow` | how a standby applies its origin's changes |
 //! | `carried` | how a standby and a backup get each part of a stream's state |
 //! | `cut` | the removals that a standby defers until it has the messages that caused them |
+//! | `size_limits` | the lower limits that a standby takes only after the removals that made room for them |
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
 //! | `gap` | the sequences that a promotion skips |
@@ -51,6 +52,7 @@ mod pauses;
 mod point;
 mod role;
 mod rows;
+mod size_limits;
 mod survey;
 mod terms;
 mod transactions;
@@ -228,7 +230,8 @@ impl StreamMachine {
     /// The configuration that a standby of this stream takes over with.
     #[must_use]
     pub fn origin_config(&self) -> Option<&StreamConfig> {
-        if self.role() == Role::Standby { self.site.followed_config() } else { self.config() }
+        let Some(standby) = self.site.standby() else { return self.config() };
+        standby.interim_config.as_deref().or(standby.origin_config.as_deref())
     }
 
     /// The former origin that has to be fenced.

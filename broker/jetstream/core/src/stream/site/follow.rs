@@ -118,11 +118,12 @@ impl StreamMachine {
             let site = self.config().and_then(StreamConfig::standby_of).filter(|site| *site != IMPORT_SITE);
             site.unwrap_or_default().clone_into(&mut home.site);
         }
+        let interim = self.interim_config(&config);
         let state = self.site.edit();
         (state.lineage, state.home) = (Some(lineage), home);
         let Some(standby) = self.site.edit_standby() else { return };
         (standby.origin_config, standby.is_zero_loss) = (Some(Box::new(config)), is_zero_loss);
-        standby.drained_seq = drained_seq;
+        (standby.drained_seq, standby.interim_config) = (drained_seq, interim);
     }
 
     fn follow_consumers(&mut self, changes: &Changes) {

@@ -20,6 +20,8 @@ pub(super) enum RoleState {
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     pub(super) origin_config: Option<Box<StreamConfig>>,
+    /// The same with earlier size limits, while it may lack the removals that made room for lower ones.
+    pub(super) interim_config: Option<Box<StreamConfig>>,
     /// The last sequence of an origin that is fenced and has sent all its changes.
     pub(super) drained_seq: Option<u64>,
     /// The cut that it has not reached, with the promotion point.

@@ -60,6 +60,8 @@ struct SiteRow {
     // Feature level 6.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     wants_gap: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    interim_config: Option<Box<StreamConfig>>,
 }
 
 impl Site {
@@ -93,6 +95,7 @@ impl Site {
             RoleState::Fenced(fence) => SiteRow { fenced_by: Some(fence.clone()), ..SiteRow::default() },
             RoleState::Standby(standby) => SiteRow {
                 origin_config: standby.origin_config.clone(),
+                interim_config: standby.interim_config.clone(),
                 drained_seq: standby.drained_seq,
                 cut: standby.cut.clone(),
                 origin_removed: standby.origin_removed,
@@ -144,6 +147,7 @@ impl Site {
             Some(fence) => RoleState::Fenced(fence),
             None => RoleState::Standby(Standby {
                 origin_config: row.origin_config,
+                interim_config: row.interim_config,
                 drained_seq: row.drained_seq,
                 cut: row.cut,
                 deferred: std::mem::take(self.deferred_rows()),

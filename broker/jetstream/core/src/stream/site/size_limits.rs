@@ -1,0 +1,45 @@
+//! A standby takes a lower size limit only once it is within that limit. Feature level 6.
+//!
+//! A configuration overtakes the removals that made room for it. With the one but not the others, a promotion would evict
+//! messages that the origin has kept.
+
+use levee_protocol::api::site::IMPORT_SITE;
+use levee_protocol::api::{DiscardPolicy, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
+
+use crate::stream::retention::limits::Limits;
+use crate::stream::{Event, Outcome, StreamMachine};
+
+impl StreamMachine {
+    /// The origin's `new` configuration with the standby's present size limits, where those evict less. `None` if none does.
+    pub(super) fn interim_config(&self, new: &StreamConfig) -> Option<Box<StreamConfig>> {
+        // The client of an import decides when that is complete, and with which configuration.
+        if self.level < FeatureLevel::V6 || self.config()?.standby_of() == Some(IMPORT_SITE) {
+            return None;
+        }
+        let old = self.origin_config().filter(|old| Limits::of(new).evict_before(&Limits::of(old)))?;
+        let higher = |one: i64, other: i64| if one.min(other) > 0 { one.max(other) } else { one.min(other) };
+        // An invalid combination would prevent the promotion.
+        let must_evict = new.allow_msg_schedules || new.allow_msg_counter;
+        Some(Box::new(StreamConfig {
+            max_msgs: higher(old.max_msgs, new.max_msgs),
+            max_bytes: higher(old.max_bytes, new.max_bytes),
+            discard: if must_evict { DiscardPolicy::Old } else { old.discard },
+            ..new.clone()
+        }))
+    }
+
+    /// Ends the interim configuration at a cut that is within the origin's limits, or when no further removal will come.
+    #[inline]
+    pub(in crate::stream) fn settle_size_limits(&mut self, outcome: &mut Outcome) {
+        let Some(standby) = self.site.standby().filter(|own| own.interim_config.is_some()) else { return };
+        let fits = |origin: &StreamConfig| !Limits::of(origin).are_exceeded(&self.messages);
+        let is_settled = standby.drained_seq == Some(self.messages.last)
+            || (standby.cut.is_none() && standby.origin_config.as_deref().is_some_and(fits));
+        if is_settled && let Some(standby) = self.site.edit_standby() {
+            standby.interim_config = None;
+            // The standby's own configuration follows, and so do its own standbys.
+            outcome.events.push(Event::Configured);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! A size limit is lowered together with more removals than one update carries.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+use levee_broker_core::feed::{FeedSender, Next, standby};
+use levee_protocol::api::site::{refreshed_config, standby_config};
+use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig};
+use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Runs, Subscribe};
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::BlockBuilder;
+use levee_protocol::time::{Nanos, Timestamp};
+
+use super::clients::plain_config;
+use super::site::Site;
+
+const NOW: Timestamp = Timestamp(1_000_000_000_000);
+const KEPT: i64 = 9000;
+
+/// An origin whose messages alternate between two subjects, a standby that has them all, and its feed.
+fn sites(level: FeatureLevel) -> (Site, Site, FeedSender) {
+    let mut origin = Site::new("east", plain_config(), FeatureLevel::LATEST, NOW);
+    let mut copy = Site::new("west", standby_config(&plain_config(), "east", 1), level, NOW);
+    origin.apply_site(SiteCommand::AddStandby(RemoteStream::default()));
+    origin.create_consumer(&ConsumerName::parse("c").unwrap(), "s.kept");
+    let mut block = BlockBuilder::default();
+    for _ in 0..KEPT {
+        block.push(b"s.kept", b"", b"");
+        block.push(b"s.gone", b"", b"");
+    }
+    origin.apply(&StreamCommand::Publish(block.finish(NOW)));
+    let mut feed = subscribe(&origin, &copy);
+    while follow(&mut feed, &origin, &mut copy) {}
+    assert_eq!(copy.info().messages, origin.info().messages);
+    (origin, copy, feed)
+}
+
+fn subscribe(origin: &Site, copy: &Site) -> FeedSender {
+    let standby = Some(standby::position(copy.machine(), Runs::default()));
+    let request = Subscribe { window_bytes: u64::MAX, standby, ..Subscribe::default() };
+    FeedSender::new(origin.machine(), request).unwrap()
+}
+
+/// Stores the next update. False if there is none.
+fn follow(feed: &mut FeedSender, origin: &Site, copy: &mut Site) -> bool {
+    let next = feed.poll(origin.machine(), &origin.stream.view, origin.now).unwrap();
+    let Next::Send(mut update) = next else { return false };
+    if let Some(changes) = standby::take_changes(copy.machine(), &mut update) {
+        copy.apply_site(SiteCommand::Follow(changes));
+    }
+    let messages = update.answer.messages().unwrap();
+    while let Some(block) = standby::next_block(copy.machine(), &update, messages.as_ref(), NOW).unwrap() {
+        copy.apply(&StreamCommand::Publish(block));
+    }
+    copy.configure(refreshed_config(&copy.config(), copy.machine().origin_config().unwrap(), "east"));
+    true
+}
+
+/// Whether a promotion after some update would evict a message that the origin keeps.
+fn may_evict(level: FeatureLevel, retention: RetentionPolicy, reconnects: bool) -> bool {
+    let (mut origin, mut copy, mut feed) = sites(level);
+    if retention == RetentionPolicy::Limits {
+        let request = PurgeRequest { filter: "s.gone".into(), ..PurgeRequest::default() };
+        origin.apply(&StreamCommand::Purge { now: NOW, request });
+        while origin.machine().is_sweeping() {
+            origin.apply(&StreamCommand::Tick { now: NOW });
+        }
+    }
+    let lowered = StreamConfig { retention, max_msgs: KEPT, ..plain_config() };
+    origin.configure(lowered.clone());
+    if reconnects {
+        feed = subscribe(&origin, &copy);
+    }
+    let mut evicts = false;
+    for _ in 0..3 {
+        while follow(&mut feed, &origin, &mut copy) {
+            copy.restart().unwrap();
+            evicts |= !copy.promoted_copy().unwrap().unwrap().machine().is_live(Seq(1));
+        }
+        origin.now = origin.now.plus(Nanos::from_millis(250));
+        origin.apply(&StreamCommand::Tick { now: origin.now });
+    }
+    assert!(origin.machine().is_live(Seq(1)));
+    assert_eq!(copy.machine().origin_config(), Some(&lowered));
+    evicts
+}
+
+#[test]
+fn a_standby_takes_a_lower_limit_only_after_the_removals_that_made_room_for_it() {
+    for retention in [RetentionPolicy::Limits, RetentionPolicy::Interest] {
+        for reconnects in [false, true] {
+            assert!(!may_evict(FeatureLevel::V6, retention, reconnects), "{retention:?}, {reconnects}");
+        }
+    }
+}
+
+#[test]
+fn below_level_6_a_standby_takes_it_at_once_as_its_older_replicas_do() {
+    assert!(may_evict(FeatureLevel::V5, RetentionPolicy::Limits, true));
+}
+
+#[test]
+fn a_switchover_passes_on_a_limit_that_the_origin_still_exceeds() {
+    let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+    origin.configure(StreamConfig { max_msgs_per_subject: KEPT - 1, max_msgs: 10, ..plain_config() });
+    let identity = origin.machine().lineage().identity;
+    origin.apply_site(SiteCommand::Fence(Fence { identity, planned: true, ..Fence::default() }));
+
+    for _ in 0..3 {
+        while follow(&mut feed, &origin, &mut copy) {}
+        origin.now = origin.now.plus(Nanos::from_millis(250));
+    }
+
+    assert!(copy.info().is_drained && copy.info().messages > 10);
+    assert_eq!(copy.machine().origin_config(), origin.machine().config());
+}
