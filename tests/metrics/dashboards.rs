@@ -33,6 +33,7 @@ async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert(
     let mut sites = start(&gateways, &brokers, &tier, &edge).await?;
     let client = sites.east.client().await?;
     create_streams(&client, &sites.west.client().await?).await?;
+    refuse_and_lose(&client).await?;
     kafka::commit_offset(&brokers, "ORDERS").await?;
     use_gateway(&gateways[0]).await?;
     api_ok(&client, "LEVEE.BACKUP.REPORT", &json!({ "is_complete": true })).await?;
@@ -51,6 +52,8 @@ async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert(
     for dashboard in DASHBOARDS {
         check_dashboard(&prometheus, dashboard).await.with_context(|| format!("dashboard {dashboard}"))?;
     }
+    // Its only replica may be on the server that is killed.
+    api_ok(&sites.east.client().await?, "STREAM.DELETE.SMALL", &Value::Null).await?;
     let odd =
         prometheus.data(r#"nats_consumer_num_pending{stream_name="ORDERS", consumer_desc!=""}"#).await?;
     assert_eq!([&odd[0]["consumer_name"], &odd[0]["consumer_desc"]], [ODD_NAME, ODD_DESCRIPTION]);
@@ -117,6 +120,16 @@ async fn create_streams(east: &Client, west: &Client) -> Result<()> {
     Ok(())
 }
 
+/// A stream that removes an unread message, and refuses a large one.
+async fn refuse_and_lose(client: &Client) -> Result<()> {
+    create_stream_with(client, &json!({ "name": "SMALL", "max_msgs": 1, "max_msg_size": 1 })).await?;
+    create_consumer(client, "SMALL", "late", json!({})).await?;
+    for payload in ["1", "2", "too large"] {
+        client.request("SMALL", payload.into()).await?;
+    }
+    Ok(())
+}
+
 /// A bus with a trigger, an accepted event and a refused one.
 async fn use_gateway(port: &Port) -> Result<()> {
     let event = json!({ "specversion": "1.0", "id": "1", "source": "/test", "type": "created" });
@@ -167,11 +180,14 @@ async fn check_dashboard(prometheus: &Prometheus, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The names and summaries of the firing alerts, apart from those that [`Edge`] causes.
+/// The names and summaries of the firing alerts, apart from those that [`Edge`] and [`refuse_and_lose`] cause.
 async fn firing(prometheus: &Prometheus) -> Result<Vec<(String, String)>> {
     let alerts = prometheus.get("alerts", None).await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let is_caused = |alert: &Value| edge::ALERTS.iter().any(|name| alert["labels"]["alertname"] == *name);
+    let is_caused = |alert: &Value| {
+        let labels = &alert["labels"];
+        labels["stream"] == "SMALL" || edge::ALERTS.iter().any(|name| labels["alertname"] == *name)
+    };
     let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing" && !is_caused(alert));
     Ok(firing
         .map(|alert| (text(&alert["labels"]["alertname"]), text(&alert["annotations"]["summary"])))
