@@ -48,9 +48,7 @@ impl Ground {
 
     pub(crate) async fn three() -> Result<Self> {
         static THREE: OnceCell<Cluster> = OnceCell::const_new();
-        // The streams of one test must not move the leaders of another.
-        let start = || Cluster::with(Setup { nodes: 3, keeps_leaders: true, ..Setup::steady() });
-        Self::on(THREE.get_or_try_init(start).await?).await
+        Self::on(THREE.get_or_try_init(Cluster::three_steady).await?).await
     }
 
     /// One node with a Kafka port.

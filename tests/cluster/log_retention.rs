@@ -43,7 +43,7 @@ async fn keeps(node: &Node, mib: std::ops::Range<u64>) -> Result<()> {
 }
 
 async fn start(options: &str) -> Result<Cluster> {
-    let extra = format!("levee {{ balance_leaders: false, {options} }}");
+    let extra = format!("levee {{ {options} }}");
     Cluster::with(Setup { nodes: 3, extra, ..Setup::steady() }).await
 }
 

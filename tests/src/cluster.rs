@@ -73,9 +73,10 @@ impl Default for Setup {
 
 impl Setup {
     /// The defaults for a test that is not about failover. With its longer failure timeout, a busy machine causes no election.
+    /// Balancing is off, so its leaders stay however long the test takes.
     #[must_use]
     pub fn steady() -> Self {
-        Self { failure_timeout: Some(Duration::from_secs(2)), ..Self::default() }
+        Self { failure_timeout: Some(Duration::from_secs(2)), keeps_leaders: true, ..Self::default() }
     }
 }
 
