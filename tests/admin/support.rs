@@ -60,7 +60,7 @@ async fn a_bundle_has_the_reports_the_configuration_and_the_log_and_no_secret() 
     )
     .await?;
     client.request("ORDERS", "message-secret".into()).await?;
-    ensure!(cluster.node(0).log().contains("message-secret"), "the trace shows messages");
+    cluster.node(0).logs("the trace shows messages", PATIENCE, "message-secret").await?;
 
     let login = ["-s", &url, "--user", "ops", "--password", "variable-secret"];
     let arguments =

@@ -33,7 +33,7 @@ async fn readiness_reloads_and_lame_duck_mode_are_reported() -> Result<()> {
     let socket = start(&mut cluster)?;
 
     notified(&socket, "READY=1").await?;
-    ensure!(cluster.node(0).log().contains("Server is ready"));
+    cluster.node(0).logs("the start", PATIENCE, "Server is ready").await?;
 
     cluster.reload(0, &[("ping_max: 2", "ping_max: 3")], "Reloaded server configuration").await?;
     ensure!(notified(&socket, "RELOADING=1").await?.contains("\nMONOTONIC_USEC="));

@@ -238,6 +238,7 @@ async fn json_log_lines_keep_the_text_of_clients() -> Result<()> {
     client.publish("a\"b", "", "", "one\ntwo").await?;
     client.until_pong().await?;
 
+    cluster.node(0).logs("the traced payload", PATIENCE, r"one\\+ntwo").await?;
     let log = cluster.node(0).log();
     let lines = log.lines().skip_while(|line| !line.starts_with('{')).map(serde_json::from_str);
     let lines = lines.collect::<Result<Vec<Value>, _>>()?;

@@ -67,9 +67,8 @@ async def test_a_login_needs_the_right_password_and_ends_with_a_logout(secured):
     assert (session["access"], session["user"], session["account"]) == ("user", "ann", "SHOP")
     await ann.get("streams", expect=401)
     await secured.api.with_headers({"levee-session": "guess"}).get("streams", expect=401)
-    log = secured.log.read_text()
-    assert 'web console - authentication error - User "ann"' in log
-    assert "hunter2" not in log
+    await until(lambda: 'web console - authentication error - User "ann"' in secured.log.read_text())
+    assert "hunter2" not in secured.log.read_text()
 
 
 async def test_the_token_of_the_server_is_a_login(start):

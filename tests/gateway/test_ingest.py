@@ -10,7 +10,7 @@ import time
 
 import standardwebhooks
 from openapi_spec_validator import validate
-from support.harness import BATCH, STRUCTURED, basic, event
+from support.harness import BATCH, STRUCTURED, basic, event, until
 
 BINARY = {"Ce-Specversion": "1.0", "CE-ID": "1", "ce-source": "/shop", "ce-type": "order.created"}
 
@@ -103,7 +103,7 @@ async def test_schemas_are_enforced_and_may_not_narrow(node):
 
     assert refusal["errors"][0]["pointer"] == "/1/data/total"
     assert len(await node.messages("BUS_orders")) == 2
-    assert "violates its schema" in node.log.read_text()
+    await until(lambda: "violates its schema" in node.log.read_text())
     narrower = {"schema": {**schema, "required": ["total"]}}
     assert "/schema/required" in (await node.request("PUT", path, narrower, expect=409)).body["detail"]
     await node.request("PUT", path + "?force=true", narrower, expect=200)

@@ -90,10 +90,10 @@ def test_a_message_size_that_max_payload_rules_out_is_logged_when_it_is_set(clus
 
     result(kafka.admin.create_topics([NewTopic(name, 1, config={"max.message.bytes": "5000000"})]))
     kafka.alter(name, segment_ms="5")
-    assert warnings() == 1
+    until(lambda: warnings() == 1)
 
     kafka.alter(name, max_message_bytes="6000000")
-    assert warnings() == 2
+    until(lambda: warnings() == 2)
 
 
 def test_each_server_reports_the_sizes_of_its_replicas(cluster, kafka, node, name):

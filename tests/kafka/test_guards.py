@@ -35,7 +35,7 @@ def test_where_certificates_guard_the_client_port_a_client_needs_one_or_a_passwo
     (node,) = servers.start(top=verifying)
     assert not Wire(node).exchange(METADATA)
     wire_login(node, "anyone", KafkaError.SASL_AUTHENTICATION_FAILED)
-    assert "this server requires client certificates" in node.log.read_text()
+    until(lambda: "this server requires client certificates" in node.log.read_text())
 
     node.reload(top=f"{verifying}, {USERS}, no_auth_user: ann")
     assert not Wire(node).exchange(METADATA)

@@ -293,7 +293,7 @@ def test_single_subscribes_do_not_rewrite_the_session_and_its_consumer_each_time
         nats.publish(end, "")
         # All filters in each of 1200 requests would be 20 MB.
         assert 0 < sum(nats.sizes_before(end)) < 4_000_000
-    assert "at most 1200 filters (mqtt.max_filters" in node.log.read_text()
+    until(lambda: "at most 1200 filters (mqtt.max_filters" in node.log.read_text())
 
 
 def test_a_client_that_leaves_while_it_subscribes_queues_only_what_it_asked_for(start, paho):

@@ -71,7 +71,7 @@ def test_a_protecting_site_creates_no_streams_and_names_the_site_to_use(two_site
     code, reason = refusal(west, V5)
     assert code == USE_ANOTHER_SERVER and b"is a standby in this site; connect to site east" in reason
     assert refusal(west, V3) == (3, b"")
-    assert "is a standby in this site; connect to site east" in west.log.read_text()
+    until(lambda: "is a standby in this site; connect to site east" in west.log.read_text())
 
 
 def test_local_streams_are_replaced_only_once_they_hold_nothing(two_sites):

@@ -110,12 +110,12 @@ async fn streams_of_nats_server_are_reported_until_the_server_has_streams() -> R
     for (start, errors) in [(1, 1), (2, 2), (3, 2)] {
         cluster.start(0)?;
         cluster.answers(0).await?;
-        let log = cluster.node(0).log();
-        assert_eq!(log.lines().filter(|line| line.contains("[ERR]") && is_report(line)).count(), errors);
         if start == 2 {
             connect(&cluster).await?.request_json("$JS.API.STREAM.CREATE.S", r#"{"name": "S"}"#).await?;
         }
         cluster.stop(0).await?;
+        let log = cluster.node(0).log();
+        assert_eq!(log.lines().filter(|line| line.contains("[ERR]") && is_report(line)).count(), errors);
     }
     Ok(())
 }

@@ -53,7 +53,7 @@ async def test_a_port_without_authentication_logs_a_warning(incomplete):
     node = incomplete[1][0]
     await node.ready()
 
-    assert warns_of_open_port(node)
+    await until(lambda: warns_of_open_port(node))
 
 
 async def test_a_wrong_password_is_a_problem_until_a_reload_corrects_it(servers):
