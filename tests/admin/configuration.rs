@@ -10,6 +10,7 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
 
 use crate::check::{check, expect};
 use crate::command::levee;
+use crate::package::in_repository;
 
 const TLS: &str = "tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key }";
 const USER: &str = "authorization { users [{ user: a, password: secret }] }";
@@ -23,9 +24,14 @@ async fn a_reload_fails_with_its_cause_and_the_problem_quotes_no_password() -> R
     let node = cluster.node(0);
     node.logs("the start", PATIENCE, "Server is ready").await?;
     let pid = node.pid().context("it runs")?.to_string();
+    // systemd stops at the first command that fails, so that one must reach the server.
+    let unit = std::fs::read_to_string(in_repository("deploy/debian/levee.service"))?;
+    let command = unit.lines().find_map(|line| line.strip_prefix("ExecReload=/usr/bin/levee "));
+    let command = command.context("ExecReload")?.replace("${MAINPID}", &pid);
+    let arguments: Vec<&str> = command.split(' ').collect();
     let reload = async |old: &str, new: &str| {
         cluster.reword(0, &[(old, new)])?;
-        levee(cluster.dir(), &["reload", &pid]).await
+        levee(cluster.dir(), &arguments).await
     };
 
     reload("ping_max: 2", "http_base_path: x").await?.refused("not supported for HTTPBasePath")?;
