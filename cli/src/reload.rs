@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use self::socket::Outcome;
 use crate::table::print;
@@ -48,6 +48,11 @@ impl Reload {
             }
             // After an upgrade of the package, the new unit must still reload the old server.
             None => {
+                ensure!(
+                    handles_hangup(pid) != Some(false),
+                    "process {} is not a running server",
+                    pid.as_raw_nonzero()
+                );
                 kill_process(pid, Signal::HUP)
                     .with_context(|| format!("can not signal process {}", pid.as_raw_nonzero()))?;
                 print("Sent SIGHUP. This server does not report the outcome, so check its log.\n");
@@ -55,4 +60,12 @@ impl Reload {
         }
         Ok(())
     }
+}
+
+/// The signal would end a process without a handler, such as a backup that runs while the server is down. `None` if unknown.
+fn handles_hangup(pid: Pid) -> Option<bool> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+    // SIGHUP is the lowest bit.
+    Some(u128::from_str_radix(caught.trim(), 16).ok()? & 1 == 1)
 }

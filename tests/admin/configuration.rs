@@ -45,6 +45,18 @@ async fn a_reload_fails_with_its_cause_and_the_problem_quotes_no_password() -> R
     reload("a: b", "a: $XDG_CONFIG_HOME").await?.refused("keeps the old value of XDG_CONFIG_HOME")
 }
 
+#[tokio::test]
+async fn a_reload_does_not_end_a_process_that_is_no_server() -> Result<()> {
+    let dir = Dir::new("reload")?;
+    let mut other = tokio::process::Command::new("sleep").arg("600").kill_on_drop(true).spawn()?;
+    let pid = other.id().context("it runs")?.to_string();
+
+    levee(dir.path(), &["reload", &pid]).await?.refused("not a running server")?;
+
+    ensure!(other.try_wait()?.is_none());
+    Ok(())
+}
+
 /// The ports of which `levee check` says that they take passwords in plain text.
 async fn unencrypted(dir: &Path, config: &str) -> Result<String> {
     let report = check(dir, &format!("port: -1\njetstream: disabled\n{config}"), 0).await?;
