@@ -1,5 +1,7 @@
 //! `levee upgrade`: shows the status of a rolling upgrade, and finalizes it.
 
+mod hazards;
+
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
@@ -72,6 +74,9 @@ impl Status {
             println!("{}", serde_json::to_string_pretty(&status)?);
         } else {
             print!("{}", report(&status));
+        }
+        if status.may_restart {
+            hazards::warn(&self.connection).await;
         }
         ensure!(status.may_restart || self.wait.is_none(), "the cluster was not ready for a restart in time");
         Ok(())

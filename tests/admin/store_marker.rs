@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use levee_tests::client::api_ok;
 use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::Value;
 
 use crate::check::expect;
@@ -37,5 +38,13 @@ async fn a_server_without_its_volume_writes_nothing_and_starts_when_it_is_back()
     server.ready().await?;
     let info = api_ok(&server.client(0).await?, "STREAM.INFO.KEPT", &Value::Null).await?;
     assert_eq!(info["state"]["messages"], 1);
-    Ok(())
+
+    fs::remove_file(store.join(".levee-store"))?;
+    let url = server.node(0).url();
+    wait_until("the warning before a restart", PATIENCE, async || {
+        let finished = levee(server.dir(), &["upgrade", "status", "--server", &url]).await?;
+        ensure!(finished.code == 0 && finished.stderr.contains(".levee-store is missing"), "{finished:?}");
+        Ok(Some(()))
+    })
+    .await
 }
