@@ -185,7 +185,12 @@ fn pending(
     from: Seq,
 ) -> Result<u64, ReadFailed> {
     let portion = view.budgeted(0);
-    let count = machine.count_matching(filters, from, &portion);
+    // Removals move the end of a response, so a tally for `from` would be outdated before it is complete.
+    let count = if machine.count_needs_split(filters, from) {
+        machine.count_read(filters, (from, machine.last_seq()), &portion)
+    } else {
+        machine.count_matching(filters, from, &portion)
+    };
     if portion.resume_at().is_none() {
         return count;
     }

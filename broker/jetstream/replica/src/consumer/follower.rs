@@ -18,9 +18,13 @@ pub fn num_pending(
     now: Timestamp,
     deadline: Instant,
 ) -> Option<u64> {
+    let is_in_time = || clock::monotonic() < deadline;
     let mut completed = None;
     loop {
         let counted = replica.try_read_messages(|machine, view| {
+            if view.first_bounds().is_some() && !is_in_time() {
+                return Ok(None);
+            }
             let Some(ledger) = machine.consumer(name) else { return Ok(None) };
             let mut dispatch = Dispatch::taking_over(ledger, machine, now);
             if let Some(scan) = completed.take() {
@@ -36,7 +40,6 @@ pub fn num_pending(
             Ok(count) => return Some(count),
             Err(scan) => scan,
         };
-        let is_in_time = || clock::monotonic() < deadline;
         completed = Some(counting::complete_now(&permits.followers, replica, scan, is_in_time).ok()??);
     }
 }

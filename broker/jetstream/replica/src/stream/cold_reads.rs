@@ -65,7 +65,7 @@ impl Replica {
     #[track_caller]
     fn repeat(&self, look: &mut Look<'_>) {
         let mut loaded: Option<Loaded> = None;
-        let mut tally_rounds = 0;
+        let (mut tally_rounds, mut completed_tallies) = (0, 0);
         loop {
             let machine = self.read_lock();
             let layout = || (self.messages.generation(), machine.tier().last());
@@ -76,6 +76,7 @@ impl Replica {
                 replica: self,
                 loaded: loaded.as_ref(),
                 miss: RefCell::new(None),
+                may_tally: tally_rounds < tallies::ROUNDS_MAX && completed_tallies < tallies::COMPLETED_MAX,
                 wanted_tally: Cell::new(None),
                 parts: RefCell::default(),
                 has_waited: Cell::new(false),
@@ -91,7 +92,7 @@ impl Replica {
             let bounds = (machine.first_seq(), machine.last_seq());
             let loaded = loaded.get_or_insert_with(|| Loaded::new(layout(), bounds));
             drop(machine);
-            if tally_rounds == tallies::ROUNDS_MAX || (miss.is_some() && !loaded.end_attempt(parts)) {
+            if miss.is_some() && !loaded.end_attempt(parts) {
                 self.read(look);
                 return;
             }
@@ -99,7 +100,7 @@ impl Replica {
                 loaded.load(miss, &MonitoredMessages(self));
             }
             if let Some(wanted) = tally {
-                self.tally_round(&wanted);
+                completed_tallies += usize::from(self.tally_round(&wanted));
                 tally_rounds += 1;
             }
         }
@@ -113,6 +114,7 @@ struct CachedMessages<'a> {
     loaded: Option<&'a Loaded>,
     /// The first read that has failed. Later scans fail too, so that the attempt ends soon.
     miss: RefCell<Option<Miss>>,
+    may_tally: bool,
     wanted_tally: Cell<Option<WantedTally>>,
     /// The parts of subject spans that this attempt has read.
     parts: RefCell<Vec<(SubjectSpan, u8, Bytes)>>,
@@ -210,6 +212,9 @@ impl MessageView for CachedMessages<'_> {
     }
 
     fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
+        if !self.may_tally {
+            return Ok(());
+        }
         self.wanted_tally.set(Some(wanted));
         Err(ReadFailed::UNCACHED)
     }

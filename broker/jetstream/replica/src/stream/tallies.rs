@@ -11,6 +11,8 @@ use crate::stream::Replica;
 const STEPS_PER_ROUND: usize = 64;
 /// After this many rounds, which suffice for billions of subjects, they are examined in one piece.
 pub(super) const ROUNDS_MAX: usize = 1 << 14;
+/// The same happens once a read has completed this many tallies: it asks about a sequence that keeps moving.
+pub(super) const COMPLETED_MAX: usize = 4;
 
 impl Replica {
     /// Builds the tally that applying a command needs. The leader does so before it proposes, because later entries would wait.

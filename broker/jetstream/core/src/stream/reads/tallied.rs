@@ -103,16 +103,7 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Option<u64>, ReadFailed> {
         let subjects = &self.messages.subjects;
-        let without_split = self.wide_tally(filters, None, |tally| {
-            if tally.subjects.len() == subjects.len() {
-                Some(self.messages_from(from))
-            } else if from <= self.first_seq() || Some(from.0) <= tally.first_min {
-                Some(tally.messages)
-            } else {
-                (tally.has_only_lasts() || tally.lasts.last() < Some(from))
-                    .then(|| tally.lasts.count_from(from))
-            }
-        });
+        let without_split = self.wide_tally(filters, None, |tally| self.count_without_split(tally, from));
         if let Some(count) = without_split.flatten() {
             return Ok(Some(count));
         }
@@ -129,6 +120,21 @@ impl StreamMachine {
             Some(None) => Some(self.count_read(filters, (from, self.last_seq()), view)?),
             None => None,
         })
+    }
+
+    /// Whether the filters' tally shows that a count would need another one, which serves only this `from`.
+    pub(crate) fn count_needs_split(&self, filters: &[Filter], from: Seq) -> bool {
+        self.wide_tally(filters, None, |tally| self.count_without_split(tally, from)) == Some(None)
+    }
+
+    fn count_without_split(&self, tally: &Tally, from: Seq) -> Option<u64> {
+        if tally.subjects.len() == self.messages.subjects.len() {
+            Some(self.messages_from(from))
+        } else if from <= self.first_seq() || Some(from.0) <= tally.first_min {
+            Some(tally.messages)
+        } else {
+            (tally.has_only_lasts() || tally.lasts.last() < Some(from)).then(|| tally.lasts.count_from(from))
+        }
     }
 
     /// Filters that match everything share one tally. `None` if the filters never get one.
