@@ -141,6 +141,8 @@ async def test_a_leader_whose_reads_hang_is_reported_and_replaced(start, volumes
     volumes.hung.touch()
     reader = await send_and_stall(nodes[0], request)
 
+    for metrics in await asyncio.gather(*(node.metrics() for node in nodes)):
+        assert "\nlevee_stream_leaders " in metrics
     await until(lambda: "the leader reads its disk slowly and steps down" in leader.log.read_text())
     await until(lambda: f"took over from {name}" in leader.log.read_text())
     await until(lambda: any("its disk is slow: a read takes" in node.log.read_text() for node in nodes))

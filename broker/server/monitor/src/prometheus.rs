@@ -56,7 +56,8 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Produces the text of `/metrics`. Scrapes run one at a time.
 #[derive(Default)]
 pub struct Scraper {
-    backlog_ages: Mutex<BacklogAges>,
+    turn: Mutex<()>,
+    backlog_ages: Arc<Mutex<BacklogAges>>,
     is_scraped: AtomicBool,
     /// It is here because programs that embed a server construct a [`Monitor`] by its fields.
     pub(super) problems: Tracker,
@@ -66,7 +67,7 @@ pub struct Scraper {
 impl Scraper {
     /// All metrics of a node whose `/varz` document is `varz`. May block on the disk.
     pub(super) fn scrape(&self, monitor: &Monitor, varz: &Varz) -> String {
-        let mut backlog_ages = self.backlog_ages.lock();
+        let _turn = self.turn.lock();
         self.is_scraped.store(true, Ordering::Relaxed);
         let peers = &monitor.peers;
         recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());
@@ -89,7 +90,7 @@ impl Scraper {
             return out.into_text();
         };
         let config = monitor.active_config.load_full();
-        let samples = Samples::take(jetstream, &config.config.levee, &mut backlog_ages);
+        let samples = Samples::take(jetstream, &config.config.levee, &self.backlog_ages);
         cluster::write_meta(jetstream, &config.config.levee, &mut out);
         cluster::write_storage(jetstream, &config.config, &mut out);
         streams::write(jetstream, &samples, &mut out);
@@ -105,7 +106,7 @@ impl Scraper {
     pub(super) fn survey(&self, monitor: &Monitor) -> Vec<Problem> {
         let Some(jetstream) = &monitor.jetstream else { return Vec::new() };
         let config = monitor.active_config.load_full();
-        let samples = Samples::take(jetstream, &config.config.levee, &mut self.backlog_ages.lock());
+        let samples = Samples::take(jetstream, &config.config.levee, &self.backlog_ages);
         let mut found = problems::lagging_consumers(&samples);
         if self.is_scraped.load(Ordering::Relaxed) {
             found.extend(problems::omitted_series(&samples, &monitor.name));

@@ -64,7 +64,6 @@ mod tests {
     use levee_protocol::ids::AccountName;
 
     use super::*;
-    use crate::prometheus::backlog_age::BacklogAges;
     use crate::prometheus::samples::ConsumerSample;
 
     async fn samples_of_one_stream(max_streams: usize) -> Samples {
@@ -72,7 +71,7 @@ mod tests {
         let stream = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
         testing::lead(&jetstream.host, &AccountName::global(), stream).await;
         config.metrics.max_streams = max_streams;
-        Samples::take(&jetstream, &config, &mut BacklogAges::default())
+        Samples::take(&jetstream, &config, &std::sync::Arc::default())
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

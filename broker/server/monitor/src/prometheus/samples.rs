@@ -1,6 +1,6 @@
 //! The state of this server's streams and consumers at one scrape, read once for all families.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use levee_config::levee::Levee;
@@ -12,12 +12,16 @@ use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Nanos;
 use levee_raft::GroupStatus;
 use levee_replica::stream::{Leader, Replica};
-use levee_runtime::clock;
+use levee_runtime::{clock, tasks};
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::backlog_age::BacklogAges;
 
 /// How long a scrape may read messages for consumers' lags. Unfinished reads continue in the background or at the next scrape.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a scrape waits for the next consumer, whose read may never return. Prometheus waits 10 s by default.
+const HUNG_AFTER: Duration = Duration::from_secs(4);
 
 pub(super) struct Samples {
     /// Every replica on this server, oldest stream first.
@@ -48,7 +52,7 @@ pub(super) struct ConsumerSample {
 }
 
 impl Samples {
-    pub(super) fn take(jetstream: &JetStream, config: &Levee, ages: &mut BacklogAges) -> Self {
+    pub(super) fn take(jetstream: &JetStream, config: &Levee, ages: &Arc<Mutex<BacklogAges>>) -> Self {
         let sample = |replica: Arc<Replica>| {
             let (status, leader) = (replica.group().status(), replica.leader());
             StreamSample {
@@ -64,16 +68,7 @@ impl Samples {
         let streams: Vec<StreamSample> = jetstream.host.replicas().all().into_iter().map(sample).collect();
         let reported_streams = streams.len().min(config.metrics.max_streams);
         let chosen = choose_consumers(&streams[..reported_streams], config.metrics.max_consumers);
-
-        let deadline = clock::monotonic() + READ_TIMEOUT;
-        let sample = |(stream, name): (usize, ConsumerName)| {
-            let StreamSample { replica, leader, .. } = &streams[stream];
-            let info = leader.as_ref()?.driver(&name)?.info_by(replica, Some(deadline))?;
-            let backlog_age = ages.age(replica, name, &info, deadline);
-            Some(ConsumerSample { stream, info, backlog_age })
-        };
-        let consumers = chosen.into_iter().filter_map(sample).collect();
-        ages.end_scrape();
+        let consumers = sample_consumers(&streams, chosen, ages);
         Self { streams, reported_streams, consumers }
     }
 
@@ -95,6 +90,44 @@ impl Samples {
     pub(super) fn led_streams(&self) -> impl Iterator<Item = &StreamSample> {
         self.streams.iter().filter(|stream| stream.leader.is_some())
     }
+}
+
+/// Reads on another thread, and omits the remaining consumers if that hangs. Only the thread that has locked `ages` can hang.
+fn sample_consumers(
+    streams: &[StreamSample],
+    chosen: Vec<(usize, ConsumerName)>,
+    ages: &Arc<Mutex<BacklogAges>>,
+) -> Vec<ConsumerSample> {
+    if chosen.is_empty() {
+        return Vec::new();
+    }
+    let with_driver = |(stream, name): (usize, ConsumerName)| {
+        let StreamSample { replica, leader, .. } = &streams[stream];
+        let driver = leader.as_ref()?.driver(&name)?;
+        Some((stream, name, Arc::clone(replica), driver))
+    };
+    let chosen: Vec<_> = chosen.into_iter().filter_map(with_driver).collect();
+    let (sender, samples) = mpsc::sync_channel(chosen.len());
+    let ages = Arc::clone(ages);
+    let read = move || {
+        let Some(mut ages) = ages.try_lock_for(HUNG_AFTER) else { return };
+        let deadline = clock::monotonic() + READ_TIMEOUT;
+        for (stream, name, replica, driver) in chosen {
+            let Some(info) = driver.info_by(&replica, Some(deadline)) else { continue };
+            let backlog_age = ages.age(&replica, name, &info, deadline);
+            // The next scrape uses the ages even if this one has stopped waiting.
+            drop(sender.send(ConsumerSample { stream, info, backlog_age }));
+        }
+        ages.end_scrape();
+        drop(sender);
+    };
+    // A simulation runs one thread at a time.
+    if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        tasks::spawn_blocking("consumer metrics", read);
+    } else {
+        read();
+    }
+    std::iter::from_fn(|| samples.recv_timeout(HUNG_AFTER).ok()).collect()
 }
 
 /// Chooses up to `max` consumers of the streams that this server leads. Durable ones come first, so that short-lived consumers
