@@ -91,20 +91,19 @@ async def fill(node, subject, count, size=100_000):
 
 
 def test_the_manual_the_rules_and_these_tests_have_the_same_kinds():
-    rows = re.findall(
-        r"^\| `(\w+)` \| (?:error|warning)", (DEPLOY / "docs/monitoring.md").read_text(), re.MULTILINE
-    )
+    rows = re.findall(r"^\| (?:error|warning).*", (DEPLOY / "docs/monitoring.md").read_text(), re.MULTILINE)
+    listed = re.findall(r"`(\w+)`", " ".join(rows))
     ruled = re.findall(r'levee_problem\{kind=~?"([\w|]+)"', (DEPLOY / "monitoring/alerts.yml").read_text())
     calls = " ".join(re.findall(r"\.sees\(.*?\)\n", Path(__file__).read_text(), re.DOTALL))
 
-    assert set(rows) == set("|".join(ruled).split("|")) == set(re.findall(r'(\w+)=f?"', calls))
+    assert set(listed) == set("|".join(ruled).split("|")) == set(re.findall(r'(\w+)=f?"', calls))
 
 
 def test_every_alert_on_the_state_of_a_server_has_a_kind():
     rules = (DEPLOY / "monitoring/alerts.yml").read_text().split("- alert: ")[1:]
     computed = {rule.split()[0] for rule in rules if "levee_problem{" not in rule}
-    manual = (DEPLOY / "docs/monitoring.md").read_text()
-    kinds = dict(re.findall(r"^\| `(Levee\w+)` \| `(\w+)`", manual, re.MULTILINE))
+    design = (DEPLOY.parent / "broker/design/operations.md").read_text()
+    kinds = dict(re.findall(r"^\| `(Levee\w+)` \| `(\w+)`", design, re.MULTILINE))
     sources = ["base/reports/src/problemz/kinds.rs", "protocols/gateway/src/trigger/problems.rs"]
     defined = "".join((DEPLOY.parent / "broker" / source).read_text() for source in sources)
 

@@ -1,4 +1,4 @@
-//! The kinds of problems, apart from those of frontends. Each has a row in `monitoring.md`, an alert and a runbook.
+//! The kinds of problems, apart from those of frontends. Each is in `monitoring.md`, and has an alert and a runbook.
 
 use super::{Kind, Severity};
 
