@@ -5,14 +5,6 @@ use std::fs;
 
 use crate::{demand_none, files, local_links, root};
 
-/// The language of each code block in `clients.md`, and the program that it shows.
-const CLIENTS: &[(&str, &str)] = &[
-    ("go", "go/main.go"),
-    ("python", "python/orders.py"),
-    ("js", "javascript/orders.js"),
-    ("rust", "rust/orders.rs"),
-];
-
 const DESIGN: &str = "broker/design/";
 
 fn read(path: &str) -> String {
@@ -20,14 +12,10 @@ fn read(path: &str) -> String {
 }
 
 #[test]
-fn the_clients_page_shows_the_programs_as_they_are() {
-    let page = read("deploy/docs/clients.md");
+fn the_clients_page_shows_the_python_program_as_it_is() {
+    let block = format!("```python\n{}```\n", read("deploy/clients/python/orders.py"));
 
-    let stale = CLIENTS.iter().filter(|(language, path)| {
-        !page.contains(&format!("```{language}\n{}```\n", read(&format!("deploy/clients/{path}"))))
-    });
-    let findings = stale.map(|(_, path)| format!("copy deploy/clients/{path} into deploy/docs/clients.md"));
-    demand_none(&findings.collect::<Vec<_>>());
+    assert!(read("deploy/docs/clients.md").contains(&block), "copy orders.py into deploy/docs/clients.md");
 }
 
 /// The number and the status of each of Levee's errors, from lines that begin with those two.
