@@ -59,10 +59,9 @@ pub(crate) fn faults(config: &Config, source: &dyn Source) -> Vec<Fault> {
     let mut faults = Vec::new();
     for port in certificate::ports(config) {
         let Ok(keys) = port.tls.read(source).and_then(|files| port.tls.keys(&files)) else { continue };
-        let mut reasons: Vec<Reason> =
-            keys.certified.iter().flat_map(|own| check_chain(&port, &keys, &own.cert)).collect();
-        reasons.extend(check_names(config, &port, &keys));
-        faults.extend(reasons.into_iter().map(|reason| Fault { purpose: port.purpose, reason }));
+        let chains = keys.certified.iter().flat_map(|own| check_chain(&port, &keys, &own.cert));
+        let reasons = chains.chain(check_names(config, &port, &keys));
+        faults.extend(reasons.map(|reason| Fault { purpose: port.purpose, reason }));
     }
     faults
 }
