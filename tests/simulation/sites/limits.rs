@@ -58,7 +58,7 @@ fn follow(feed: &mut FeedSender, origin: &Site, copy: &mut Site) -> bool {
     true
 }
 
-/// Whether a promotion after some update would evict a message that the origin keeps.
+/// Whether a promotion could evict a message after the origin has dropped a subject and lowered `max_msgs`.
 fn may_evict(level: FeatureLevel, retention: RetentionPolicy, reconnects: bool) -> bool {
     let (mut origin, mut copy, mut feed) = sites(level);
     if retention == RetentionPolicy::Limits {
@@ -68,14 +68,18 @@ fn may_evict(level: FeatureLevel, retention: RetentionPolicy, reconnects: bool) 
             origin.apply(&StreamCommand::Tick { now: NOW });
         }
     }
-    let lowered = StreamConfig { retention, max_msgs: KEPT, ..plain_config() };
-    origin.configure(lowered.clone());
+    origin.configure(StreamConfig { retention, max_msgs: KEPT, ..plain_config() });
     if reconnects {
         feed = subscribe(&origin, &copy);
     }
+    evicts_meanwhile(&mut feed, &mut origin, &mut copy)
+}
+
+/// Lets the standby catch up. True if a promotion after some update would evict the first message, which the origin keeps.
+fn evicts_meanwhile(feed: &mut FeedSender, origin: &mut Site, copy: &mut Site) -> bool {
     let mut evicts = false;
-    for _ in 0..3 {
-        while follow(&mut feed, &origin, &mut copy) {
+    for _ in 0..4 {
+        while follow(feed, origin, copy) {
             copy.restart().unwrap();
             evicts |= !copy.promoted_copy().unwrap().unwrap().machine().is_live(Seq(1));
         }
@@ -83,7 +87,8 @@ fn may_evict(level: FeatureLevel, retention: RetentionPolicy, reconnects: bool) 
         origin.apply(&StreamCommand::Tick { now: origin.now });
     }
     assert!(origin.machine().is_live(Seq(1)));
-    assert_eq!(copy.machine().origin_config(), Some(&lowered));
+    assert_eq!(copy.machine().origin_config(), origin.machine().config());
+    assert_eq!(copy.info().messages, origin.info().messages);
     evicts
 }
 
@@ -94,6 +99,30 @@ fn a_standby_takes_a_lower_limit_only_after_the_removals_that_made_room_for_it()
             assert!(!may_evict(FeatureLevel::V6, retention, reconnects), "{retention:?}, {reconnects}");
         }
     }
+}
+
+#[test]
+fn a_standby_takes_a_lower_limit_per_subject_only_after_the_deletes_that_made_room_for_it() {
+    for limit in [1, 3] {
+        let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+        // Each subject keeps its oldest messages.
+        for seq in 2 * limit + 1..=2 * KEPT {
+            origin.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(seq.unsigned_abs()) });
+        }
+        origin.configure(StreamConfig { max_msgs_per_subject: limit, ..plain_config() });
+
+        assert!(!evicts_meanwhile(&mut feed, &mut origin, &mut copy), "{limit}");
+    }
+}
+
+#[test]
+fn a_new_standby_waits_for_the_sweep_that_makes_room_for_a_limit() {
+    let (mut origin, ..) = sites(FeatureLevel::V6);
+    origin.configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: KEPT, ..plain_config() });
+    assert!(origin.machine().has_unswept_excess());
+    let mut copy = Site::new("west", standby_config(&origin.config(), "east", 1), FeatureLevel::V6, NOW);
+
+    assert!(!evicts_meanwhile(&mut subscribe(&origin, &copy), &mut origin, &mut copy));
 }
 
 #[test]

@@ -72,6 +72,12 @@ impl ChangeTracker {
         })
     }
 
+    /// Whether the feed can go on now. It does not begin during a sweep that makes room for a limit, because the standby may
+    /// have no earlier limit to keep meanwhile.
+    pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> Result<bool, ApiError> {
+        Ok(self.cuts.may_advance(machine)? && (self.state.is_some() || !machine.has_unswept_excess()))
+    }
+
     /// Adds the changes that are due to an update that has its messages.
     pub(super) fn complete(
         &mut self,

@@ -148,7 +148,7 @@ impl FeedSender {
             return Ok(Next::Wait(HEARTBEAT));
         }
         if let Some((tracker, _)) = &mut self.standby
-            && !tracker.cuts.may_advance(machine)?
+            && !tracker.may_advance(machine)?
         {
             return Ok(Next::Wait(ChangeTracker::INTERVAL));
         }

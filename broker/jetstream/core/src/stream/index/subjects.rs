@@ -153,6 +153,8 @@ pub(crate) struct SubjectIndex {
     pub(crate) text_bytes: usize,
     /// The position of the newest message's subject.
     newest: u32,
+    /// Where [`any_exceeds`](Self::any_exceeds) resumes, so that its calls during one removal share two passes.
+    exceeding: usize,
     pub(crate) branches: Branches,
     /// Built on demand for wildcard filters that the branches do not narrow.
     pub(crate) by_tokens: TokenIndexes,
@@ -181,6 +183,14 @@ impl SubjectIndex {
     /// How many subjects have messages.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
+    }
+
+    /// Whether a subject has more than `limit` messages.
+    pub(crate) fn any_exceeds(&mut self, limit: u64) -> bool {
+        let (start, end) = (self.exceeding.min(self.entries.len()), self.entries.len());
+        let found = (start..end).chain(0..start).find(|position| self.entries[*position].count > limit);
+        self.exceeding = found.unwrap_or(0);
+        found.is_some()
     }
 
     pub(crate) fn get(&self, subject: &[u8]) -> Option<&SubjectEntry> {

@@ -143,6 +143,11 @@ impl Messages {
         self.subjects.omits_single_lists = true;
     }
 
+    /// No subject has more messages than this.
+    pub(crate) fn history_max(&self) -> u64 {
+        self.count + 1 - self.subjects.len() as u64
+    }
+
     /// The most messages that the next step removes. In a large subject index, each lookup misses the processor's caches.
     fn step_max(&self) -> u64 {
         let is_large = self.subjects.len() as u64 > self.sweeps.whole_max();
@@ -204,13 +209,18 @@ impl StreamMachine {
             && Limits::of(config).evict_before(&settings.limits)
     }
 
-    /// Whether the stream exceeds a size limit, and has a sweep that a copy of it would lack. One update that both begins interest
+    /// Whether the stream may exceed a limit, and has a sweep that a copy of it would lack. One update that both begins interest
     /// retention and lowers a limit leads there.
     #[doc(hidden)]
     #[must_use]
     pub fn has_unswept_excess(&self) -> bool {
-        self.messages.sweeps.has_removals()
-            && self.settings.as_ref().is_some_and(|settings| settings.limits.are_exceeded(&self.messages))
+        let sweeps = &self.messages.sweeps;
+        sweeps.has_removals()
+            && (sweeps.has_subject_limit()
+                || self
+                    .settings
+                    .as_ref()
+                    .is_some_and(|settings| settings.limits.are_exceeded(&self.messages)))
     }
 
     /// Whether messages are left that a rollup has replaced.
@@ -247,8 +257,7 @@ impl StreamMachine {
             return Ok(());
         }
         let changes_lists = std::mem::replace(&mut messages.keep_history, keep_history) != keep_history;
-        // No subject has more messages than this.
-        let longest = messages.count + 1 - messages.subjects.len() as u64;
+        let longest = messages.history_max();
         let may_exceed =
             settings.limits.per_subject.is_some_and(|limit| limit < longest.min(before.unwrap_or(u64::MAX)));
         if settings.is_frozen || !(may_exceed || (changes_lists && longest > 1)) {

@@ -17,25 +17,38 @@ impl StreamMachine {
         if self.level < FeatureLevel::V6 || self.config()?.standby_of() == Some(IMPORT_SITE) {
             return None;
         }
-        let old = self.origin_config().filter(|old| Limits::of(new).evict_before(&Limits::of(old)))?;
-        let higher = |one: i64, other: i64| if one.min(other) > 0 { one.max(other) } else { one.min(other) };
-        // An invalid combination would prevent the promotion.
-        let must_evict = new.allow_msg_schedules || new.allow_msg_counter;
-        Some(Box::new(StreamConfig {
-            max_msgs: higher(old.max_msgs, new.max_msgs),
-            max_bytes: higher(old.max_bytes, new.max_bytes),
-            discard: if must_evict { DiscardPolicy::Old } else { old.discard },
-            ..new.clone()
-        }))
+        let old = self.origin_config()?;
+        let (limits, old_limits, mut interim) = (Limits::of(new), Limits::of(old), new.clone());
+        if limits.evict_before(&old_limits) {
+            let higher =
+                |one: i64, other: i64| if one.min(other) > 0 { one.max(other) } else { one.min(other) };
+            interim.max_msgs = higher(old.max_msgs, new.max_msgs);
+            interim.max_bytes = higher(old.max_bytes, new.max_bytes);
+            // An invalid combination would prevent the promotion.
+            let must_evict = new.allow_msg_schedules || new.allow_msg_counter;
+            interim.discard = if must_evict { DiscardPolicy::Old } else { old.discard };
+        }
+        if limits.per_subject.unwrap_or(u64::MAX) < old_limits.per_subject.unwrap_or(u64::MAX) {
+            interim.max_msgs_per_subject = old.max_msgs_per_subject;
+            interim.discard_new_per_subject &= old_limits.per_subject.is_some();
+        }
+        (interim != *new).then(|| Box::new(interim))
     }
 
     /// Ends the interim configuration at a cut that is within the origin's limits, or when no further removal will come.
     #[inline]
     pub(in crate::stream) fn settle_size_limits(&mut self, outcome: &mut Outcome) {
-        let Some(standby) = self.site.standby().filter(|own| own.interim_config.is_some()) else { return };
-        let fits = |origin: &StreamConfig| !Limits::of(origin).are_exceeded(&self.messages);
-        let is_settled = standby.drained_seq == Some(self.messages.last)
-            || (standby.cut.is_none() && standby.origin_config.as_deref().is_some_and(fits));
+        let Some(standby) = self.site.standby() else { return };
+        let (Some(interim), Some(origin)) = (&standby.interim_config, &standby.origin_config) else { return };
+        let (limits, messages) = (Limits::of(origin), &mut self.messages);
+        let lowered =
+            limits.per_subject.filter(|_| interim.max_msgs_per_subject != origin.max_msgs_per_subject);
+        let is_settled = standby.drained_seq == Some(messages.last)
+            || (standby.cut.is_none()
+                && !limits.are_exceeded(messages)
+                && !lowered.is_some_and(|limit| {
+                    limit < messages.history_max() && messages.subjects.any_exceeds(limit)
+                }));
         if is_settled && let Some(standby) = self.site.edit_standby() {
             standby.interim_config = None;
             // The standby's own configuration follows, and so do its own standbys.
