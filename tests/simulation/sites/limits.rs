@@ -1,4 +1,4 @@
-//! A size limit is lowered together with more removals than one update carries.
+//! More removals than one update carries make room for a lower limit, or for new messages.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -123,6 +123,27 @@ fn a_new_standby_waits_for_the_sweep_that_makes_room_for_a_limit() {
     let mut copy = Site::new("west", standby_config(&origin.config(), "east", 1), FeatureLevel::V6, NOW);
 
     assert!(!evicts_meanwhile(&mut subscribe(&origin, &copy), &mut origin, &mut copy));
+}
+
+#[test]
+fn messages_do_not_overtake_the_deletes_that_made_room_for_them() {
+    for reconnects in [false, true] {
+        let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+        let half = origin.machine().bytes() / 2;
+        origin.configure(StreamConfig { max_bytes: (2 * half).try_into().unwrap(), ..plain_config() });
+        while follow(&mut feed, &origin, &mut copy) {}
+        for n in 1..=KEPT.unsigned_abs() {
+            origin.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(2 * n) });
+        }
+        let mut block = BlockBuilder::default();
+        block.push(b"s.kept", b"", &vec![0; (half - 100).try_into().unwrap()]);
+        origin.apply(&StreamCommand::Publish(block.finish(NOW)));
+        if reconnects {
+            feed = subscribe(&origin, &copy);
+        }
+
+        assert!(!evicts_meanwhile(&mut feed, &mut origin, &mut copy), "{reconnects}");
+    }
 }
 
 #[test]

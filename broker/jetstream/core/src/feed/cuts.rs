@@ -23,6 +23,8 @@ use crate::stream::mirror::Origin;
 pub(super) struct Cuts {
     removals: RemovalTracker,
     target: Target,
+    /// The current update has only removals, and more may follow.
+    holds_messages: bool,
     mode: Mode,
     /// The last [`Cut::origin_removed`] that was sent.
     removed: u64,
@@ -116,6 +118,7 @@ impl Cuts {
         Self {
             removals: RemovalTracker::new(machine, position),
             target: Target::Open,
+            holds_messages: false,
             mode,
             removed: 0,
             // A standby that is between cuts itself has no state that matches its messages.
@@ -134,6 +137,16 @@ impl Cuts {
             ));
         }
         Ok(machine.transactions_known_through().is_none() || self.ahead().is_some())
+    }
+
+    /// Decides whether the messages from `next_seq` on wait for a backlog of removals. If they overtook those that made room
+    /// for them, a promotion would evict other messages.
+    pub(super) fn hold_messages(&mut self, machine: &StreamMachine, next_seq: u64) -> bool {
+        self.holds_messages = matches!(self.mode, Mode::Deferred { .. })
+            && self.ahead().is_none()
+            && machine.evicts_by_size()
+            && self.removals.exceed_update(machine, next_seq);
+        self.holds_messages
     }
 
     fn lacks_transactions(&self, machine: &StreamMachine) -> bool {
@@ -187,7 +200,9 @@ impl Cuts {
         let mut seq = ahead.as_ref().map_or_else(|| machine.last_seq().0, |(_, last)| *last);
         // An expired message stays on the standby until its delete marker follows, or a promotion writes that marker.
         // The end of a transaction is due at once, because zero-loss mode waits for it.
-        let is_due = (is_due && !machine.has_pending_markers()) || self.lacks_transactions(machine);
+        let is_due = (is_due && !machine.has_pending_markers())
+            || self.lacks_transactions(machine)
+            || self.holds_messages;
         match &mut self.mode {
             Mode::Deferred { .. } if is_reached && through < from && !is_due => return,
             Mode::Deferred { erasures } => {
@@ -197,7 +212,7 @@ impl Cuts {
                     changes.erasures = machine
                         .erasures_since(std::mem::replace(erasures, machine.erasure_count()))
                         .map(Box::new);
-                    if self.removals.has_removed(machine) {
+                    if self.holds_messages || self.removals.has_removed(machine) {
                         seq = Cut::OPEN;
                     }
                 }

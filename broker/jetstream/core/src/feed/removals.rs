@@ -66,6 +66,16 @@ impl RemovalTracker {
             || self.first_seq != machine.first_seq().0
     }
 
+    /// Whether they may need more than one update.
+    pub(super) fn exceed_update(&self, machine: &StreamMachine, next_seq: u64) -> bool {
+        let journal = machine.journal();
+        exceeds_update(&journal.acked, self.acked_position, (0, next_seq))
+            || exceeds_update(&journal.removed, self.removed_position, (machine.first_seq().0, next_seq))
+            || self
+                .rescan
+                .is_some_and(|(first, last)| machine.removed_runs(first, last).nth(RUNS_MAX).is_some())
+    }
+
     fn or_rescan(&mut self, runs: Option<Vec<(u64, u64)>>, next_seq: u64) -> Vec<(u64, u64)> {
         if runs.is_none() {
             self.rescan = Some((1, next_seq - 1));
@@ -82,4 +92,10 @@ fn take(log: &RunLog, position: &mut u64, (from, until): (u64, u64)) -> Option<V
     };
     let runs = recent.inspect(|_| *position += 1).filter(|(first, last)| *first < until && *last >= from);
     Some(runs.take(RUNS_MAX).collect())
+}
+
+/// Whether [`take`] would leave some of those runs, or miss them.
+fn exceeds_update(log: &RunLog, mut position: u64, range: (u64, u64)) -> bool {
+    log.end().saturating_sub(position) > RUNS_MAX as u64
+        && (take(log, &mut position, range).is_none() || position < log.end())
 }

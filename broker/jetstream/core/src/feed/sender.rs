@@ -201,10 +201,7 @@ impl FeedSender {
         if !needs_probe && now < self.sent_at.plus(HEARTBEAT) {
             return Next::Wait(ChangeTracker::INTERVAL);
         }
-        let from = self.request.from;
-        // The standby lags even if all those messages have been removed.
-        let pending = Some(machine.messages_from(Seq(from)).max(1));
-        let answer = FetchAnswer { through: from - 1, pending, ..empty_response(machine, from) };
+        let answer = withheld(machine, self.request.from);
         self.send(Update { number: self.number, answer, ..Update::default() }, machine, Some(limit), now)
     }
 
@@ -241,6 +238,10 @@ impl FeedSender {
             return Ok(());
         };
         let from = self.request.from;
+        if tracker.cuts.hold_messages(machine, from) && from <= machine.last_seq().0 {
+            update.answer = withheld(machine, from);
+            return Ok(());
+        }
         let ahead = tracker.cuts.ahead();
         let ends = machine.ids_from(from).nth(IDS_MAX - 1).map(|id| id.seq).into_iter().chain(limit);
         self.request.until = ends.chain(ahead.as_ref().map(|(_, last)| *last)).min().unwrap_or(0);
@@ -255,6 +256,13 @@ impl FeedSender {
         update.removed_ids = machine.carried().removed_ids(from..=*through, is_sent, with_batches);
         Ok(())
     }
+}
+
+/// The response while the messages from a sequence on have to wait.
+fn withheld(machine: &StreamMachine, from: u64) -> FetchAnswer {
+    // The standby lags even if all those messages have been removed.
+    let pending = Some(machine.messages_from(Seq(from)).max(1));
+    FetchAnswer { through: from - 1, pending, ..empty_response(machine, from) }
 }
 
 fn describe_origin(update: &mut Update, machine: &StreamMachine) {

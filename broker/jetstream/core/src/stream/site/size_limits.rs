@@ -11,6 +11,13 @@ use crate::stream::retention::limits::Limits;
 use crate::stream::{Event, Outcome, StreamMachine};
 
 impl StreamMachine {
+    /// Whether a promotion that lacks some removals could evict other messages. With one message per subject, the newest stays anyway.
+    pub(crate) fn evicts_by_size(&self) -> bool {
+        self.origin_config()
+            .map(Limits::of)
+            .is_some_and(|limits| limits.evict_before(&limits.lifted()) || limits.per_subject > Some(1))
+    }
+
     /// The origin's `new` configuration with the standby's present size limits, where those evict less. `None` if none does.
     pub(super) fn interim_config(&self, new: &StreamConfig) -> Option<Box<StreamConfig>> {
         // The client of an import decides when that is complete, and with which configuration.
