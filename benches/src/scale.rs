@@ -24,6 +24,8 @@ const SINGLE_BYTES: usize = 512;
 const PROBE_PAUSE: Duration = Duration::from_millis(2);
 /// The probe outlasts each operation, to meet the checkpoint that follows it.
 const PROBE_TAIL: Duration = Duration::from_secs(1);
+/// nats-server keeps the blocks that it has read at its start for ten seconds.
+const CACHE_EXPIRY: Duration = Duration::from_secs(12);
 /// An operation that takes longer ends its case.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -118,6 +120,7 @@ impl Run<'_> {
             (0..STREAMS).try_for_each(|_| publish::check_ack(&client.receive()?))?;
         }
         self.restart()?;
+        std::thread::sleep(CACHE_EXPIRY);
         self.servers.wait_until_quiet(TIMEOUT)?;
         let read = self.servers.cold_read_bytes(|| replay::read(&self.servers, 1, rounds).map(drop))?;
         let name = format!("MiB read by a cold replay of {:.1} MiB", mib(rounds * SINGLE_BYTES as u64));
