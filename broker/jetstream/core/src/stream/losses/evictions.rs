@@ -18,6 +18,8 @@ use crate::stream::{ReadFailed, StreamMachine};
 /// The budget for comparisons of a reader with a message.
 const CHECKS_PER_SECOND: i64 = 100_000;
 const CHECKS_PER_MESSAGE: i64 = 2;
+/// Up to this many consumers are compared with runs of messages, because each command then visits them all.
+const CONSUMERS_FEW: usize = 8;
 /// How many of the messages that are dropped all at once are read for their subjects.
 const SAMPLE_MAX: u64 = 1024;
 
@@ -26,6 +28,10 @@ pub(crate) struct Evictions<'a> {
     losses: &'a mut Losses,
     consumers: &'a Consumers,
     now: Timestamp,
+    /// Consecutive messages that are not counted yet.
+    run: Range<u64>,
+    /// Below this sequence, no reader's loss depends on the subject.
+    runs_end: Option<u64>,
 }
 
 impl StreamMachine {
@@ -40,14 +46,46 @@ impl StreamMachine {
         if now >= losses.refilled_at.plus(Nanos::from_secs(1)) {
             (losses.checks_left, losses.refilled_at) = (CHECKS_PER_SECOND, now);
         }
-        let mut evictions = Evictions { losses, consumers: &self.consumers, now };
-        settings.limits.enforce(&mut self.messages, now, reads, removals, &mut evictions)
+        let mut evictions = Evictions { losses, consumers: &self.consumers, now, run: 0..0, runs_end: None };
+        settings.limits.enforce(&mut self.messages, now, reads, removals, &mut evictions)?;
+        evictions.count_run();
+        Ok(())
     }
 }
 
 impl Evictions<'_> {
     /// Takes one message.
+    #[inline]
     pub(crate) fn note(&mut self, seq: u64, subject: &[u8]) {
+        let runs_end = *self.runs_end.get_or_insert_with(|| runs_end(self.losses, self.consumers));
+        if seq == self.run.end && seq < runs_end {
+            self.run.end += 1;
+            return;
+        }
+        self.count_run();
+        if seq < runs_end {
+            self.run = seq..seq + 1;
+        } else {
+            self.count_one(seq, subject);
+        }
+    }
+
+    /// Counts the run for the consumers that need every message.
+    fn count_run(&mut self) {
+        let run = std::mem::take(&mut self.run);
+        if run.is_empty() {
+            return;
+        }
+        for ledger in self.consumers.values().filter(|ledger| is_watched(ledger, self.now)) {
+            let from = ledger.needs_all_from().map_or(run.end, |from| from.0.max(run.start));
+            if from < run.end {
+                suspect(&mut self.losses.consumers, &ledger.name, from..run.end, self.now);
+            }
+        }
+        self.extend_run(run);
+    }
+
+    fn count_one(&mut self, seq: u64, subject: &[u8]) {
         self.extend_run(seq..seq + 1);
         let (losses, now) = (&mut *self.losses, self.now);
         losses.checks_left += CHECKS_PER_MESSAGE;
@@ -77,13 +115,8 @@ impl Evictions<'_> {
             || behind().any(|ledger| ledger.needs_all_from().is_none());
         let sampled = if needs_sample { messages.start_of_newest(SAMPLE_MAX, end - 1) } else { end };
         if !has_gaps {
-            self.extend_run(messages.first..sampled);
-            for ledger in behind() {
-                let from = ledger.needs_all_from().map_or(sampled, |from| from.0.max(messages.first));
-                if from < sampled {
-                    suspect(&mut self.losses.consumers, &ledger.name, from..sampled, now);
-                }
-            }
+            self.count_run();
+            self.run = messages.first..sampled;
         }
         if needs_sample {
             // The removal does not depend on these messages, so it must not fail with them.
@@ -103,6 +136,15 @@ impl Evictions<'_> {
         let run = &mut self.losses.last_evicted;
         *run = if run.end == seqs.start { run.start..seqs.end } else { seqs };
     }
+}
+
+fn runs_end(losses: &mut Losses, consumers: &Consumers) -> u64 {
+    if consumers.len() > CONSUMERS_FEW || losses.copies.has_filtered() {
+        return 0;
+    }
+    let is_selective =
+        |ledger: &&Ledger| ledger.needs_all_from().is_none() || !ledger.ack_state.deferred.is_empty();
+    consumers.values().filter(is_selective).map(|ledger| ledger.first_needed().0).min().unwrap_or(u64::MAX)
 }
 
 /// Whether the consumer is meant to get every message, and its ledger shows how far it has come.
