@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
@@ -135,6 +135,7 @@ impl Client {
 
     /// The next message; answers PINGs on the way.
     pub fn receive(&mut self) -> anyhow::Result<Message<'_>> {
+        let mut first_ping = None;
         loop {
             let line = self.line()?;
             let text = &self.buffer[line.clone()];
@@ -142,6 +143,11 @@ impl Client {
                 return self.message(line);
             }
             if text.starts_with(b"PING") {
+                // Each PING restarts the socket's timeout.
+                let waited = first_ping.get_or_insert_with(Instant::now).elapsed();
+                if self.stream.read_timeout()?.is_some_and(|stall| waited >= stall) {
+                    bail!("the server has sent only PINGs for {} s", waited.as_secs());
+                }
                 self.write(b"PONG\r\n")?;
             } else if text.starts_with(b"-ERR") {
                 bail!("the server says {}", String::from_utf8_lossy(text));
