@@ -132,6 +132,23 @@ fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
 }
 
 #[test]
+fn an_eviction_does_not_search_the_range_that_a_sweep_has_passed() {
+    for removal in [limit(300), purge("s.1.x", 0, 300)] {
+        // The even numbers are subjects whose messages stay.
+        let keys = (0..1000).map(|number| if number % 2 == 1 { 1 } else { number });
+        let mut bench = stream(FeatureLevel::V6, &[publish(keys, b""), removal.clone(), limit(300)]);
+        finish(&mut bench);
+        bench.view.reads.set(0);
+
+        bench.apply(&publish([1], b""));
+
+        assert!(bench.view.reads.get() <= STEP, "{removal:?}: {}", bench.view.reads.get());
+        assert_eq!(bench.machine.state().messages, 800);
+        check_against_messages(&bench);
+    }
+}
+
+#[test]
 fn raising_the_history_of_a_bucket_reads_and_rewrites_nothing() {
     let mut bench = stream(FeatureLevel::V6, &[limit(1), publish(0..100, b"")]);
     bench.checkpoint();

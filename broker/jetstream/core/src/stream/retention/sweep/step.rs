@@ -94,7 +94,7 @@ impl StreamMachine {
                 for (subject, held) in found {
                     // A subject over its limit has no earlier message: `Limits::enforce_subject` sees to that.
                     if messages.subjects.at(subject).count > limit {
-                        messages.remove_indexed(subject, held, removals);
+                        messages.remove_oldest(subject, held, removals);
                     } else {
                         messages.subjects.relist(subject, held, messages.keep_history);
                     }
@@ -143,6 +143,14 @@ impl Messages {
         Ok(found)
     }
 
+    /// Removes the oldest message of a subject. Its bound moves along, or the next search would read all that the sweep has passed.
+    fn remove_oldest(&mut self, subject: u32, held: IndexedMessage, removals: &mut Removals) {
+        if !self.subjects.at(subject).first_is_exact() {
+            self.subjects.found_first(subject, held.seq);
+        }
+        self.remove_indexed(subject, held, removals);
+    }
+
     /// Removes the result of a search for `count` messages. Returns where that stopped, if it found so many.
     fn remove_found(
         &mut self,
@@ -151,7 +159,7 @@ impl Messages {
         removals: &mut Removals,
     ) -> Option<u64> {
         for (subject, held) in found {
-            self.remove_indexed(*subject, *held, removals);
+            self.remove_oldest(*subject, *held, removals);
         }
         found.last().filter(|_| found.len() as u64 == count).map(|(_, held)| held.seq)
     }
