@@ -42,7 +42,7 @@ async fn the_printed_lines_set_up_three_machines() -> Result<()> {
     for line in &lines {
         if line.starts_with("levee status") {
             machines.start_servers().await?;
-            machines.prints(line, quoted("Cluster prod")?).await?;
+            machines.await_status(line, [quoted("Cluster prod")?, quoted("3 of 3")?]).await?;
         } else {
             printed = machines.run(OPERATOR, line).await?;
         }
@@ -106,6 +106,18 @@ impl Machines {
         wait_until(line, PATIENCE, async || {
             let printed = self.run(OPERATOR, line).await?;
             ensure!(printed.contains(text), "{printed}");
+            Ok(Some(()))
+        })
+        .await
+    }
+
+    /// The status may warn only that the disk of the machine that runs the test is filling.
+    async fn await_status(&self, line: &str, texts: [&str; 2]) -> Result<()> {
+        wait_until(line, PATIENCE, async || {
+            let printed = self.run(OPERATOR, line).await?;
+            let mut warnings = printed.lines().filter(|row| row.starts_with("warning"));
+            ensure!(warnings.all(|row| row.contains("LeveeDiskFilling")), "{printed}");
+            ensure!(texts.iter().all(|text| printed.contains(text)), "{printed}");
             Ok(Some(()))
         })
         .await
