@@ -50,8 +50,10 @@ pub fn run_within(test: &str) -> Result<()> {
     let done = command_within(test)?.output().context("unshare")?;
     let said = String::from_utf8_lossy(&done.stdout);
     // Indented, so that the summary of `deploy/test` does not count the test twice.
-    println!("{}{}", said.replace('\n', "\n  "), String::from_utf8_lossy(&done.stderr));
-    ensure!(done.status.success(), "{test} failed within its network");
+    println!("{}", said.replace('\n', "\n  "));
+    let complained = String::from_utf8_lossy(&done.stderr);
+    ensure!(done.status.success(), "{test} failed within its network: {complained}");
+    print!("{complained}");
     ensure!(said.contains("1 passed"), "no test {test} ran within the network");
     Ok(())
 }

@@ -28,7 +28,7 @@ pub async fn wait_until<T>(
             Ok(Ok(Some(value))) => return Ok(value),
             Ok(Ok(None)) => {}
             Ok(Err(error)) => last = error,
-            Err(_) => last = anyhow!("the last look at the condition did not end"),
+            Err(_) => last = last.context(format!("the last attempt was cut off after {left:?}")),
         }
         tokio::time::sleep(PAUSE).await;
     }
