@@ -293,7 +293,12 @@ impl Ingest {
             unconfirmed_until = self.release_confirmed(&mut self.answering.lock());
             // Propose first: the fsync takes longer than sending acks.
             loop {
-                while room.is_terminated() && self.propose_next(&mut composer) {}
+                while room.is_terminated() && self.propose_next(&mut composer) {
+                    // Raft's task may be waiting for this thread. The disk would then idle until the whole budget is proposed.
+                    if self.queue.lock().has_largest_block() {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 while let Some(answers) = composer.deferred_acks.next_now() {
                     self.send(answers);
                 }

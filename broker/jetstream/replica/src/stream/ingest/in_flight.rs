@@ -8,7 +8,7 @@ use levee_config::memory::Memory;
 use levee_runtime::budget::{Budget, Share};
 
 /// A block takes no further messages at this size.
-const BLOCK_BYTES_MAX: usize = 1 << 20;
+pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// The same while other streams have used up the budget. The fixed cost of an entry would dominate smaller blocks.
 const BLOCK_BYTES_MIN: usize = 128 << 10;
 

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::spans;
 use crate::stream::forward::receipt::{Origin, Ticket};
+use crate::stream::ingest::in_flight::BLOCK_BYTES_MAX;
 
 /// Limit on a stream's proposals awaiting fsync and quorum; those in flight together are synced and sent
 /// together. With four, three replicas took 500k to 700k messages of 128 B a second, with twelve 890k to
@@ -193,6 +194,11 @@ impl Queue {
     /// Whether everything is answered, except the batches that a pause keeps out of the log.
     pub(crate) fn is_drained(&self) -> bool {
         self.closed || (!self.has_next() && self.answered + self.waiting.len() as u64 >= self.received)
+    }
+
+    /// Whether enough waits for a block of the largest size, which takes about a millisecond to build.
+    pub(crate) fn has_largest_block(&self) -> bool {
+        self.bytes >= BLOCK_BYTES_MAX
     }
 
     /// Nothing is in flight.
