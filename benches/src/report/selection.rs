@@ -59,16 +59,14 @@ pub(super) const READING: &[&str] = &[
     "R3 key-value get, 50 readers, 10.0k keys, 128 B",
 ];
 
-/// Latency at a constant rate.
+/// Latency at a constant rate that both servers sustain.
 pub(super) const LATENCY: &[&str] = &[
     "core request/reply, 1 requester, 128 B",
     "R1 steady, 20000/s, 1 KiB",
     "R1 steady, 2000/s, 16 KiB",
     "R3 steady, 1000/s, 256 B",
-    "R3 file, window 4000, 128 B",
     "R3 publish to delivery, a waiting pull, 128 B",
     "100 R3 streams, each at 20/s, one at a time, 128 B",
-    "1000 R3 streams, 100 active, each at 20/s, one at a time, 128 B",
 ];
 
 /// Median latency beside the floor's.
