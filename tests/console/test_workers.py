@@ -144,7 +144,8 @@ async def test_a_job_that_fails_again_without_a_new_letter_is_not_finished(node,
         (job,) = await fetch(client, "billing")
         await client.request(job.reply, one, TIMEOUT)
 
-    assert "1 -> s.0\n1 would be redriven, 1 already redriven" in await node.levee(*command, "--dry-run")
+    # The two dead letters were stored side by side, so either may have the first sequence.
+    assert " -> s.0\n1 would be redriven, 1 already redriven" in await node.levee(*command, "--dry-run")
 
 
 @pytest.mark.parametrize("change", ["reset", "recreate"])
