@@ -6,10 +6,12 @@ import os
 import shutil
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from confluent_kafka import KafkaError, TopicPartition
 from support.brokers import until
+from support.faults import preloading
 from support.kafka_clients import Kafka, take, values
 from support.kafka_nodes import Servers
 from test_access import wire_login
@@ -230,3 +232,18 @@ def test_a_group_resumes_and_commits_in_the_other_partitions_while_one_is_offlin
         assert not any(entry.error for entry in member.commit(offsets=offsets, asynchronous=False))
         homes[offline].start()
         assert values(take(member, 1)) == [b"new"]
+
+
+def test_a_coordinator_that_another_client_is_creating_is_named_only_when_it_answers(servers):
+    (node,) = servers.start()
+    slow_disk = servers.directory / "slow"
+    node.launcher = [*preloading("faults", servers.directory), f"SLOW_DISK_FLAG={slow_disk}"]
+    node.restart()
+    Kafka([node]).create("orders")
+    slow_disk.write_text("200")
+
+    with ThreadPoolExecutor() as clients:
+        clients.submit(Wire(node).coordinator)
+        until(lambda: GROUPS in node.names())
+
+        assert Wire(coordinator([node])).stable_offset("group", "orders") == (0, -1)

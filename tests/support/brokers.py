@@ -33,11 +33,14 @@ def leader(nodes, stream):
 class Process:
     def __init__(self, directory, name):
         self.name, self.mqtt, self.process = name, free_port(), None
+        self.launcher = []
         self.config, self.log, self.store = (directory / f"{name}.{end}" for end in ("conf", "log", "store"))
 
     def start(self):
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([self.program, "-c", self.config], stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [*self.launcher, self.program, "-c", self.config], stdout=log, stderr=log
+            )
 
     def kill(self, how=signal.SIGKILL):
         self.process.send_signal(how)

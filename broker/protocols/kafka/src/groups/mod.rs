@@ -223,8 +223,11 @@ fn require_transactions(server: &Server) -> Result<(), Refusal> {
 async fn locate(user: &User) -> Result<Broker, String> {
     let (server, jetstream) = (&user.server, &user.server.jetstream);
     let group = store::find_or_create(user).await?;
-    if server.positions(vec![group]).await.get(&group).is_some_and(|position| position.role != Role::Origin) {
-        return Err(format!("{GROUPS_STREAM} is a standby or fenced in this site"));
+    match server.positions(vec![group]).await.get(&group).map(|position| position.role) {
+        Some(Role::Origin) => {}
+        Some(_) => return Err(format!("{GROUPS_STREAM} is a standby or fenced in this site")),
+        // A new stream has a leader before it has its configuration. Clients repeat this request, but not all that follow it.
+        None => return Err(format!("{GROUPS_STREAM} is not ready")),
     }
     let mut live = user.brokers().await;
     jetstream
