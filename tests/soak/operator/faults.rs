@@ -1,5 +1,7 @@
 //! Faults that the servers must overcome by themselves, without any loss.
 
+use std::fs::File;
+
 use anyhow::Result;
 use async_nats::Client;
 use levee_tests::catch_up::CatchUp;
@@ -10,6 +12,7 @@ use levee_tests::sites::Side;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
+use tokio::task::spawn_blocking;
 
 use super::Operator;
 use crate::application::LOCAL;
@@ -134,6 +137,11 @@ impl Operator {
     pub(super) async fn cut_power(&mut self) -> Result<()> {
         let (machines, from) = (self.some_servers(Side::West), self.route.now());
         let mut chance = StdRng::seed_from_u64(self.random.random());
+        // Servers do not sync memory streams, so the cut could otherwise lose writes from before `from`, and of earlier rounds.
+        for &machine in &machines {
+            let disk = File::open(self.sites[Side::West].disks[machine].path())?;
+            spawn_blocking(move || rustix::fs::syncfs(disk)).await??;
+        }
         self.rush().await;
         machines.iter().for_each(|machine| self.announce("cutting the power of", Side::West, *machine));
         let Site { cluster, disks, .. } = &mut self.sites[Side::West];
