@@ -20,11 +20,14 @@ impl Sockets {
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
         let pid = cluster.node(STEADY).pid().context("the server does not run")?;
         let with_peers = on_cluster_ports(cluster, pid)?;
+        let listeners = unix_listeners(pid)?;
         let mut sockets = Self { with_peers: 0, others: 0 };
         for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
             let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
             match &*target.to_string_lossy() {
                 target if with_peers.contains(target) => sockets.with_peers += 1,
+                // Releases differ in these: 0.5.0 has none for `levee reload`.
+                target if listeners.contains(target) => {}
                 target if target.starts_with("socket:") => sockets.others += 1,
                 _ => {}
             }
@@ -66,4 +69,15 @@ fn on_cluster_ports(cluster: &Cluster, pid: u32) -> Result<BTreeSet<String>> {
         (has_port && state != LISTENING).then(|| format!("socket:[{inode}]"))
     };
     Ok(std::fs::read_to_string(format!("/proc/{pid}/net/tcp"))?.lines().filter_map(connection).collect())
+}
+
+/// The listening Unix sockets, named in the same way.
+fn unix_listeners(pid: u32) -> Result<BTreeSet<String>> {
+    const LISTENS: &str = "00010000";
+    let table = std::fs::read_to_string(format!("/proc/{pid}/net/unix"))?;
+    let listener = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, LISTENS, _, _, inode, ..] => Some(format!("socket:[{inode}]")),
+        _ => None,
+    };
+    Ok(table.lines().filter_map(listener).collect())
 }
