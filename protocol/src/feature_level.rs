@@ -24,7 +24,7 @@ impl FeatureLevel {
     pub const V4: Self = Self(4);
     /// The fifth release, 0.5.0 (store format 6).
     pub const V5: Self = Self(5);
-    /// Not released yet (store format 7).
+    /// The sixth release, 0.6.0 (store format 7).
     #[doc(hidden)]
     pub const V6: Self = Self(6);
     /// The level at which this build starts a new cluster.

@@ -28,8 +28,11 @@ impl Release {
     pub const FOURTH: Self = Self { commit: "45c4bc61", version: "0.4.0-dev", level: 4 };
     /// The first with terms, leases and kept options.
     pub const FIFTH: Self = Self { commit: "f732b644", version: "0.5.0", level: 5 };
+    /// The first with sweeps, gaps and site records.
+    pub const SIXTH: Self = Self { commit: "e300e2b6", version: "0.6.0", level: 6 };
     /// Oldest first.
-    pub const ALL: [Self; 5] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH, Self::FIFTH];
+    pub const ALL: [Self; 6] =
+        [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH, Self::FIFTH, Self::SIXTH];
     /// The one that `deploy/lib/releases` optimizes, for the soak.
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 
@@ -47,5 +50,17 @@ impl Release {
         let releases = std::env::var_os("LEVEE_RELEASES")
             .context("LEVEE_RELEASES is not set: run deploy/test --upgrade or --soak")?;
         Program::at(&Path::new(&releases).join(self.commit).join("levee"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scripts_list_the_same_releases() {
+        let line = format!("RELEASES=({})", Release::ALL.map(|release| release.commit).join(" "));
+
+        assert!(include_str!("../../deploy/lib/releases").lines().any(|listed| listed == line), "{line}");
     }
 }
