@@ -101,6 +101,11 @@ async fn three_servers_of_the_fifth_release_are_upgraded_rolled_back_and_finaliz
     upgrade_roll_back_and_finalize(Release::FIFTH).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_of_the_sixth_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::SIXTH).await
+}
+
 async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
@@ -178,6 +183,11 @@ async fn snapshots_pass_to_and_from_the_fourth_release() -> Result<()> {
 #[tokio::test]
 async fn snapshots_pass_to_and_from_the_fifth_release() -> Result<()> {
     exchange_snapshots(Release::FIFTH).await
+}
+
+#[tokio::test]
+async fn snapshots_pass_to_and_from_the_sixth_release() -> Result<()> {
+    exchange_snapshots(Release::SIXTH).await
 }
 
 async fn exchange_snapshots(release: Release) -> Result<()> {
