@@ -44,7 +44,7 @@ class Part:
     repeats_when_moved: bool = False
     # The durable consumer of ORDERS that gets its acks.
     consumer: str | None = None
-    # It needs `bindings`, which 0.5.0 lacks, so it runs only if a test asks for it.
+    # It reads MQTT or Kafka through a bus with `bindings`, and runs only if a test asks for it.
     is_bridge: bool = False
     instances: int = 1
     lines: list = field(default_factory=list)

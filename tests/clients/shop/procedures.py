@@ -47,8 +47,7 @@ async def rolling_restart(run):
 
 async def upgrade(run):
     for server in run.cluster.members:
-        # As the manual advises, because the lame duck mode of 0.5.0 drops waiting pulls.
-        await server.stop(signal.SIGTERM)
+        await server.stop()
         server.binary = LEVEE
         await run.cluster.start_servers(server)
         await run.cluster.levee("upgrade", "status", "--wait", "5m")

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import time
 from collections import Counter
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from shop.cluster import Cluster
 from shop.failovers import SWITCHOVERS
 from shop.judge import judge, longest_gap, violations
 from shop.parts import Shop
-from shop.procedures import MAINTENANCE, PLANNED
+from shop.procedures import PLANNED
 from shop.sites import Sites
 
 WRONG_LAST_SEQUENCE = 10071
@@ -24,7 +25,9 @@ PROBED = {"ORDERS": "orders.probe", "KV_prices": "$KV.prices.probe", "KV_locks":
 
 
 def latest_release():
-    return Path(os.environ["LEVEE_RELEASES"]) / "f732b644/levee"
+    listing = (Path(__file__).parents[3] / "deploy/lib/releases").read_text()
+    commits = re.search(r"^RELEASES=\((.*)\)$", listing, re.MULTILINE)[1].split()
+    return Path(os.environ["LEVEE_RELEASES"]) / commits[-1] / "levee"
 
 
 @dataclass
@@ -102,8 +105,7 @@ class Run:
             found[name] = violations(part, outcomes[name], planned)
         for name in unacknowledged:
             found[name]["unacknowledged"] = True
-        # In an upgrade, the servers that stop are those of 0.5.0, which loses pulls and deliveries.
-        if procedure in MAINTENANCE:
+        if procedure in PLANNED:
             for (name, kind), count in (await self.timeouts() - timeouts).items():
                 found[name][kind] = count
         outage, _ = longest_gap(answers["ORDERS"], self.start, end)
