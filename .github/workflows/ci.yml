@@ -15,6 +15,11 @@ concurrency:
 
 jobs:
   test:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lints, without-servers, with-servers]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -26,6 +31,8 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare-tests
-      - run: .ci/run
+        with:
+          cache: ${{ matrix.part == 'lints' && 'lints' || 'tests' }}
+      - run: .ci/run --${{ matrix.part }}
       - name: Leave only the dependencies for the caches
-        run: cargo clean --release --workspace && rm -r ~/.cache/levee/interface
+        run: cargo clean --release --workspace && rm -rf ~/.cache/levee/interface

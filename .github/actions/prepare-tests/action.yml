@@ -1,6 +1,11 @@
 name: Prepare the tests
 description: Sets up the Rust container for deploy/test, with the dependencies that an earlier run has built and installed.
 
+inputs:
+  cache:
+    description: The name of the caches. The lints have their own, because they check the dependencies instead of compiling them.
+    default: tests
+
 runs:
   using: composite
   steps:
@@ -15,13 +20,13 @@ runs:
         echo "CARGO_TARGET_DIR=$HOME/target" >>"$GITHUB_ENV"
     - uses: actions/cache@v4
       with:
-        key: crates-${{ runner.arch }}-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'deploy/lib/environment') }}
+        key: crates-${{ inputs.cache }}-${{ runner.arch }}-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'deploy/lib/environment') }}
         path: |
           /usr/local/cargo/registry
           ~/target/release
     - uses: actions/cache@v4
       with:
-        key: tools-${{ runner.arch }}-${{ hashFiles('.ci/*', 'deploy/test', 'deploy/lib/*', '**/requirements.txt', '**/go.sum', '**/pom.xml', '**/package-lock.json') }}
+        key: tools-${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('.ci/*', 'deploy/test', 'deploy/lib/*', '**/requirements.txt', '**/go.sum', '**/pom.xml', '**/package-lock.json') }}
         path: |
           ~/.cache/go-build
           ~/.cache/levee
