@@ -5,8 +5,10 @@
 mod fifth;
 mod fourth;
 mod second;
+mod sixth;
 mod third;
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::path::Path;
 use std::process::Command;
 
@@ -108,9 +110,13 @@ fn extract(archive: &[u8], store: &Path) -> Result<()> {
 /// Sends the recorded requests. Reads are repeated until they match, because timers and mirrors run in the
 /// background.
 async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
-    let (mut shop, mut bank) = (connect(cluster, "shop").await?, connect(cluster, "bank").await?);
+    let mut clients = BTreeMap::new();
     for step in steps {
-        let client = if step["user"] == "shop" { &mut shop } else { &mut bank };
+        let user = step["user"].as_str().context("no user")?;
+        let client = match clients.entry(user) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(connect(cluster, user).await?),
+        };
         let what = format!("{} {} {}", step["user"], step["subject"], step["payload"]);
         if step["repeat"] == true {
             wait_until(&what, PATIENCE, async || check(client, step).await.map(Some)).await?;
@@ -121,9 +127,10 @@ async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
     Ok(())
 }
 
+/// With the name of a command, so that it is admitted even if the account's clients have moved to another site.
 async fn connect(cluster: &Cluster, user: &str) -> Result<Raw> {
     let mut raw = Raw::connect(cluster.node(0).address()).await?;
-    raw.hello(&json!({ "user": user, "pass": user })).await?;
+    raw.hello(&json!({ "user": user, "pass": user, "name": "levee test" })).await?;
     Ok(raw)
 }
 

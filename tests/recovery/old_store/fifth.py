@@ -117,14 +117,19 @@ def write_logged(west: Site, shop: Client) -> None:
     succeeded(aborted.end(kafka, commit=False))
 
 
-def check_logs(west: Site) -> None:
-    """Fails if a checkpoint came before the kill."""
+def inspect(west: Site) -> dict[str, Any]:
+    """What the stopped server's store has of each stream, by name."""
     command = [str(west.binary), "store", "inspect", ".", "--json", "-c", "server.conf"]
     report = json.loads(subprocess.run(command, cwd=west.dir, check=True, stdout=subprocess.PIPE).stdout)
-    logs = {stream["name"]: stream["log"] for stream in report["streams"]}
-    for stream, entries in (("LEASED", 6), ("JOBS", 2)):
-        if logs[stream]["last"] - logs[stream]["checkpoint"] < entries:
-            raise RuntimeError(f"{stream} has the log {logs[stream]}; run the script again")
+    return {stream["name"]: stream for stream in report["streams"]}
+
+
+def check_logs(streams: dict[str, Any], **logged: int) -> None:
+    """Fails unless each stream has so many entries after its checkpoint."""
+    for stream, entries in logged.items():
+        log = streams[stream]["log"]
+        if log["last"] - log["checkpoint"] < entries:
+            raise RuntimeError(f"{stream} has the log {log}; run the script again")
 
 
 def record_terms(shop: Recorder) -> None:
@@ -177,6 +182,18 @@ def record_backup(west: Site, steps: list[Any]) -> None:
             record_worker(restored, stream, 2)
 
 
+def record(west: Site, stored: str, acks: list[str], transactions: list[Transaction], member: bytes) -> Parts:
+    """Leaves the store that was restored from the backups."""
+    parts: Parts = defaultdict(list)
+    west.unpack(stored)
+    record_store(west, parts)
+    west.unpack(stored)
+    third.record_store(west, acks, parts)
+    fourth.record(west, stored, transactions, member, parts)
+    record_backup(west, parts["restored"])
+    return parts
+
+
 def main(binary: Path, work: Path) -> None:
     east, west = fourth.create_sites(binary, work)
     acks, packet_id = third.write(east, west)
@@ -188,16 +205,9 @@ def main(binary: Path, work: Path) -> None:
             write_logged(west, shop)
     archive(ARCHIVE, *(west.dir / name for name in ("jetstream", "tier", "backups")))
     numbers = {"packet_id": packet_id, "written_at": int(time.time()) + 1}
-    check_logs(west)
+    check_logs(inspect(west), LEASED=6, JOBS=2)
 
-    parts: Parts = defaultdict(list)
-    west.unpack(ARCHIVE)
-    record_store(west, parts)
-    west.unpack(ARCHIVE)
-    third.record_store(west, acks, parts)
-    fourth.record(west, ARCHIVE, transactions, member, parts)
-    record_backup(west, parts["restored"])
-    third.save("fifth.json", numbers, parts)
+    third.save("fifth.json", numbers, record(west, ARCHIVE, acks, transactions, member))
 
 
 if __name__ == "__main__":

@@ -50,7 +50,7 @@ async fn a_backup_of_the_fifth_release_is_restored_with_its_terms_and_returned_m
 }
 
 /// The restore brings back messages that a source already has, and must not copy again.
-async fn read_and_continue(aged: &Aged) -> Result<()> {
+pub(super) async fn read_and_continue(aged: &Aged) -> Result<()> {
     aged.read_and_continue().await?;
     aged.promote("TASKS").await?;
     restore(&aged.old, &["--stream", "FEED", "--overwrite", "--yes"]).await?;

@@ -52,12 +52,12 @@ class Message:
 class Client:
     """A minimal NATS client with one request in flight."""
 
-    def __init__(self, port: int, user: str) -> None:
+    def __init__(self, port: int, user: str, name: str = "") -> None:
         self.user = user
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=20)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.reader = self.socket.makefile("rb")
-        options = {"user": user, "pass": user, "verbose": False, "headers": True}
+        options = {"user": user, "pass": user, "name": name, "verbose": False, "headers": True}
         self.socket.sendall(f"CONNECT {json.dumps(options)}\r\nSUB inbox 1\r\n".encode())
 
     def request(self, subject: str, payload: str = "", headers: Headers | None = None) -> Message:

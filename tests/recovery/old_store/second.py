@@ -35,12 +35,12 @@ def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
         return int(probe.getsockname()[1])
 
 
-def wait_until(condition: Callable[[], Any]) -> None:
+def wait_until(condition: Callable[[], Any], pause: float = 0.1) -> None:
     deadline = time.monotonic() + 30
     while not condition():
         if time.monotonic() > deadline:
             raise RuntimeError("a condition did not hold within 30 s")
-        time.sleep(0.1)
+        time.sleep(pause)
 
 
 class Site:
@@ -81,7 +81,7 @@ class Site:
         command = ["unshare", "--map-root-user", "--uts", "sh", "-c", script, str(self.binary)]
         log = self.dir / "server.log"
         log.write_text("")
-        process = subprocess.Popen(command, cwd=self.dir)
+        self.process = process = subprocess.Popen(command, cwd=self.dir)
         try:
             wait_until(lambda: "Server is ready" in log.read_text())
             # Lets the server elect itself and connect its link.
@@ -100,10 +100,12 @@ class Site:
             [self.binary, "site", command, "--from", "east", "--all", "--yes", *server], check=True
         )
 
-    def http(self, method: str, path: str, body: Any, content_type: str = "application/json") -> None:
+    def http(self, method: str, path: str, body: Any, content_type: str = "application/json") -> bytes:
         url, headers = f"http://127.0.0.1:{self.gateway}{path}", {"Content-Type": content_type}
-        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method=method)
-        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, headers, method=method)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+            return bytes(response.read())
 
     def send_event(self, number: int) -> None:
         event = {"specversion": "1.0", "type": "sale", "source": "/till", "id": str(number)}

@@ -9,6 +9,7 @@ use levee_tests::client::http_request;
 use levee_tests::mqtt::{Connection, PUBCOMP, PUBREL, Publish};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
+use levee_tests::release::Release;
 use levee_tests::sites::{Plan, Site, Sites, contents};
 use levee_tests::upgrade::{LATEST_FORMAT, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -116,8 +117,8 @@ impl OldStore {
         self.resume_sessions().await?;
         promote(&self.sites.west).await?;
         let mut steps = self.answers["promoted"].as_array().context("no steps")?.clone();
-        if upgrade::status(&self.operator_url()).await?["level"] == LATEST_LEVEL {
-            // The bucket continues after a gap, which the recorded release did not leave.
+        if upgrade::status(&self.operator_url()).await?["level"].as_u64() >= Some(Release::SIXTH.level) {
+            // The bucket continues after a gap, whose end depends on the time of the promotion.
             let mut bank = connect(&self.sites.west.cluster, "bank").await?;
             let info = bank.request("$JS.API.STREAM.INFO.KV_rates", "", "").await?;
             let info: Value = serde_json::from_str(&info.payload)?;
