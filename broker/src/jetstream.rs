@@ -66,6 +66,28 @@ pub mod advisory {
     }
 }
 
+pub mod api {
+    //! The handlers of `$JS.API`.
+
+    pub use levee_jetstream::api::*;
+
+    pub mod context {
+        //! The context and result type of API handlers.
+
+        pub use levee_jetstream::api::context::{
+            ApiResult, non_idempotent_failure, non_retryable, removal_failed,
+        };
+        pub use levee_jetstream::api::released::Context;
+    }
+
+    pub mod frontends {
+        //! Endpoints whose handlers belong to the crates of frontends, and the requests that those handlers may send.
+
+        pub use levee_jetstream::api::frontends::{FrontendEndpoints, LocalApi};
+        pub use levee_jetstream::api::released::{Handler, request_at, require_link};
+    }
+}
+
 pub mod backup {
     //! Snapshots and restores of streams.
 

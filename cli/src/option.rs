@@ -9,13 +9,14 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail, ensure};
 use levee_client::Client;
 use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, keeps};
 use levee_protocol::api::options::{
     CLEANUP_POLICY_KEY, Definition, INTERNAL, KEEP_KEY, PREFIX, Scope, Values,
 };
 use levee_protocol::api::site::{SYNC_SITE_KEY, StatusRequest};
 use levee_protocol::api::stream_metadata::is_topic_config;
-use levee_protocol::api::{Endpoint, StreamConfig, call, leader_tags};
+use levee_protocol::api::{StreamConfig, call, leader_tags};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::topic::{PARTITIONS_KEY, configs};

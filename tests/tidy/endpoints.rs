@@ -4,7 +4,7 @@ use crate::{SourceFile, code, demand_none, product_sources};
 
 /// The directories that the rule covers.
 const COVERED: &[&str] = &["broker/", "cli/"];
-const TABLE: &str = "protocol/src/api/endpoint.rs";
+const TABLE: &str = "protocol/src/api/endpoints/mod.rs";
 
 /// The API's prefix, and the fixed tokens of each endpoint. A single token such as `INFO` has other meanings too.
 fn spellings(table: &str) -> Vec<&str> {

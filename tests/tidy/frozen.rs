@@ -5,12 +5,17 @@ use crate::{SourceFile, code, demand_none, holds_word, product_sources};
 /// Each frozen type, the modules that export it, and the other files that must name it to keep a released path or signature.
 const FROZEN: &[(&str, &[&str], &[&str])] = &[
     ("StreamCommand", &["command", "stream", "released"], &["protocol/src/command/mod.rs"]),
+    ("Endpoint", &["api", "endpoint", "released"], ENDPOINT_EXPORTS),
+    ("Request", &["api", "endpoint", "released"], ENDPOINT_EXPORTS),
+    ("Context", &["released"], &["broker/src/jetstream.rs"]),
     (
         "Call",
         &["kinds", "released"],
         &["broker/messaging/cluster/src/kinds.rs", "broker/messaging/cluster/src/rpc.rs"],
     ),
 ];
+
+const ENDPOINT_EXPORTS: &[&str] = &["protocol/src/api/mod.rs", "protocol/src/api/endpoint/mod.rs"];
 
 /// Whether the code names `module::item`, also in a list of imports.
 fn names(code: &str, module: &str, item: &str) -> bool {

@@ -1,7 +1,8 @@
 //! The configurations of streams and consumers as plain JSON. A command that reads, edits and writes one must not drop the
 //! fields of a newer Levee or of nats-server, as a typed configuration would.
 
-use levee_protocol::api::{Call, Endpoint, call};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{Call, call};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

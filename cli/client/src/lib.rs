@@ -128,7 +128,7 @@ impl Client {
     }
 
     async fn send(&self, target: &Target, body: Vec<u8>) -> Result<Bytes, Error> {
-        let needs_system_account = target.endpoint().caller() == Caller::System;
+        let needs_system_account = target.caller() == Caller::System;
         self.request(self.subject(target), body.into()).await.map_err(|error| match error {
             Error::TimedOut { .. } => Error::TimedOut { needs_system_account },
             other => other,

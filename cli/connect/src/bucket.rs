@@ -4,7 +4,7 @@ use anyhow::{Context as _, bail};
 use async_nats::jetstream::{self, kv};
 use bytes::Bytes;
 use levee_client::{CONNECTOR_BUCKET_DESCRIPTION, Client};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

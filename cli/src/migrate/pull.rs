@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use anyhow::{Context as _, bail, ensure};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{
-    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, Endpoint, PullRequest,
-    StreamInfo, call,
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, StreamInfo, call,
 };
 use levee_protocol::record::Record;
 use levee_protocol::time::Nanos;

@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use anyhow::Context as _;
 use levee_client::{Client, Error, largest_payload};
-use levee_protocol::api::{Call, ConsumerInfo, Endpoint, StreamInfo, StreamInfoRequest, Target, call, code};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{Call, ConsumerInfo, StreamInfo, StreamInfoRequest, Target, call, code};
 use tokio::sync::OnceCell;
 
 use crate::api_error;

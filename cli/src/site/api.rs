@@ -6,11 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use levee_client::{Client, Error};
 use levee_failover::SiteView;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::{Protection, StatusPage};
 use levee_protocol::api::site::{
     InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected,
 };
-use levee_protocol::api::{ApiError, Call, Endpoint, Target, call, code};
+use levee_protocol::api::{ApiError, Call, Target, call, code};
 use tokio::time::Instant;
 
 use crate::api_error;

@@ -5,7 +5,7 @@
 
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use crate::api::consumer_request::ConsumerCreateRequest;
-use crate::api::endpoint::{Endpoint, Request};
+use crate::api::endpoints::{Endpoint, Request};
 use crate::api::error::ApiError;
 use crate::api::stream_check::{
     Adjust, DESCRIPTION_BYTES_MAX, METADATA_BYTES_MAX, ServerLimits, metadata_bytes,
@@ -34,7 +34,8 @@ const MAX_ACK_PENDING_UNSET: &str = "max_ack_pending must be set if it's configu
 impl ConsumerCreateRequest {
     /// Makes the request agree with the subject it came on, and checks the name. `None`: a name must be
     /// generated.
-    pub fn bind(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
+    #[doc(hidden)]
+    pub fn bind_to(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
         if self.stream_name != subject.stream {
             return Err(ApiError::stream_mismatch());
         }

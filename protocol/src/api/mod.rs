@@ -6,7 +6,7 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | [`endpoint`] | the table of `$JS.API` subjects |
+//! | `endpoints`, [`endpoint`] | the table of `$JS.API` subjects; its frozen form, for other programs |
 //! | [`error`] | the table of API errors |
 //! | [`call`] | typed requests for clients: subject, body and decoded response |
 //! | [`envelope`] | the JSON around every answer, and how requests are read |
@@ -63,6 +63,8 @@ mod decimal;
 pub mod dry_run;
 pub mod duration_text;
 pub mod endpoint;
+#[doc(hidden)]
+pub mod endpoints;
 pub mod envelope;
 pub mod error;
 pub mod fast_batch;

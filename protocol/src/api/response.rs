@@ -211,7 +211,7 @@ fn null_if_empty<S: serde::Serializer>(names: &[String], serializer: S) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::endpoint::Endpoint;
+    use crate::api::endpoints::Endpoint;
     use crate::api::stream_check::{Adjust, ServerLimits, validate_create};
     use crate::api::stream_config::StreamConfig;
 

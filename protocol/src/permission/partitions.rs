@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use crate::api::Endpoint;
+use crate::api::endpoints::Endpoint;
 use crate::topic::PartitionName;
 
 /// The subjects that name a stream, apart from requests: their start, and how many tokens precede the name. Acks and flow

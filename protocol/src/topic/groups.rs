@@ -1,7 +1,8 @@
 //! Who may publish to the stream of groups. Its coordinator, standbys and restores write it in other ways.
 
 use super::GROUPS_STREAM;
-use crate::api::{ApiError, Endpoint, StreamConfig};
+use crate::api::endpoints::Endpoint;
+use crate::api::{ApiError, StreamConfig};
 use crate::permission::Permissions;
 
 /// A migration publishes committed offsets. It needs a permission with which a user could replace all of the stream anyway.

@@ -3,7 +3,7 @@
 //! The rule is on subjects because only the client's server knows its permissions, while the request may be handled by another
 //! server, in another site, or behind an import with any prefix.
 
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
 const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::AccountLimits;
-use levee_protocol::api::endpoint::{self, Request};
+use levee_protocol::api::endpoint;
+use levee_protocol::api::endpoints::Request;
 use levee_protocol::ids::AccountName;
 
 use crate::Config;
@@ -119,7 +120,8 @@ impl Accounts {
 
     /// Whether this account may make the request.
     #[must_use]
-    pub fn may_call(&self, account: &AccountName, request: &Request<'_>) -> bool {
+    #[doc(hidden)]
+    pub fn may_request(&self, account: &AccountName, request: &Request<'_>) -> bool {
         let is_system = self.is_shared || *account == self.system;
         match request.endpoint.caller() {
             endpoint::Caller::Anyone => true,
@@ -131,7 +133,7 @@ impl Accounts {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::Endpoint;
+    use levee_protocol::api::endpoints::Endpoint;
 
     use super::*;
     use crate::Account;
@@ -145,7 +147,7 @@ mod tests {
     }
 
     fn may_call(accounts: &Accounts, account: &AccountName, call: &str) -> bool {
-        accounts.may_call(account, &Endpoint::parse(&format!("$JS.API.{call}"), None).unwrap())
+        accounts.may_request(account, &Endpoint::parse(&format!("$JS.API.{call}"), None).unwrap())
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub mod operator;
 mod options;
 pub mod permissions;
 mod plain_passwords;
+mod released;
 mod reload;
 mod resources;
 mod routes;

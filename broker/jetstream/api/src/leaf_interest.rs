@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use levee_meta::directory::Directory;
-use levee_protocol::api::{Endpoint, call};
+use levee_protocol::api::call;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_router::Router;
 use levee_router::leaf::{Reach, Served};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use levee_cluster::kinds::Forward;
 use levee_copies::backup;
 use levee_meta::nodes::Nodes;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_replica::consumer::pulls::RoutedPull;
 use levee_replica::consumer::subjects::addressee;

@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
 use levee_cluster::{PeerEvent, Peers};
 use levee_meta::directory::Directory;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::has_empty_token;

@@ -4,7 +4,8 @@
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
-use levee_protocol::api::{ApiError, Endpoint, envelope};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::ids::AccountName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,18 +21,20 @@ impl LocalApi {
     }
 
     /// Sends a request for a stream of this site. A body of `()` is none. Boxed, because handlers call it.
-    pub fn request<'a, T: DeserializeOwned>(
+    #[doc(hidden)]
+    pub fn send<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
         (endpoint, stream): (Endpoint, &str),
         body: &impl Serialize,
     ) -> BoxFuture<'a, Result<T, ApiError>> {
         let body = serde_json::to_vec(body).ok().filter(|body| body != b"null").unwrap_or_default();
-        self.request_encoded(account, (endpoint, stream), body)
+        self.send_encoded(account, (endpoint, stream), body)
     }
 
-    /// Like [`request`](Self::request), with a body that is not JSON.
-    pub fn request_encoded<'a, T: DeserializeOwned>(
+    /// Like [`send`](Self::send), with a body that is not JSON.
+    #[doc(hidden)]
+    pub fn send_encoded<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
         (endpoint, stream): (Endpoint, &str),

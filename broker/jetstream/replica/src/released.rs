@@ -4,10 +4,13 @@
 use std::sync::Arc;
 
 use levee_broker_core::stream::Reply;
-use levee_protocol::api::StreamInfo;
+use levee_protocol::api::{Request, StreamInfo};
 use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::{AccountName, NodeId};
 use levee_raft::ProposeError;
+use levee_router::{Arrival, Inbound, InboundItem};
 
+use crate::consumer::pulls::Pulls;
 use crate::stream::ingest::{Ingest, PubAckStream};
 use crate::stream::{Leader, Replica, StreamHost};
 
@@ -65,5 +68,18 @@ impl Ingest {
         jetstream: &Arc<impl HasHost>,
     ) -> Arc<Self> {
         Self::for_leader(acks, raft_term, replica, jetstream.stream_host())
+    }
+}
+
+impl Pulls {
+    /// Takes a pull request from a client, or from a peer that wants no reports. Returns the peer that it was sent to.
+    pub fn accept(
+        self: &Arc<Self>,
+        account: &AccountName,
+        request: &Request<'_>,
+        message: (&Inbound, &InboundItem),
+        arrival: Arrival,
+    ) -> Option<NodeId> {
+        self.accept_from(None, account, &request.current(), message, arrival)
     }
 }

@@ -35,8 +35,8 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use levee_protocol::api::Endpoint;
 use levee_protocol::api::call::SUBJECT_START;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::AccountName;
 
 use crate::Router;

@@ -2,7 +2,8 @@
 //! permissions deny.
 
 use bytes::Bytes;
-use levee_protocol::api::{Endpoint, GetRequest, MessageSelector, StoredMessage, call, code};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{GetRequest, MessageSelector, StoredMessage, call, code};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;

@@ -1,9 +1,9 @@
 //! The handle against a subscriber that plays JetStream. The suites of the frontends use it against the real one.
 
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateRequest, Endpoint, GetRequest, MessageSelector, PubAck,
-    StoredMessage, call,
+    ApiError, ConsumerConfig, ConsumerCreateRequest, GetRequest, MessageSelector, PubAck, StoredMessage, call,
 };
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::permission::{Grant, GroupFilter, Permissions};

@@ -21,8 +21,8 @@ use levee_config::levee::EventGateway;
 use levee_frontend::admission::Admission;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
-use levee_protocol::api::Endpoint;
 use levee_protocol::api::call::{self, SUBJECT_START};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_router::local_client::{LocalUser, Requester};
@@ -262,7 +262,8 @@ impl Client {
     }
 
     /// Fails unless the user may send this request to the JetStream API.
-    pub fn require_api(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
+    #[doc(hidden)]
+    pub fn require_endpoint(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
         self.require(&endpoint.target(arguments).subject())
     }
 

@@ -41,6 +41,7 @@ mod problem;
 mod programs;
 mod protocol;
 mod read;
+mod released;
 mod routes;
 mod schedule;
 mod server;

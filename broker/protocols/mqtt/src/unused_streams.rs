@@ -9,13 +9,14 @@ use futures::future::BoxFuture;
 use levee_jetstream::JetStream;
 use levee_jetstream::api::context::{ApiResult, Context};
 use levee_jetstream::api::frontends::{request_at, require_link};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::resources::{
     MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced, ReplaceMqttRequest,
 };
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, GetRequest, MessageSelector, StreamInfo, code};
+use levee_protocol::api::{ApiError, GetRequest, MessageSelector, StreamInfo, code};
 use levee_protocol::ids::{AccountName, Seq, StreamName};
 use levee_runtime::tasks;
 use serde::de::IgnoredAny;
@@ -28,7 +29,7 @@ const STREAMS: [&str; 3] = [MQTT_SESSIONS, MQTT_MESSAGES, MQTT_RETAINED];
 const MARKERS_MAX: u64 = 512;
 
 pub(crate) fn start(jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
-    jetstream.frontend_endpoints.register(Endpoint::SiteMqtt, handle);
+    jetstream.frontend_endpoints.serve(Endpoint::SiteMqtt, handle);
     tasks.spawn("replace unused MQTT streams", run(Arc::downgrade(jetstream)));
 }
 
@@ -114,10 +115,7 @@ async fn replace(
         }
         let stream = replaced.kept.remove(0);
         if mode == Mode::Delete {
-            jetstream
-                .local_api
-                .request::<IgnoredAny>(account, (Endpoint::StreamDelete, &stream), &())
-                .await?;
+            jetstream.local_api.send::<IgnoredAny>(account, (Endpoint::StreamDelete, &stream), &()).await?;
             tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
         }
         replaced.deleted.push(stream);
@@ -141,7 +139,7 @@ async fn is_in_the_way(
     if other.role != Role::Origin {
         return Ok(false);
     }
-    let own: Replication = jetstream.local_api.request(account, endpoint, &()).await?;
+    let own: Replication = jetstream.local_api.send(account, endpoint, &()).await?;
     let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
     Ok(identity(own) != identity(other))
 }
@@ -152,8 +150,8 @@ async fn contents(
     account: &AccountName,
     stream: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let own: Replication = jetstream.local_api.request(account, (Endpoint::SiteInfo, stream), &()).await?;
-    let info: StreamInfo = jetstream.local_api.request(account, (Endpoint::StreamInfo, stream), &()).await?;
+    let own: Replication = jetstream.local_api.send(account, (Endpoint::SiteInfo, stream), &()).await?;
+    let info: StreamInfo = jetstream.local_api.send(account, (Endpoint::StreamInfo, stream), &()).await?;
     let what = match stream {
         _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
         _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
@@ -165,11 +163,7 @@ async fn contents(
     let mut seq = Seq(1);
     for _ in 0..=MARKERS_MAX {
         let next = GetRequest::from(MessageSelector::NextFrom(seq, ">"));
-        match jetstream
-            .local_api
-            .request::<MessageFound>(account, (Endpoint::MessageGet, stream), &next)
-            .await
-        {
+        match jetstream.local_api.send::<MessageFound>(account, (Endpoint::MessageGet, stream), &next).await {
             Err(error) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
             Err(error) => return Err(error),
             Ok(MessageFound { message }) if message.payload.is_empty() => seq = message.seq.next(),

@@ -6,7 +6,7 @@ use super::{Call, Target, command, json, typed};
 use crate::api::backup::{
     Accounts, Contents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources, ResourcesRequest,
 };
-use crate::api::endpoint::Endpoint;
+use crate::api::endpoints::Endpoint;
 
 /// The prefix under which the system account makes the requests of a backup or restore in another account.
 #[must_use]

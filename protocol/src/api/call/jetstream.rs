@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::{Call, command, decode, json, typed};
 use crate::api::consumer_return::{CheckRequest, Checked, Original, ReturnRequest, Returned};
-use crate::api::endpoint::Endpoint;
+use crate::api::endpoints::Endpoint;
 use crate::api::recovery::{RescueRequest, Rescued};
 use crate::api::response::{
     ConsumerList, ConsumerNames, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun,

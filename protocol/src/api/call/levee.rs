@@ -2,7 +2,7 @@
 
 use super::{Call, command, json, typed};
 use crate::api::dry_run::{DryRun, DryRunOutcome};
-use crate::api::endpoint::Endpoint;
+use crate::api::endpoints::Endpoint;
 use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};

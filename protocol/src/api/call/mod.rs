@@ -29,7 +29,8 @@ pub use self::backup::*;
 pub use self::decode::{PubAckResponse, ResponseError, check};
 pub use self::jetstream::*;
 pub use self::levee::*;
-use crate::api::endpoint::Endpoint;
+use crate::api::endpoint::Caller;
+use crate::api::endpoints::Endpoint;
 use crate::api::site::AccountRequest;
 
 /// The prefix of the API of the server that a client is connected to.
@@ -48,7 +49,7 @@ pub fn domain_prefix(domain: &str) -> String {
 /// An endpoint with its arguments. It displays as the part of the subject that follows the prefix.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Target {
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     path: String,
 }
 
@@ -67,10 +68,11 @@ impl Endpoint {
 }
 
 impl Target {
-    /// The endpoint.
+    /// The accounts that may send a request to it.
+    #[doc(hidden)]
     #[must_use]
-    pub const fn endpoint(&self) -> Endpoint {
-        self.endpoint
+    pub const fn caller(&self) -> Caller {
+        self.endpoint.caller()
     }
 
     /// The subject under [`DEFAULT_PREFIX`]. Permissions are written for this subject.

@@ -8,14 +8,15 @@ use levee_broker_core::meta::backups::may_back_up;
 use levee_copies::backup::{cuts, standby};
 use levee_copies::replication::records;
 use levee_meta::{advisory, resources, unavailable};
+use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::backup::{
     Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, ReplaceRequest, Report,
     Resources, ResourcesRequest,
 };
 use levee_protocol::api::call::SUBJECT_START;
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::response::Done;
-use levee_protocol::api::{ApiError, Endpoint, Request};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::{Endpoint, RetentionPolicy};
+use levee_protocol::api::RetentionPolicy;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::time::Timestamp;
 use levee_replica::stream::{LeaderHandle, Replica, ticker};

@@ -40,7 +40,7 @@ const DRIVER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
-    let given = request.bind(&cx.request)?;
+    let given = request.bind_to(&cx.request)?;
     let page = sourcing::take_number(&mut request.config, terms::PAGE_KEY);
     if let Some(info) = sourcing::earlier_terms(&led, page) {
         return Ok(cx.request.endpoint.success(&info));
@@ -292,7 +292,8 @@ fn info_from_ledger(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::{Endpoint, StreamConfig};
+    use levee_protocol::api::StreamConfig;
+    use levee_protocol::api::endpoints::Endpoint;
     use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
     use levee_router::local_client::LocalClient;

@@ -73,7 +73,7 @@ fn requested(cx: &Context<'_>) -> Result<(usize, LeaderHandle, Vec<ConsumerName>
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::Endpoint;
+    use levee_protocol::api::endpoints::Endpoint;
     use serde_json::{Value, json};
 
     use crate::api::tests::{ask, leading};

@@ -59,7 +59,7 @@ pub(super) async fn pause(
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::Endpoint;
+    use levee_protocol::api::endpoints::Endpoint;
     use levee_protocol::ids::{AccountName, ConsumerName};
     use levee_protocol::time::Nanos;
     use serde_json::{Value, json};

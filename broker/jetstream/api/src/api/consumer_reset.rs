@@ -91,7 +91,7 @@ async fn find_original(cx: &Context<'_>, original: Original) -> Result<Record, A
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::Endpoint;
+    use levee_protocol::api::endpoints::Endpoint;
     use serde_json::json;
 
     use super::*;

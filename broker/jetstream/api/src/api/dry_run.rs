@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_protocol::api::dry_run::{Declaration, DryRunOutcome};
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::options::Scope;
-use levee_protocol::api::{Adjust, ApiError, ConsumerConfig, Endpoint, Request};
+use levee_protocol::api::{Adjust, ApiError, ConsumerConfig};
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::clock;
 

@@ -4,4 +4,4 @@ pub use levee_meta::local_api::LocalApi;
 pub use levee_meta::remote_request::request_at;
 
 pub use crate::api::site::require_link;
-pub use crate::subsystem::endpoints::{FrontendEndpoints, Handler};
+pub use crate::subsystem::endpoints::FrontendEndpoints;

@@ -33,6 +33,8 @@ mod peers;
 mod read_queue;
 mod rebalance;
 mod recover;
+#[doc(hidden)]
+pub mod released;
 mod request_limiter;
 mod scrub;
 mod site;
@@ -69,7 +71,8 @@ use levee_meta::advisory;
 use levee_meta::leader_wait::LeaderWait;
 use levee_meta::unavailable::outcome_unknown;
 use levee_protocol::api::advisory::ClientInfo;
-use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
+use levee_protocol::api::endpoint::Scope;
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::{ApiError, endpoint, envelope, level};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
@@ -138,7 +141,7 @@ pub fn accept(
         match request.endpoint {
             Endpoint::ConsumerNext | Endpoint::DirectGet => messages.items.push(*item),
             endpoint => {
-                let may_call = jetstream.server.accounts().may_call(&from.account, &request);
+                let may_call = jetstream.server.accounts().may_request(&from.account, &request);
                 if !may_call && ignores_wrong_account(jetstream, &from.account, endpoint, batch.subject(item))
                 {
                     continue;

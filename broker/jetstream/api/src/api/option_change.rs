@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, options_of};
 use levee_protocol::api::options::{CLEANUP_POLICY_KEY, INTERNAL, KEEP_KEY, Scope, Values};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
-use levee_protocol::api::{ApiError, ConsumerConfig, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_protocol::topic::PartitionName;

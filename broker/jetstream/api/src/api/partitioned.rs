@@ -8,12 +8,11 @@ use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::endpoint::Scope;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Purged, StreamDescribed};
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{
-    ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest, code,
-};
+use levee_protocol::api::{ApiError, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest, code};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
@@ -54,7 +53,7 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         return Err(refusal);
     }
     let purge = |one: &StreamAssignment| {
-        cx.jetstream.local_api.request(cx.account, (endpoint, &one.config.name), &request)
+        cx.jetstream.local_api.send(cx.account, (endpoint, &one.config.name), &request)
     };
     let purges: Vec<_> = partitions.iter().map(purge).collect();
     let outcomes: Vec<Result<Purged, ApiError>> = join_all(purges).await;
@@ -197,8 +196,8 @@ pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> R
         return Ok(());
     }
     let api = &cx.jetstream.local_api;
-    let info: StreamInfo = api.request(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
-    let site: Replication = api.request(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
+    let info: StreamInfo = api.send(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
+    let site: Replication = api.send(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
     let are_replaced = cx.jetstream.nodes.meta().read(|meta| {
         site.standbys.iter().all(|lag| {
             site.messages == 0

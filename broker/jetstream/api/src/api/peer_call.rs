@@ -8,8 +8,8 @@ use levee_cluster::CallError;
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
-use levee_protocol::api::Endpoint;
 use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::reader::ByteReader;
 

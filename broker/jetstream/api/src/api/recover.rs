@@ -1,9 +1,10 @@
 //! `$JS.API.META.RESCUE` and `$JS.API.LEVEE.RECOVER.*`. The server that receives them handles them, with or without a meta leader.
 
 use levee_meta::advisory;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::recovery::{RecoveryRequest, RescueRequest, Rescued};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_upkeep::recovery;
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use levee_broker_core::mirror::pushed::{PUSHED_KEY, is_pushed};
 use levee_broker_core::mirror::{readers, terms, witness};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_meta::resources;
-use levee_protocol::api::endpoint::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, DeliverPolicy, RetentionPolicy,

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{SUBJECTS_PAGE, StreamDescribed};
-use levee_protocol::api::{
-    ApiError, ClusterInfo, Endpoint, PeerInfo, StreamAlternate, StreamInfo, StreamInfoRequest,
-};
+use levee_protocol::api::{ApiError, ClusterInfo, PeerInfo, StreamAlternate, StreamInfo, StreamInfoRequest};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{NodeId, Seq, StreamName};
 use levee_protocol::subject::Filter;

@@ -58,7 +58,8 @@ async fn purge(cx: &Context<'_>, replica: &Replica, request: PurgeRequest) -> Re
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::{Endpoint, StreamConfig};
+    use levee_protocol::api::StreamConfig;
+    use levee_protocol::api::endpoints::Endpoint;
     use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
     use levee_storage::kind::BLOCK;

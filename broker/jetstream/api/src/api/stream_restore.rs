@@ -48,7 +48,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 #[cfg(test)]
 mod tests {
 
-    use levee_protocol::api::Endpoint;
+    use levee_protocol::api::endpoints::Endpoint;
     use levee_protocol::ids::{AccountName, StreamName};
     use levee_runtime::testing::wait_until;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::{AckKind, ApiError, Endpoint, GetRequest, PullRequest};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{AckKind, ApiError, GetRequest, PullRequest};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::{MessageRef, RouteBatch};

@@ -12,7 +12,8 @@ use futures::future::{BoxFuture, FutureExt};
 use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Links, Service};
 use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind};
 use levee_meta::remote_request::{CLOSED, link_error};
-use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_router::{

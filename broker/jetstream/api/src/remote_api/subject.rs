@@ -10,7 +10,8 @@
 //! The last two are the forms with a domain that nats-server defines and clients parse. They name the site, so any
 //! server can route an ack, and a local consumer of the same name never gets it.
 
-use levee_protocol::api::{AckReply, ApiError, Endpoint, PubAck, call, envelope};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{AckReply, ApiError, PubAck, call, envelope};
 use levee_protocol::subject::has_empty_token;
 use levee_protocol::wire::headers::HeaderBuilder;
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use levee_meta::unavailable::{self, Failure};
 use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::endpoints::Request;
 use levee_protocol::api::envelope::Strictness;
-use levee_protocol::api::{AccountLimits, ApiError, Request, ServerLimits};
+use levee_protocol::api::{AccountLimits, ApiError, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;

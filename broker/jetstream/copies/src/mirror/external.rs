@@ -17,10 +17,11 @@ use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, ter
 use levee_meta::distances::Distance;
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::terms::{TermReport, Terms};
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
-    AckPolicy, ApiError, Call, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
+    AckPolicy, ApiError, Call, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy,
     SourceConsumer, StreamSource, call, code,
 };
 use levee_protocol::command::meta::StreamAssignment;

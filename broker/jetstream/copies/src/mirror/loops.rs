@@ -6,7 +6,8 @@
 
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig, StreamInfo, StreamSource};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{ApiError, StreamConfig, StreamInfo, StreamSource};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::subject::Filter;
 

@@ -5,8 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_meta::server::Server;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{IMPORT_SITE, Lag, Role, refreshed_config};
-use levee_protocol::api::{Endpoint, StreamInfo, StreamSource};
+use levee_protocol::api::{StreamInfo, StreamSource};
 use levee_replica::stream::duty::Duty;
 use levee_replica::stream::{Leader, Replica, StreamHost};
 use levee_runtime::tasks::Scope;
@@ -197,7 +198,7 @@ async fn refresh(replicator: Arc<Replicator>, replica: Arc<Replica>) {
         });
         if is_outdated || assignment.seed.is_some_and(|seed| last_seq >= seed.through) {
             let endpoint = (Endpoint::SiteRefresh, config.name.as_str());
-            let refreshed = replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &());
+            let refreshed = replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &());
             match refreshed.await {
                 Ok(_) if assignment.seed.is_none() => return,
                 Ok(_) => {}

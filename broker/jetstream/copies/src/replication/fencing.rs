@@ -8,9 +8,10 @@ use futures::future::join_all;
 use levee_broker_core::feed::standby;
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, Rollback, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
@@ -106,7 +107,7 @@ pub(super) async fn report(replicator: Arc<Replicator>, replica: Arc<Replica>) {
         let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
         // Below feature level 4, this waits for the end of the upgrade.
         if assignment.shares_role()
-            && replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &()).await.is_ok()
+            && replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &()).await.is_ok()
         {
             return;
         }

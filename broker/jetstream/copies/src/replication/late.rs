@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::stream::{LateArrivals, ReadFailed};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, PromoteRequest, standby_config};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig, StreamInfo, code};
+use levee_protocol::api::{ApiError, StreamConfig, StreamInfo, code};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::{Changes, ImportPart, Lineage, OriginState, Update};
@@ -78,7 +79,7 @@ impl Mover<'_> {
         if is_filling {
             self.fill().await?;
             let request = PromoteRequest { from: IMPORT_SITE.to_owned(), planned: false };
-            api.request::<IgnoredAny>(self.account, (Endpoint::SitePromote, name), &request).await?;
+            api.send::<IgnoredAny>(self.account, (Endpoint::SitePromote, name), &request).await?;
         }
         let now = self.replica.now(self.replicator.host.server.clock());
         let release = StreamCommand::Site { now, command: SiteCommand::ReleaseLate(self.late.last_seq) };
@@ -93,13 +94,13 @@ impl Mover<'_> {
     async fn target_info(&self) -> Result<StreamInfo, ApiError> {
         let (api, target) = (&self.replicator.api, &self.target);
         let name = target.name.as_str();
-        let info = api.request::<StreamInfo>(self.account, (Endpoint::StreamInfo, name), &()).await;
+        let info = api.send::<StreamInfo>(self.account, (Endpoint::StreamInfo, name), &()).await;
         if !info.as_ref().is_err_and(|error| error.err_code == code::STREAM_NOT_FOUND) {
             return info;
         }
         let standby = standby_config(target, IMPORT_SITE, target.num_replicas);
         let config = StreamConfig { placement: target.placement.clone(), ..standby };
-        api.request(self.account, (Endpoint::StreamCreate, name), &config).await
+        api.send(self.account, (Endpoint::StreamCreate, name), &config).await
     }
 
     async fn fill(&self) -> Result<(), ApiError> {
@@ -142,7 +143,7 @@ impl Mover<'_> {
         let part = ImportPart { offset: 0, total_bytes: data.len() as u64, data: data.into() };
         let endpoint = (Endpoint::SiteImport, self.target.name.as_str());
         let response: ImportResponse =
-            self.replicator.api.request_encoded(self.account, endpoint, part.encode_to_vec()).await?;
+            self.replicator.api.send_encoded(self.account, endpoint, part.encode_to_vec()).await?;
         Ok(response.last_seq)
     }
 }

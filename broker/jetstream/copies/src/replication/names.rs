@@ -9,8 +9,9 @@ use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::meta::protected::ProtectedName;
 use levee_meta::remote_request::{REQUEST_TIMEOUT, request_as_server};
 use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{IMPORT_SITE, Replication};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::topic::{partition_name, split_partition_name};
 use serde::{Deserialize, Serialize};
@@ -128,7 +129,7 @@ async fn report(
         (holder.filter(|config| config.standby_of().is_none()).map(|config| config.name.clone()), report)
     });
     if let Some(name) = holder.filter(|_| is_protected || report.holding.is_protected()) {
-        let info = replicator.api.request::<Replication>(account, (Endpoint::SiteInfo, name.as_str()), &());
+        let info = replicator.api.send::<Replication>(account, (Endpoint::SiteInfo, name.as_str()), &());
         match tokio::time::timeout(STREAM_TIMEOUT, info).await {
             Ok(Ok(state)) => report.holding = Holding::new(&state, report.holding.former.as_ref()),
             Ok(Err(_)) | Err(_) => report.is_unknown = true,

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{OriginLoss, RefreshRequest};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_replica::stream::Replica;
 use serde::de::IgnoredAny;
 use tokio::sync::watch;
@@ -77,5 +78,5 @@ async fn record(
     let assignment = replica.assignment();
     let request = RefreshRequest { group: Some(assignment.group.0), origin_loss };
     let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
-    replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &request).await.map(drop)
+    replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &request).await.map(drop)
 }

@@ -9,9 +9,10 @@ use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::meta::protection::{self, LATER_ACCOUNTS, STOPPED};
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::site::protection::{Notice, Policy, ProtectRequest};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use serde::de::IgnoredAny;
@@ -130,7 +131,7 @@ async fn cover(replicator: &Replicator, account: &AccountName, mut policy: Polic
         send(server, (&site, account), ProtectRequest::Policy(policy)).await
     } else {
         let request = ProtectRequest::Policy(policy);
-        replicator.api.request::<IgnoredAny>(account, (Endpoint::SiteProtect, ""), &request).await.map(drop)
+        replicator.api.send::<IgnoredAny>(account, (Endpoint::SiteProtect, ""), &request).await.map(drop)
     };
     match &result {
         Ok(()) => tracing::info!("the new account {account} is protected between this site and {site}"),

@@ -9,11 +9,12 @@ use futures::future::join_all;
 use levee_broker_core::meta::protection;
 use levee_meta::remote_request::request_at;
 use levee_meta::server::Server;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::PruneRequest;
 use levee_protocol::api::site::{
     InfoRequest, ProtectRule, Replication, Role, STATUS_PAGE, Unprotected, may_protect, standby_config,
 };
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::topic::partition_name;
 use levee_runtime::clock;
@@ -196,7 +197,7 @@ async fn protect(
         delete_unpartitioned(replicator, (&rule.from, account), config).await?;
         return create_standby(replicator, account, rule, config).await.map(|()| true);
     }
-    let local: Replication = replicator.api.request(account, (Endpoint::SiteInfo, name), &()).await?;
+    let local: Replication = replicator.api.send(account, (Endpoint::SiteInfo, name), &()).await?;
     // The status of a copy of the same stream says what is left to do.
     if local.lineage.zip(origin.lineage).is_some_and(|(local, origin)| local.identity == origin.identity) {
         return Ok(false);
@@ -225,16 +226,12 @@ async fn delete_unpartitioned(
     let first: Replication =
         request_at(&replicator.host.server, (site, account), (Endpoint::SiteInfo, &first), &request).await?;
     let deleted = async {
-        let own: Replication = replicator.api.request(account, (Endpoint::SiteInfo, whole), &()).await?;
+        let own: Replication = replicator.api.send(account, (Endpoint::SiteInfo, whole), &()).await?;
         if own.lineage.is_some_and(|own| first.lineage.is_none_or(|first| first.born != own.born)) {
             return Ok(());
         }
         let request = PruneRequest { orphan_of: site.to_owned() };
-        replicator
-            .api
-            .request::<IgnoredAny>(account, (Endpoint::StreamDelete, whole), &request)
-            .await
-            .map(drop)
+        replicator.api.send::<IgnoredAny>(account, (Endpoint::StreamDelete, whole), &request).await.map(drop)
     };
     // All partitions try this at once.
     deleted.await.or_else(|error| if follows() { Err(error) } else { Ok(()) })
@@ -250,7 +247,7 @@ async fn create_standby(
         i32::try_from(replicator.host.nodes.meta().read(|meta| meta.nodes().count())).unwrap_or(i32::MAX);
     let replicas = if rule.replicas > 0 { rule.replicas } else { origin.num_replicas.min(servers) };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
-    replicator.api.request::<IgnoredAny>(account, (Endpoint::StreamCreate, name), &standby).await?;
+    replicator.api.send::<IgnoredAny>(account, (Endpoint::StreamCreate, name), &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);
     Ok(())
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::meta::MetaReply;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::Replication;
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
@@ -36,7 +37,7 @@ pub(super) async fn request_update(
     let endpoint = (Endpoint::SiteRefresh, stream.config.name.as_str());
     replicator
         .api
-        .request::<IgnoredAny>(&stream.account, endpoint, &UpdateRequest { record: true })
+        .send::<IgnoredAny>(&stream.account, endpoint, &UpdateRequest { record: true })
         .await
         .map(drop)
 }
@@ -54,7 +55,7 @@ pub async fn update(replicator: &Replicator, account: &AccountName, name: &str) 
 
 async fn update_one(replicator: &Replicator, stream: &StreamAssignment) {
     let (nodes, name) = (&replicator.host.nodes, stream.config.name.as_str());
-    let info = replicator.api.request::<Replication>(&stream.account, (Endpoint::SiteInfo, name), &());
+    let info = replicator.api.send::<Replication>(&stream.account, (Endpoint::SiteInfo, name), &());
     let Ok(Ok(state)) = tokio::time::timeout(STATE_TIMEOUT, info).await else { return };
     // Twice, because a concurrent update may have recorded an earlier state.
     for _ in 0..2 {

@@ -1,7 +1,8 @@
 //! Frees a [seed](levee_broker_core::feed::seed) while its standby copies it, so that a rejoin needs no room for a second copy.
 
 use levee_meta::local_api::LocalApi;
-use levee_protocol::api::{Endpoint, PurgeRequest};
+use levee_protocol::api::PurgeRequest;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::FetchAnswer;
 use levee_replica::stream::{Replica, StreamHost};
@@ -23,5 +24,5 @@ pub(super) async fn trim(host: &StreamHost, api: &LocalApi, standby: &Replica, n
     let name = host.nodes.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
     let Some(name) = name else { return false };
     let purge = PurgeRequest { seq, ..PurgeRequest::default() };
-    api.request::<IgnoredAny>(&assignment.account, (Endpoint::StreamPurge, &name), &purge).await.is_ok()
+    api.send::<IgnoredAny>(&assignment.account, (Endpoint::StreamPurge, &name), &purge).await.is_ok()
 }

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
-use levee_protocol::api::{AckReply, Endpoint, call};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{AckReply, call};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 

@@ -8,9 +8,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaReply, Resource};
 use levee_broker_core::resource_copies::{self, LocalStream, Plan, SiteResources, Step};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::resources::{ResourceState, ResourceStatus};
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::feature_level::FeatureLevel;
@@ -271,7 +272,7 @@ impl Round<'_> {
         let origin =
             request_at::<Replication>(&resources.server, (site, account), endpoint, &serde_json::json!({}))
                 .await;
-        let standby: Replication = resources.api.request(account, endpoint, &()).await?;
+        let standby: Replication = resources.api.send(account, endpoint, &()).await?;
         let identity = |stream: &Replication| stream.lineage.as_ref().map(|lineage| lineage.identity.clone());
         match origin {
             _ if standby.role != Role::Standby => Err(ApiError::not_available()),

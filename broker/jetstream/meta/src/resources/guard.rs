@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::ids::{AccountName, StreamName};
 use parking_lot::Mutex;
@@ -76,7 +77,7 @@ pub(super) async fn check_writable(
         None if resources.server.links().has_remotes() => {}
         _ => return Ok(()),
     }
-    match resources.api.request::<Replication>(account, (Endpoint::SiteInfo, &first), &()).await {
+    match resources.api.send::<Replication>(account, (Endpoint::SiteInfo, &first), &()).await {
         Ok(Replication { role: Role::Fenced, site, epoch, .. }) => Err(ApiError::stream_fenced(site, epoch)),
         // It has rejoined since meta was read, or is being promoted.
         Ok(Replication { role: Role::Standby, .. }) => Err(ApiError::not_available()),

@@ -152,24 +152,14 @@ impl Pulls {
         pulls
     }
 
-    /// Takes a pull request from a client, or from a peer that wants no reports. Returns the peer that it was sent to.
-    pub fn accept(
-        self: &Arc<Self>,
-        account: &AccountName,
-        request: &api::Request<'_>,
-        message: (&Inbound, &InboundItem),
-        arrival: Arrival,
-    ) -> Option<NodeId> {
-        self.accept_from(None, account, request, message, arrival)
-    }
-
-    /// Like [`accept`](Self::accept), and has the consumer notified when the client disconnects.
+    /// Takes a pull request from a client, or from a peer that wants no reports. Returns the peer that it was sent to. The consumer
+    /// is notified when `client` disconnects.
     #[doc(hidden)]
     pub fn accept_from(
         self: &Arc<Self>,
         client: Option<&ClientInfo>,
         account: &AccountName,
-        request: &api::Request<'_>,
+        request: &api::endpoints::Request<'_>,
         (batch, item): (&Inbound, &InboundItem),
         arrival: Arrival,
     ) -> Option<NodeId> {

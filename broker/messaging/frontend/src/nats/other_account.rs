@@ -2,7 +2,7 @@
 
 use levee_auth::Identity;
 use levee_auth::account_access::{ACCESS_DENIED, log_change, requested_account};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::wire::quoted;
 use levee_router::closing::CloseReason;
 use serde::Deserialize;

@@ -5,7 +5,8 @@
 
 use std::sync::LazyLock;
 
-use levee_protocol::api::{Endpoint, call};
+use levee_protocol::api::call;
+use levee_protocol::api::endpoints::Endpoint;
 
 use super::rules::AccountRules;
 

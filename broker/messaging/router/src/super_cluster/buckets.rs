@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
 use parking_lot::Mutex;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_gateway::{Client, Problem, Source};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::StreamName;
 
 use crate::console::{Console, no_jetstream};
@@ -33,7 +33,7 @@ fn source(console: &Console, client: &Client, stream: &StreamName) -> Result<Sou
 
 /// The same, for a stream that may be missing or partitioned.
 fn permitted_source(console: &Console, client: &Client, stream: &StreamName) -> Result<Source, Problem> {
-    client.require_api(Endpoint::MessageGet, &[stream.as_str()])?;
+    client.require_endpoint(Endpoint::MessageGet, &[stream.as_str()])?;
     let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
     Ok(Source {
         jetstream: Arc::clone(jetstream),

@@ -14,7 +14,8 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
 use levee_gateway::{Client, Problem, Source};
-use levee_protocol::api::{Endpoint, MessageSelector, PurgeRequest, call};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{MessageSelector, PurgeRequest, call};
 use levee_protocol::ids::StreamName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;
@@ -196,7 +197,7 @@ impl Object {
 
     /// Checked before a change, which would otherwise leave chunks behind.
     fn require_purge(&self, client: &Client) -> Result<(), Problem> {
-        client.require_api(Endpoint::StreamPurge, &[&self.stream()])
+        client.require_endpoint(Endpoint::StreamPurge, &[&self.stream()])
     }
 
     async fn replace(&self, console: &Console, client: &Client, body: Body) -> Result<Info, Problem> {

@@ -10,7 +10,8 @@ use http::StatusCode;
 use levee_gateway::{Client, Problem};
 use levee_protocol::api::call::Call;
 use levee_protocol::api::consumer_return::Returned;
-use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, StreamConfig, call};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{MessageDeleteRequest, MessageSelector, StreamConfig, call};
 use levee_protocol::ids::{Seq, StreamName};
 use levee_runtime::clock;
 use levee_stream_handle::Message;
@@ -66,7 +67,7 @@ pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Value>, Proble
     }
     actor.log(format_args!("redrive {seqs:?} of stream {:?}", stream.as_str()));
     let client = actor.client;
-    client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
+    client.require_endpoint(Endpoint::MessageDelete, &[stream.as_str()])?;
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let (mut results, mut awaited) = (Vec::new(), Vec::new());
     let deadline = clock::monotonic() + WORKER_PATIENCE;

@@ -33,7 +33,7 @@ use levee_cluster::rpc::{Json, Rpc};
 use levee_gateway::{Client, Problem};
 use levee_monitor::Monitor;
 use levee_monitor::http::MonitoringSource as _;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use serde::de::DeserializeOwned;

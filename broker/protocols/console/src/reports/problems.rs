@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_gateway::Problem as Refusal;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_reports::problemz::{self, Affected, Kind, Problem, Problemz, kinds};
 

@@ -9,7 +9,7 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{HookSpec, check_name, secrets};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use serde_json::json;
 
 use super::{Change, buses, listed, read_spec, with_etag};
@@ -114,6 +114,6 @@ fn find<'a>(catalog: &'a Snapshot, client: &Client, name: &str) -> Option<&'a Ar
 fn require(client: &Client, catalog: &Snapshot, operation: Endpoint, hook: &HookSpec) -> Result<(), Problem> {
     match catalog.find_bus(client.account(), &hook.bus) {
         Some(node) => buses::require(client, operation, node),
-        None => client.require_api(operation, &[&format!("BUS_{}", hook.bus)]),
+        None => client.require_endpoint(operation, &[&format!("BUS_{}", hook.bus)]),
     }
 }

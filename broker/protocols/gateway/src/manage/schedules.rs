@@ -7,7 +7,8 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::resource::{Schedule, check_name};
-use levee_protocol::api::{Endpoint, PurgeRequest, call};
+use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{PurgeRequest, call};
 use serde_json::json;
 
 use super::buses::require;

@@ -9,7 +9,7 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{EventType, TypeSpec};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use serde::Deserialize;
 
 use super::buses::require;

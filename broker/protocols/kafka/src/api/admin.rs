@@ -12,8 +12,9 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
     DeleteTopicsRequest, DeleteTopicsResponse,
 };
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::Metadata;
-use levee_protocol::api::{Endpoint, StreamConfig, call};
+use levee_protocol::api::{StreamConfig, call};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX};
 use levee_runtime::clock;

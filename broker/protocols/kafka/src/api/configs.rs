@@ -10,7 +10,8 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
     incremental_alter_configs_response,
 };
-use levee_protocol::api::{Endpoint, StreamConfig};
+use levee_protocol::api::StreamConfig;
+use levee_protocol::api::endpoints::Endpoint;
 
 use crate::api::admin;
 use crate::error::{Code, Refusal};

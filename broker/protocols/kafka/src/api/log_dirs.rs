@@ -6,7 +6,7 @@ use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, TopicName};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::GroupId;
 use levee_replica::stream::remote_info;
 

@@ -16,8 +16,9 @@ use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse,
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
 };
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::Role;
-use levee_protocol::api::{Endpoint, PurgeRequest, call};
+use levee_protocol::api::{PurgeRequest, call};
 use levee_protocol::ids::Seq;
 use levee_replica::log::{Log, Position};
 use tokio::time::Instant;

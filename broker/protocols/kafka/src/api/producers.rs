@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
     DescribeProducersRequest, DescribeProducersResponse, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use levee_kafka_groups::Resolve;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::time::Timestamp;
 use levee_protocol::transaction::{OpenTransaction, Verdict};
 use levee_replica::log::Log;

@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_nats::{Client, Subject};
 use bytes::Bytes;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{
-    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, Endpoint, PullRequest, call,
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, call,
 };
 use levee_protocol::feed::Lineage;
 use levee_protocol::history::{History, Verdict};

@@ -11,9 +11,10 @@ use levee_meta::remote_request::REQUEST_TIMEOUT;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::{LaterAccountsRequest, PruneRequest};
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::AccountName;
 use serde_json::Value;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_protocol::api::dry_run::DryRun;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::outlook::Outlook;
 use levee_protocol::api::site::{
     CHECK_STREAMS_MAX, CheckRequest, Conflict, ConflictKind, InfoRequest, Replication, Role, diverged_config,
@@ -16,7 +17,7 @@ use levee_protocol::api::site::{
 };
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::tiering::{self, LocalRetention};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::ids::StreamName;
@@ -91,7 +92,7 @@ async fn report(cx: &Context<'_>, name: &str, request: &InfoRequest, begun: Inst
     if let Err(error) = StreamName::parse(name) {
         return failed(error.to_string());
     }
-    let info = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, name), request);
+    let info = cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, name), request);
     match tokio::time::timeout_at(begun + REPORT_TIMEOUT, info).await {
         Ok(Ok(replication)) => replication,
         Ok(Err(error)) => failed(error.description),

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use futures::future::join;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::clients::{
     CLIENTS, Census, ClientsQuery, ClientsStatus, Detail, Home, MoveRequest, Moved, OTHERS_MAX,
 };
-use levee_protocol::api::{ApiError, Endpoint};
 use serde_json::Value;
 
 use crate::api::context::{ApiResult, Context};

@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use levee_broker_core::meta::protected::ProtectedName;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{InfoRequest, Replication, SYNC_SITE_KEY};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, DeliverPolicy, Endpoint,
-    PersistMode, RetentionPolicy, StreamConfig, code, leader_tags,
+    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, DeliverPolicy, PersistMode,
+    RetentionPolicy, StreamConfig, code, leader_tags,
 };
 use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
@@ -39,7 +40,7 @@ pub(in crate::api) async fn fit_stream(cx: &Context<'_>, config: &mut StreamConf
     }
     // The record follows a promotion only after a moment.
     let endpoint = (Endpoint::SiteInfo, first.config.name.as_str());
-    let info = cx.jetstream.local_api.request::<Replication>(cx.account, endpoint, &());
+    let info = cx.jetstream.local_api.send::<Replication>(cx.account, endpoint, &());
     let state = tokio::time::timeout(STATE_TIMEOUT, info).await.ok().and_then(Result::ok);
     let record = match &state {
         Some(state) => ProtectedName::of(state, record.as_ref()),

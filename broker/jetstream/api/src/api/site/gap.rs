@@ -1,7 +1,8 @@
 //! Asks a stream for a gap in its sequences, before it is promoted (broker/design/sites.md). Feature level 6.
 
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::RequestBody;
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::Replica;
@@ -41,7 +42,7 @@ pub(super) fn is_requested(cx: &Context<'_>) -> Result<bool, ApiError> {
 pub(super) async fn prepare(cx: &Context<'_>, stream: &str) -> Result<(), ApiError> {
     if is_requested(cx)? {
         let (endpoint, request) = ((Endpoint::SiteReclaim, stream), GapRequest { leave_gap: true });
-        cx.jetstream.local_api.request::<IgnoredAny>(cx.account, endpoint, &request).await?;
+        cx.jetstream.local_api.send::<IgnoredAny>(cx.account, endpoint, &request).await?;
     }
     Ok(())
 }

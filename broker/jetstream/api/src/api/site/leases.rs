@@ -3,8 +3,9 @@
 use levee_broker_core::feed::rejoin::Witnesses;
 use levee_broker_core::feed::standby;
 use levee_meta::remote_request::request_at;
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::MessageStamp;
 use levee_replica::stream::Replica;
@@ -59,14 +60,14 @@ pub(super) async fn is_in_doubt(
         if local.site != site {
             return Ok(true);
         }
-        let witnesses = jetstream.local_api.request(cx.account, info, &around).await?;
+        let witnesses = jetstream.local_api.send(cx.account, info, &around).await?;
         let lease_of = copy_in(jetstream.nodes.domain());
         let request = LeaseRequest { lease_of, is_successor: false, last_seq, witnesses };
         request_at(&jetstream.server, there, info, &request).await?
     } else {
         let witnesses: Witnesses = request_at(&jetstream.server, there, info, &around).await?;
         let request = LeaseRequest { lease_of: copy_in(site), is_successor: true, last_seq, witnesses };
-        jetstream.local_api.request(cx.account, info, &request).await?
+        jetstream.local_api.send(cx.account, info, &request).await?
     };
     Ok(report.is_in_doubt)
 }

@@ -21,11 +21,12 @@ mod stream;
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::{self, RequestBody, Strictness};
 use levee_protocol::api::site::{
     DIVERGED_FROM_KEY, InfoRequest, Replication, STANDBY_KEY, check_replication,
 };
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig, stream_check};
+use levee_protocol::api::{ApiError, StreamConfig, stream_check};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
@@ -113,7 +114,7 @@ fn assignment(cx: &Context<'_>) -> Result<StreamAssignment, ApiError> {
 
 /// The state of that stream, from its leader.
 async fn replication(cx: &Context<'_>, request: InfoRequest) -> Result<Replication, ApiError> {
-    cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
+    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
 }
 
 /// Gives the stream a configuration that is derived from another site's, and returns when it is in force.

@@ -7,9 +7,10 @@ use futures::future::{join, join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig, code};
+use levee_protocol::api::{ApiError, StreamConfig, code};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{PartitionStep, SeenPartition, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
@@ -57,10 +58,7 @@ fn index(partition: &StreamAssignment) -> u32 {
 /// The state of a partition, from its leader.
 async fn state(cx: &Context<'_>, partition: &StreamAssignment) -> Result<Replication, ApiError> {
     let with_config = InfoRequest { config: true, ..InfoRequest::default() };
-    cx.jetstream
-        .local_api
-        .request(cx.account, (Endpoint::SiteInfo, &partition.config.name), &with_config)
-        .await
+    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &partition.config.name), &with_config).await
 }
 
 /// The step for a partition that the stream no longer has.
@@ -152,7 +150,7 @@ async fn create_standby(cx: &Context<'_>, standby: StreamConfig) -> Result<(), A
         origin(cx, site, &source.name).await?;
     }
     let endpoint = (Endpoint::StreamCreate, standby.name.as_str());
-    cx.jetstream.local_api.request::<IgnoredAny>(cx.account, endpoint, &standby).await.map(drop)
+    cx.jetstream.local_api.send::<IgnoredAny>(cx.account, endpoint, &standby).await.map(drop)
 }
 
 /// Refuses a new standby partition if the existing ones are copies of a stream that was deleted. A promotion would join the two.

@@ -2,10 +2,11 @@
 
 use levee_meta::resources::copier;
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{
     IMPORT_SITE, InfoRequest, PromoteRequest, Promoted, Replication, Role, promoted_config,
 };
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_replica::stream::remote_info;
 
@@ -34,7 +35,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             gap::prepare(cx, name).await?;
             cx.jetstream
                 .local_api
-                .request::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
+                .send::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
                 .await?;
         }
         // An earlier request was decided, and the stream is about to follow.

@@ -2,13 +2,14 @@
 
 use levee_broker_core::feed::rejoin::{Rejoin, Witnesses, plan};
 use levee_meta::remote_request::request_at;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::terms::{TermReport, TermRequest};
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, diverged_name,
     refreshed_config,
 };
-use levee_protocol::api::{ApiError, Endpoint, GetRequest, code};
+use levee_protocol::api::{ApiError, GetRequest, code};
 use levee_protocol::command::meta::RoleChange;
 use levee_protocol::feature_level::FeatureLevel;
 use serde::{Deserialize, Serialize};
@@ -86,7 +87,7 @@ pub(super) async fn fence(
 ) -> Result<Replication, ApiError> {
     let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
     let fence = FenceRequest { site: site.to_owned(), identity, epoch, planned: true };
-    cx.jetstream.local_api.request(cx.account, (Endpoint::SiteFence, &local.stream), &fence).await
+    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteFence, &local.stream), &fence).await
 }
 
 /// What the rejoin of a stream has to do, and its result.
@@ -113,7 +114,7 @@ pub(super) async fn compare(
     }
     let after = InfoRequest { after_seq: common_seq, ..InfoRequest::default() };
     let counted: Replication =
-        cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, &local.stream), &after).await?;
+        cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &local.stream), &after).await?;
     Ok((rejoin, diverged(local, common_seq, counted.messages_after)))
 }
 
@@ -149,7 +150,7 @@ async fn divergence(
     (rejoin, common_seq): (Rejoin, u64),
 ) -> Result<Option<u64>, ApiError> {
     let (info, request) = ((Endpoint::SiteInfo, local.stream.as_str()), TermRequest { terms: true });
-    let own: TermReport = cx.jetstream.local_api.request(cx.account, info, &request).await?;
+    let own: TermReport = cx.jetstream.local_api.send(cx.account, info, &request).await?;
     let theirs: TermReport = request_at(&cx.jetstream.server, (site, cx.account), info, &request).await?;
     let seq = common_seq.min(theirs.last_seq);
     let (has_own, has_theirs) = (own.terms.of(seq).is_some(), theirs.terms.of(seq).is_some());
@@ -194,7 +195,7 @@ async fn unproven_after(
     for _ in 0..COMPARED_MAX {
         let (request, has_unproven) = (WitnessRequest { witnesses_around: last }, last < common_seq);
         let own: Witnesses =
-            cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, name), &request).await?;
+            cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, name), &request).await?;
         let Some((seq, time)) = own.at_or_before else { return Ok(has_unproven.then_some(0)) };
         let (at, around) = ((site, cx.account), WitnessRequest { witnesses_around: seq });
         // A promoted stream remembers the time of its last inherited message after removing it.
@@ -235,7 +236,7 @@ async fn has_reused_sequences(
 ) -> Result<bool, ApiError> {
     let (info, around) =
         ((Endpoint::SiteInfo, local.stream.as_str()), |seq| WitnessRequest { witnesses_around: seq });
-    let own: Witnesses = cx.jetstream.local_api.request(cx.account, info, &around(common_seq)).await?;
+    let own: Witnesses = cx.jetstream.local_api.send(cx.account, info, &around(common_seq)).await?;
     let Some(newest) = own.at_or_before else { return Ok(false) };
     let theirs: Witnesses =
         request_at(&cx.jetstream.server, (site, cx.account), info, &around(newest.0)).await?;
@@ -253,7 +254,7 @@ async fn differs_by(cx: &Context<'_>, name: &str, site: &str, common_seq: u64) -
     let get = (Endpoint::MessageGet, name);
     for seq in (1..=common_seq).rev().take(COMPARED_MAX) {
         let request = GetRequest { seq, ..GetRequest::default() };
-        if let Some(ours) = time_of(cx.jetstream.local_api.request(cx.account, get, &request).await)?
+        if let Some(ours) = time_of(cx.jetstream.local_api.send(cx.account, get, &request).await)?
             && let Some(theirs) =
                 time_of(request_at(&cx.jetstream.server, (site, cx.account), get, &request).await)?
         {

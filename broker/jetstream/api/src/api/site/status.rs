@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use levee_broker_core::meta::{MetaMachine, protection};
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::StatusPage;
 use levee_protocol::api::site::{Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected};
 use levee_protocol::command::meta::StreamAssignment;
@@ -80,7 +80,7 @@ fn configured(stream: &StreamAssignment) -> Replication {
 }
 
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
-    let info = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
+    let info = cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
         Ok(Ok(replication)) => Replication {
             origin_loss: configured.origin_loss,

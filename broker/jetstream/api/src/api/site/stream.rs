@@ -2,8 +2,9 @@
 
 use levee_broker_core::feed::rejoin::Witnesses;
 use levee_copies::replication::{self, RoleTasks, fencing, import};
+use levee_protocol::api::ApiError;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_replica::stream::LeaderHandle;
@@ -50,7 +51,7 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     {
         // The stream must not grow after the response, because a switchover relies on its count.
         let endpoint = (Endpoint::SiteRefresh, cx.request.stream);
-        cx.jetstream.local_api.request::<IgnoredAny>(cx.account, endpoint, &()).await?;
+        cx.jetstream.local_api.send::<IgnoredAny>(cx.account, endpoint, &()).await?;
     }
     respond(cx, &led, &InfoRequest::default())
 }

@@ -24,12 +24,13 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use levee_broker_core::stream::Reply;
 use levee_copies::backup::restore::Spanning;
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{ConsumerReset, Done};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{
     ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
-    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig, kept_options,
+    RetentionPolicy, SpanState, StreamConfig, kept_options,
 };
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
@@ -127,7 +128,7 @@ pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult 
 /// Every partition checks the request first, because it may have consumers of its own that conflict with it.
 async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
-    let given = request.bind(&cx.request)?;
+    let given = request.bind_to(&cx.request)?;
     // Whether an empty value removes an option is for the parts to say.
     let mut named = request.config.clone();
     kept_options::remove_empty(&mut named.metadata);

@@ -10,9 +10,10 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::unavailable;
 use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, Endpoint, Request,
-    SpanState, StreamConfig,
+    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, SpanState,
+    StreamConfig,
 };
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;

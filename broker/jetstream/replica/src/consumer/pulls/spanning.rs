@@ -11,7 +11,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use levee_broker_core::consumer::{Notice, PartitionView, Report, Served, Slicer, SlicerAction, TakenPull};
 use levee_meta::directory::Partitions;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::PartitionName;

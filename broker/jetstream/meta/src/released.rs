@@ -1,0 +1,31 @@
+//! Released methods that take a frozen type. Levee itself calls the ones that they wrap.
+
+use futures::future::BoxFuture;
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::ids::AccountName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::local_api::LocalApi;
+
+impl LocalApi {
+    /// Sends a request for a stream of this site. A body of `()` is none.
+    pub fn request<'a, T: DeserializeOwned>(
+        &'a self,
+        account: &'a AccountName,
+        (endpoint, stream): (Endpoint, &str),
+        body: &impl Serialize,
+    ) -> BoxFuture<'a, Result<T, ApiError>> {
+        self.send(account, (endpoint.current(), stream), body)
+    }
+
+    /// Like [`request`](Self::request), with a body that is not JSON.
+    pub fn request_encoded<'a, T: DeserializeOwned>(
+        &'a self,
+        account: &'a AccountName,
+        (endpoint, stream): (Endpoint, &str),
+        body: Vec<u8>,
+    ) -> BoxFuture<'a, Result<T, ApiError>> {
+        self.send_encoded(account, (endpoint.current(), stream), body)
+    }
+}
