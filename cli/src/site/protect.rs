@@ -219,7 +219,7 @@ fn require_level(site: &Snapshot, exclude: &Exclusions) -> Result<()> {
 async fn set_policy(site: &Snapshot, policy: Policy) -> Result<()> {
     require_level(site, &policy.exclude)?;
     site.api
-        .call(if has_policies(site) { call::site_policy(policy) } else { call::site_protect(&policy.rule) })
+        .call(if has_policies(site) { call::site_policy(&policy) } else { call::site_protect(&policy.rule) })
         .await
 }
 

@@ -1,4 +1,4 @@
-//! Asks whether creates and updates would be accepted. It is a form of `LEVEE.SITE.CHECK`, which changes nothing on any release.
+//! Asks whether creates and updates would be accepted.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -18,7 +18,6 @@ use crate::api::pull::PullRequest;
 use crate::api::rebalance::ReplicaMove;
 use crate::api::recovery::{RecoveryRequest, RescueRequest};
 use crate::api::scrub::ScrubRequest;
-use crate::api::site::inventory::InventoryRequest;
 use crate::api::site::{
     FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RefreshRequest, RejoinRequest,
     StatusRequest,
@@ -181,7 +180,6 @@ macro_rules! plain_bodies {
 plain_bodies!(
     FenceRequest,
     InfoRequest,
-    InventoryRequest,
     LeaderNotice,
     PromoteRequest,
     ProtectRule,

@@ -41,6 +41,8 @@ mod check;
 pub mod clients;
 mod config;
 #[doc(hidden)]
+pub mod gap;
+#[doc(hidden)]
 pub mod inventory;
 #[doc(hidden)]
 pub mod outlook;
@@ -51,6 +53,8 @@ pub mod resources;
 pub mod stop_reason;
 #[doc(hidden)]
 pub mod terms;
+#[doc(hidden)]
+pub mod witnesses;
 
 use std::collections::BTreeMap;
 

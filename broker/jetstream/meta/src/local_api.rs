@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::{ApiError, envelope};
+use levee_protocol::api::{ApiError, Call, envelope};
 use levee_protocol::ids::AccountName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -42,14 +42,27 @@ impl LocalApi {
     ) -> BoxFuture<'a, Result<T, ApiError>> {
         let subject = subject(endpoint, stream);
         Box::pin(async move {
-            let responder = self.0.upgrade().ok_or_else(ApiError::not_available)?;
-            let response = responder.respond(account, &subject, &body).await?;
-            if envelope::is_failure(&response) {
-                let failure = serde_json::from_slice::<Failure>(&response);
-                return Err(failure.map_or_else(ApiError::stream_general, |failure| failure.error));
-            }
-            serde_json::from_slice(&response).map_err(ApiError::stream_general)
+            serde_json::from_slice(&self.exchange(account, &subject, &body).await?)
+                .map_err(ApiError::stream_general)
         })
+    }
+
+    /// Sends a typed request.
+    #[doc(hidden)]
+    pub async fn call<R>(&self, account: &AccountName, call: Call<R>) -> Result<R, ApiError> {
+        let response = self.exchange(account, &call.target.subject(), &call.body).await?;
+        call.decode(&response).map_err(ApiError::stream_general)
+    }
+
+    /// The response, if it is not an error.
+    async fn exchange(&self, account: &AccountName, subject: &str, body: &[u8]) -> Result<Vec<u8>, ApiError> {
+        let responder = self.0.upgrade().ok_or_else(ApiError::not_available)?;
+        let response = responder.respond(account, subject, body).await?;
+        if envelope::is_failure(&response) {
+            let failure = serde_json::from_slice::<Failure>(&response);
+            return Err(failure.map_or_else(ApiError::stream_general, |failure| failure.error));
+        }
+        Ok(response)
     }
 }
 

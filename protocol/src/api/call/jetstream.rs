@@ -2,14 +2,15 @@
 
 use serde::Deserialize;
 
-use super::{Call, command, decode, json, typed};
-use crate::api::consumer_return::{CheckRequest, Checked, Original, ReturnRequest, Returned};
-use crate::api::endpoints::Endpoint;
+use super::{Call, carried, command, decode, json, typed};
+use crate::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest, Returned};
+use crate::api::endpoints::{Endpoint, codec};
 use crate::api::recovery::{RescueRequest, Rescued};
 use crate::api::response::{
     ConsumerList, ConsumerNames, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun,
     StreamDescribed, StreamList, StreamNames,
 };
+use crate::api::site::terms::TermPageRequest;
 use crate::api::{
     AccountInfo, ConsumerCreateRequest, ConsumerInfo, ConsumerPauseRequest, ConsumerResetRequest, GetRequest,
     MessageDeleteRequest, NamesRequest, PeerRequest, PurgeRequest, RestoreRequest, ServerPeerRequest,
@@ -194,18 +195,32 @@ pub fn consumer_reset(stream: &str, consumer: &str, seq: u64) -> Call<ConsumerIn
     typed(Endpoint::ConsumerReset, &[stream, consumer], body)
 }
 
-/// Returns one settled message to a consumer. Only Levee has this form of a reset.
+/// Like [`consumer_reset`] to the ack floor. Levee adds the stream's latest terms to the response.
 #[doc(hidden)]
 #[must_use]
-pub fn consumer_return(stream: &str, consumer: &str, seq: Original) -> Call<Returned> {
-    typed(Endpoint::ConsumerReset, &[stream, consumer], json(&ReturnRequest { seq }))
+pub fn consumer_reset_with_terms(stream: &str, consumer: &str) -> Call<ConsumerInfo> {
+    typed(Endpoint::ConsumerReset, &[stream, consumer], codec::encode_reset_with_terms())
+}
+
+/// An earlier page of the stream's terms, in the consumer's metadata. Only Levee has this request.
+#[doc(hidden)]
+#[must_use]
+pub fn consumer_terms(stream: &str, consumer: &str, end: u64) -> Call<ConsumerInfo> {
+    carried(&[stream, consumer], &TermPageRequest { end })
+}
+
+/// Returns one settled message to a consumer. Only Levee has this request.
+#[doc(hidden)]
+#[must_use]
+pub fn consumer_return(stream: &str, consumer: &str, original: Original) -> Call<Returned> {
+    carried(&[stream, consumer], &ReturnRequest(original))
 }
 
 /// Asks what [`consumer_return`] would respond.
 #[doc(hidden)]
 #[must_use]
-pub fn consumer_return_check(stream: &str, consumer: &str, check: Original) -> Call<Returned> {
-    typed(Endpoint::ConsumerReset, &[stream, consumer], json(&CheckRequest { seq: Checked { check } }))
+pub fn consumer_return_check(stream: &str, consumer: &str, original: Original) -> Call<Returned> {
+    carried(&[stream, consumer], &ReturnCheckRequest(original))
 }
 
 /// Transfers the meta group's leadership.

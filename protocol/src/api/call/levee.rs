@@ -1,19 +1,22 @@
 //! The calls that only Levee has.
 
-use super::{Call, command, json, typed};
+use super::{Call, carried, carried_command, command, json, typed};
 use crate::api::dry_run::{DryRun, DryRunOutcome};
-use crate::api::endpoints::Endpoint;
+use crate::api::endpoints::{Endpoint, codec};
 use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
-use crate::api::site::clients::{CLIENTS, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
+use crate::api::site::clients::{ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
+use crate::api::site::gap::GapRequest;
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::outlook::Outlook;
 use crate::api::site::protection::{
-    Deletion, DeletionRequest, LaterAccountsRequest, Policy, ProtectRequest, PruneRequest, StatusPage,
+    Deletion, DeletionRequest, LaterAccountsRequest, NameRecordRequest, Notice, OriginLossRequest, Policy,
+    PruneRequest, StatusPage,
 };
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::terms::{TermReport, TermRequest};
+use crate::api::site::witnesses::{LeaseReport, LeaseRequest, WitnessRequest, Witnesses};
 use crate::api::site::{
     AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, LeaderNotice,
     PromoteRequest, Promoted, ProtectRule, RefreshRequest, RejoinRequest, Rejoined, Replication, SiteStatus,
@@ -136,22 +139,29 @@ pub fn site_status_page(request: &StatusRequest) -> Call<StatusPage> {
 /// Like [`site_protect`], and replaces the rule's exclusions.
 #[doc(hidden)]
 #[must_use]
-pub fn site_policy(policy: Policy) -> Call<()> {
-    command(Endpoint::SiteProtect.target(&[]), json(&ProtectRequest::Policy(policy)))
+pub fn site_policy(policy: &Policy) -> Call<()> {
+    carried_command(&[], policy)
+}
+
+/// Tells another site whether this one protects the account.
+#[doc(hidden)]
+#[must_use]
+pub fn site_notice(notice: &Notice) -> Call<()> {
+    carried_command(&[], notice)
 }
 
 /// Sets or removes the rule for the accounts that a link lists later.
 #[doc(hidden)]
 #[must_use]
 pub fn site_later_accounts(later_accounts: Policy) -> Call<()> {
-    command(Endpoint::SiteAccounts.target(&[]), json(&LaterAccountsRequest { later_accounts }))
+    carried_command(&[], &LaterAccountsRequest { later_accounts })
 }
 
 /// Deletes a standby if `site` no longer has its origin.
 #[doc(hidden)]
 #[must_use]
 pub fn site_prune(stream: &str, site: &str) -> Call<()> {
-    command(Endpoint::StreamDelete.target(&[stream]), json(&PruneRequest { orphan_of: site.to_owned() }))
+    carried_command(&[stream], &PruneRequest { orphan_of: site.to_owned() })
 }
 
 /// Whether promotions and rejoins would work.
@@ -171,7 +181,7 @@ pub fn site_outlook(request: &CheckRequest) -> Call<Outlook> {
 #[doc(hidden)]
 #[must_use]
 pub fn dry_run(request: &DryRun) -> Call<DryRunOutcome> {
-    typed(Endpoint::SiteCheck, &[], json(request))
+    carried(&[], request)
 }
 
 /// A page of the accounts, and the sites that each is linked with.
@@ -205,36 +215,49 @@ pub fn site_info(stream: &str, request: &InfoRequest) -> Call<Replication> {
 #[must_use]
 pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory> {
     let ends = like.iter().flat_map(|like| &like.ranges).map(|range| range.last).collect();
-    let request = InventoryRequest { inventory: Some(ends), after_seq: like.map_or(0, |like| like.last_seq) };
-    typed(Endpoint::SiteInfo, &[stream], json(&request))
+    carried(&[stream], &InventoryRequest { ends, after_seq: like.map_or(0, |like| like.last_seq) })
 }
 
 /// The terms in which a stream has assigned its sequences.
 #[doc(hidden)]
 #[must_use]
 pub fn site_terms(stream: &str) -> Call<TermReport> {
-    typed(Endpoint::SiteInfo, &[stream], json(&TermRequest { terms: true }))
+    carried(&[stream], &TermRequest)
+}
+
+/// The live messages of a stream around a sequence.
+#[doc(hidden)]
+#[must_use]
+pub fn site_witnesses(stream: &str, seq: u64) -> Call<Witnesses> {
+    carried(&[stream], &WitnessRequest { witnesses_around: seq })
+}
+
+/// Has a stream check another site's copy against its lease.
+#[doc(hidden)]
+#[must_use]
+pub fn site_lease(stream: &str, request: &LeaseRequest) -> Call<LeaseReport> {
+    carried(&[stream], request)
 }
 
 /// Whether a standby's origin was deleted.
 #[doc(hidden)]
 #[must_use]
 pub fn site_deletion(standby: &str) -> Call<Deletion> {
-    typed(Endpoint::SiteInfo, &[standby], json(&DeletionRequest { deletion: true }))
+    carried(&[standby], &DeletionRequest)
 }
 
 /// Where the account's clients belong, and how many are in this site.
 #[doc(hidden)]
 #[must_use]
 pub fn site_clients(detail: Detail) -> Call<ClientsStatus> {
-    typed(Endpoint::SiteStatus, &[], json(&ClientsQuery { clients: detail }))
+    carried(&[], &ClientsQuery { clients: detail })
 }
 
 /// Moves the account's clients.
 #[doc(hidden)]
 #[must_use]
 pub fn site_move_clients(request: &MoveRequest) -> Call<Moved> {
-    typed(Endpoint::SitePromote, &[CLIENTS], json(request))
+    carried(&[codec::CLIENTS], request)
 }
 
 /// Stops writes at an origin.
@@ -265,9 +288,14 @@ pub fn site_promote(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
 #[doc(hidden)]
 #[must_use]
 pub fn site_promote_with_gap(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
-    let mut body = serde_json::json!(request);
-    body["leave_gap"] = true.into();
-    typed(Endpoint::SitePromote, &[stream], json(&body))
+    typed(Endpoint::SitePromote, &[stream], codec::encode_promotion_with_gap(request))
+}
+
+/// Has a stream leave a gap in its sequences at its next promotion.
+#[doc(hidden)]
+#[must_use]
+pub fn site_gap(stream: &str) -> Call<()> {
+    carried_command(&[stream], &GapRequest)
 }
 
 /// Makes a former origin a standby.
@@ -280,6 +308,20 @@ pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {
 #[must_use]
 pub fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
     command(Endpoint::SiteRefresh.target(&[stream]), json(request))
+}
+
+/// Updates meta's record of a stream's name.
+#[doc(hidden)]
+#[must_use]
+pub fn site_name_record(stream: &str) -> Call<()> {
+    carried_command(&[stream], &NameRecordRequest)
+}
+
+/// Records that a standby's origin is gone, or is back.
+#[doc(hidden)]
+#[must_use]
+pub fn site_origin_loss(standby: &str, request: &OriginLossRequest) -> Call<()> {
+    carried_command(&[standby], request)
 }
 
 /// Sends a part of an encoded update to the target of a migration.

@@ -31,6 +31,7 @@ pub use self::jetstream::*;
 pub use self::levee::*;
 use crate::api::endpoint::Caller;
 use crate::api::endpoints::Endpoint;
+use crate::api::endpoints::codec::Carried;
 use crate::api::site::AccountRequest;
 
 /// The prefix of the API of the server that a client is connected to.
@@ -153,7 +154,15 @@ fn typed<R: DeserializeOwned>(endpoint: Endpoint, arguments: &[&str], body: Vec<
     Call { target: endpoint.target(arguments), body, decode: decode::document }
 }
 
-fn json(body: &impl Serialize) -> Vec<u8> {
+fn carried<T: Carried, R: DeserializeOwned>(arguments: &[&str], request: &T) -> Call<R> {
+    typed(T::ENDPOINT, arguments, request.encode())
+}
+
+fn carried_command<T: Carried>(arguments: &[&str], request: &T) -> Call<()> {
+    command(T::ENDPOINT.target(arguments), request.encode())
+}
+
+pub(super) fn json(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("API documents have string keys")
 }
 

@@ -30,8 +30,9 @@ macro_rules! frozen {
 
             /// `None` if the endpoint's subject is of a later release.
             const fn of(endpoint: endpoints::Endpoint) -> Option<Self> {
-                match endpoint {
+                match endpoint.carrier() {
                     $(endpoints::Endpoint::$name => Some(Self::$name),)*
+                    _ => None,
                 }
             }
         }

@@ -1,6 +1,11 @@
 //! The table of `$JS.API` endpoints: subject, scope and response type.
 //!
 //! Routing, decoding, limits and metrics are derived from the row.
+//!
+//! Some endpoints were released on the subject of another, their *carrier*. They have its row, so they are permitted, routed, retried
+//! and audited like it. Only the [`codec`] knows how a body selects one.
+
+pub mod codec;
 
 use serde::Serialize;
 
@@ -22,16 +27,30 @@ enum Shape {
 }
 
 macro_rules! endpoints {
-    ($($(#[$doc:meta])* $name:ident $words:literal $shape:ident $scope:ident $body:ident $caller:ident $kind:literal $tail:literal;)*) => {
+    (
+        own: $($(#[$doc:meta])* $name:ident $words:literal $shape:ident $scope:ident $body:ident $caller:ident $kind:literal $tail:literal;)*
+        -- carried: $($(#[$carried_doc:meta])* $carried:ident $carrier:ident;)*
+    ) => {
         /// One API endpoint.
         #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
         pub enum Endpoint {
             $($(#[$doc])* $name,)*
+            $($(#[$carried_doc])* $carried,)*
         }
 
         impl Endpoint {
-            /// All endpoints.
+            /// The endpoints that have a subject of their own.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
+            #[cfg(test)]
+            const CARRIED: &[Self] = &[$(Self::$carried,)*];
+
+            /// The endpoint whose subject it has, which for most is itself.
+            pub(super) const fn carrier(self) -> Self {
+                match self {
+                    $(Self::$name)|* => self,
+                    $(Self::$carried => Self::$carrier,)*
+                }
+            }
 
             const fn row(self) -> Row {
                 match self {
@@ -44,6 +63,7 @@ macro_rules! endpoints {
                         kind: $kind,
                         tail: $tail,
                     },)*
+                    $(Self::$carried)|* => self.carrier().row(),
                 }
             }
         }
@@ -63,6 +83,7 @@ struct Row {
 // Rows are tried in order, so per-message requests come first. The last column holds the extra fields of an
 // error response.
 endpoints! {
+    own:
     /// Request messages from a pull consumer.
     ConsumerNext "CONSUMER.MSG.NEXT" StreamAndConsumer Consumer Special Anyone "" "";
     /// Read messages from any replica.
@@ -211,10 +232,49 @@ endpoints! {
     BackupPut "LEVEE.BACKUP.PUT" Account Meta Json System "levee_backup_put_response" "";
     /// Record that a backup begins or is complete.
     BackupReport "LEVEE.BACKUP.REPORT" Nothing Meta Json System "levee_backup_report_response" "";
+
+    -- carried:
+    /// Whether creates and updates would be accepted.
+    DryRun SiteCheck;
+    /// Return one settled message to a consumer.
+    ConsumerReturn ConsumerReset;
+    /// What such a return would respond.
+    ConsumerReturnCheck ConsumerReset;
+    /// A page of a stream's earlier terms, for a reader that may only use one consumer.
+    ConsumerTerms ConsumerReset;
+    /// Where the account's clients belong, and how many are in this site.
+    ClientsStatus SiteStatus;
+    /// Move the account's clients to another site.
+    ClientsMove SitePromote;
+    /// Have a stream leave a gap in its sequences when it is promoted.
+    SiteGap SiteReclaim;
+    /// Whether a standby's origin was deleted.
+    SiteDeletion SiteInfo;
+    /// The contents of a stream, for a comparison.
+    SiteInventory SiteInfo;
+    /// The terms in which a stream has assigned its sequences.
+    SiteTerms SiteInfo;
+    /// The messages around a sequence.
+    SiteWitnesses SiteInfo;
+    /// Check another site's copy of a stream against its lease.
+    SiteLease SiteInfo;
+    /// Set a protect rule and replace its exclusions.
+    SitePolicy SiteProtect;
+    /// Another site says whether it protects this one.
+    SiteNotice SiteProtect;
+    /// Set or remove the rule for the accounts that a link lists later.
+    SiteLaterAccounts SiteAccounts;
+    /// Delete a standby whose origin is gone.
+    SitePrune StreamDelete;
+    /// Update meta's record of a stream's name.
+    SiteNameRecord SiteRefresh;
+    /// Record that a standby's origin is gone, or is back.
+    SiteOriginLoss SiteRefresh;
 }
 
 impl Endpoint {
-    /// Parses a subject. `None` if it is not an API subject; such a request gets no response.
+    /// Parses a subject. `None` if it is not an API subject; such a request gets no response. The result is never a carried
+    /// endpoint, which only [`Request::identify`] finds.
     ///
     /// `$JS.<domain>.API.` is understood besides `$JS.API.` when the server has that domain.
     #[must_use]
@@ -262,7 +322,7 @@ impl Endpoint {
     #[must_use]
     pub const fn needs_cluster(self) -> bool {
         matches!(
-            self,
+            self.carrier(),
             Self::StreamStepDown
                 | Self::ConsumerStepDown
                 | Self::MetaStepDown

@@ -1,18 +1,9 @@
 //! Which site serves an account's clients (broker/design/sites.md). Feature level 6.
-//!
-//! The key `clients` in the body selects these forms of two requests.
-//!
-//! | subject | request | response |
-//! |---|---|---|
-//! | `STATUS` | [`ClientsQuery`] | [`ClientsStatus`] |
-//! | `PROMOTE.$CLIENTS` | [`MoveRequest`] | [`Moved`] |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// In place of a stream's name, so that moving the clients needs the permissions of a failover of all streams.
-pub const CLIENTS: &str = "$CLIENTS";
 /// The most sites that a [`Home`] names besides its own.
 pub const OTHERS_MAX: usize = 64;
 

@@ -1,19 +1,17 @@
 //! What a copy of a stream holds, in a form that two sites can compare without trusting their lineages.
 //!
-//! It is another form of `INFO`, so it needs no permission of its own. An earlier release ignores
-//! [`InventoryRequest::inventory`], and its [`Replication`](super::Replication) decodes as an [`Inventory`] that has only counts.
+//! An earlier release responds with a [`Replication`](super::Replication), which decodes as an [`Inventory`] that has only counts.
 
 use serde::{Deserialize, Serialize};
 
 /// The most ranges in an inventory. Each costs a read from the store.
 pub const RANGES_MAX: usize = 32;
 
-/// Parameters of `INFO` that ask for an [`Inventory`].
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(default)]
+/// Asks for an [`Inventory`].
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct InventoryRequest {
     /// The ascending last sequences of the ranges. If there are none, the server divides the whole stream.
-    pub inventory: Option<Vec<u64>>,
+    pub ends: Vec<u64>,
     /// For an earlier release: the last of them.
     pub after_seq: u64,
 }

@@ -5,19 +5,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ProtectRule, SiteStatus, Unprotected};
+use super::{OriginLoss, ProtectRule, SiteStatus, Unprotected};
 use crate::api::ApiError;
-use crate::ids::StreamName;
+use crate::ids::{GroupId, StreamName};
 use crate::topic::PartitionName;
 
 const PATTERNS_MAX: usize = 64;
 
 /// Asks a standby for a [`Deletion`].
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct DeletionRequest {
-    /// Selects this form of `INFO`.
-    pub deletion: bool,
-}
+#[derive(Clone, Copy, Debug)]
+pub struct DeletionRequest;
 
 /// What the site that a standby follows remembers of its origin.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -85,28 +82,31 @@ pub struct Notice {
     pub exclude: Exclusions,
 }
 
-/// Other bodies of `PROTECT`. An earlier release refuses them, because it finds no site in them.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProtectRequest {
-    /// Sets a rule and replaces its exclusions.
-    Policy(Policy),
-    /// Another site says whether it protects this one.
-    Notice(Notice),
-}
-
-/// A body of `ACCOUNTS` that sets or removes the rule for the accounts that a link lists later.
+/// Sets or removes the rule for the accounts that a link lists later.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct LaterAccountsRequest {
     /// What each of them gets.
     pub later_accounts: Policy,
 }
 
-/// A body of `STREAM.DELETE` that deletes a standby only if its origin is gone. An earlier release refuses it.
+/// Deletes a standby only if its origin is gone. An earlier release refuses it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct PruneRequest {
     /// The site that had the origin.
     pub orphan_of: String,
+}
+
+/// Has the meta leader record the state of a stream under its name.
+#[derive(Clone, Copy, Debug)]
+pub struct NameRecordRequest;
+
+/// Has the meta leader record what a standby has learned about its origin.
+#[derive(Clone, Copy, Debug)]
+pub struct OriginLossRequest {
+    /// The standby. Another stream of its name is left alone.
+    pub group: GroupId,
+    /// `None` if it has found its origin again.
+    pub origin_loss: Option<OriginLoss>,
 }
 
 /// How an account is protected.

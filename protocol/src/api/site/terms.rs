@@ -15,6 +15,15 @@ pub const TERMS_MAX: usize = 256;
 /// contains a dot.
 pub const POSITION_KEY: &str = ".terms";
 
+/// The consumer metadata, or the field of a reset, in which a reader asks for a page of terms. Levee does not store it.
+///
+/// With [`LATEST`], the request also has its usual effect. Otherwise it has none, and is of this kind only because an export may
+/// allow no other.
+pub const PAGE_KEY: &str = "_levee.reader.terms";
+
+/// The end of the page that has the latest terms.
+pub const LATEST: u64 = u64::MAX;
+
 /// The beginning of the sequences that one leader assigned. Field names are persisted.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Term {
@@ -111,11 +120,15 @@ impl FromIterator<Term> for Terms {
     }
 }
 
-/// A body of `INFO` that asks for a [`TermReport`].
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct TermRequest {
-    /// True.
-    pub terms: bool,
+/// Asks for a [`TermReport`].
+#[derive(Clone, Copy, Debug)]
+pub struct TermRequest;
+
+/// Asks, through a consumer, for a page of its stream's terms. It changes nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct TermPageRequest {
+    /// The highest [`Term::after_seq`] in the page. Not [`LATEST`], because that page comes with a reset.
+    pub end: u64,
 }
 
 /// A stream's terms. The response of an earlier release decodes as a report without any.

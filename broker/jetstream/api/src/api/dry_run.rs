@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use levee_broker_core::meta::{MetaMachine, MetaReply};
-use levee_protocol::api::dry_run::{Declaration, DryRunOutcome};
+use levee_protocol::api::dry_run::{Declaration, DryRun, DryRunOutcome};
 use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::options::Scope;
 use levee_protocol::api::{Adjust, ApiError, ConsumerConfig};
@@ -21,7 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// Bounds the copy, since one declaration can have a thousand partitions.
 const NEW_STREAMS_MAX: u64 = 4096;
 
-pub(super) async fn handle(cx: &Context<'_>, declarations: &[Declaration]) -> ApiResult {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    site::require_level(cx)?;
+    let DryRun { declare: declarations } = cx.decode()?;
     let mut copy = cx.jetstream.nodes.meta().read(|meta| meta.copy_with_nodes(cx.account));
     let (begun, first_group) = (clock::monotonic(), copy.next_group());
     let mut outcome = DryRunOutcome { accepted: Some(declarations.len()), refusal: None };

@@ -16,6 +16,7 @@ pub(crate) mod consumer_info;
 mod consumer_list;
 mod consumer_pause;
 mod consumer_reset;
+mod consumer_return;
 pub(crate) mod consumer_tiers;
 mod consumer_unpin;
 pub(crate) mod denied_dead_letter;
@@ -508,12 +509,16 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         return Box::pin(partitioned::handle(cx, partitions)).await;
     }
     catch_up::before(cx).await;
+    // Up to here, an endpoint that shares a subject is treated like its carrier.
+    let cx = &Context { request: cx.request.identify(cx.body), ..*cx };
     match cx.request.endpoint {
         Endpoint::AccountInfo => account_info::handle(cx).await,
         Endpoint::AccountPurge => account_purge::handle(cx).await,
         Endpoint::StreamCreate => stream_create::handle(cx).await,
         Endpoint::StreamUpdate => stream_update::handle(cx).await,
         Endpoint::StreamDelete => stream_delete::handle(cx).await,
+        Endpoint::SitePrune => Box::pin(stream_delete::prune(cx, cx.decode()?)).await,
+        Endpoint::DryRun => Box::pin(dry_run::handle(cx)).await,
         Endpoint::StreamInfo => stream_info::handle(cx),
         Endpoint::StreamNames => stream_list::names(cx),
         Endpoint::StreamList => stream_list::infos(cx).await,
@@ -532,6 +537,9 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::ConsumerDelete => consumer_delete::handle(cx).await,
         Endpoint::ConsumerPause => consumer_pause::handle(cx).await,
         Endpoint::ConsumerReset => consumer_reset::handle(cx).await,
+        Endpoint::ConsumerTerms => consumer_reset::earlier_terms(cx, cx.decode()?),
+        Endpoint::ConsumerReturn => consumer_return::handle(cx, cx.decode()?).await,
+        Endpoint::ConsumerReturnCheck => consumer_return::check(cx, cx.decode()?).await,
         Endpoint::ConsumerUnpin => consumer_unpin::handle(cx),
         Endpoint::ConsumerNext | Endpoint::DirectGet => {
             unreachable!("taken by stream_requests")
@@ -567,7 +575,20 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         | Endpoint::SitePromote
         | Endpoint::SiteRejoin
         | Endpoint::SiteRefresh
-        | Endpoint::SiteImport => Box::pin(site::handle(cx)).await,
+        | Endpoint::SiteImport
+        | Endpoint::SiteGap
+        | Endpoint::SiteDeletion
+        | Endpoint::SiteInventory
+        | Endpoint::SiteTerms
+        | Endpoint::SiteWitnesses
+        | Endpoint::SiteLease
+        | Endpoint::SitePolicy
+        | Endpoint::SiteNotice
+        | Endpoint::SiteLaterAccounts
+        | Endpoint::SiteNameRecord
+        | Endpoint::SiteOriginLoss
+        | Endpoint::ClientsStatus
+        | Endpoint::ClientsMove => Box::pin(site::handle(cx)).await,
         Endpoint::BackupContents
         | Endpoint::BackupRead
         | Endpoint::BackupReplace

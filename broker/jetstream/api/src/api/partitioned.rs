@@ -161,7 +161,8 @@ pub(super) async fn check_key(
 /// would make that another one.
 pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
     let (meta, name) = (cx.jetstream.nodes.meta(), cx.stream()?);
-    let deletes = matches!(cx.request.endpoint, Endpoint::StreamDelete | Endpoint::BackupReplace);
+    let deletes =
+        matches!(cx.request.endpoint, Endpoint::StreamDelete | Endpoint::SitePrune | Endpoint::BackupReplace);
     let first = meta.read(|meta| {
         let whole = if deletes {
             meta.partitioned_of(meta.stream(cx.account, &name)?)?

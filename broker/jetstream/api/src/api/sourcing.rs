@@ -34,11 +34,15 @@ pub(super) fn take_number(config: &mut ConsumerConfig, key: &str) -> Option<u64>
 
 /// The response to a request that only asks for earlier terms.
 pub(super) fn earlier_terms(led: &LeaderHandle, page: Option<u64>) -> Option<ConsumerInfo> {
-    let end = page.filter(|end| *end != terms::LATEST)?;
+    page.filter(|end| *end != terms::LATEST).map(|end| term_page(led, end))
+}
+
+/// A page of terms, in the place of a consumer's info.
+pub(super) fn term_page(led: &LeaderHandle, end: u64) -> ConsumerInfo {
     let raft_term = led.replica.group().leadership().borrow().raft_term;
     let mut config = ConsumerConfig { ack_policy: AckPolicy::FlowControl, ..ConsumerConfig::default() };
     led.replica.read(|machine, _| show_terms(&mut config, machine, raft_term, end));
-    Some(ConsumerInfo { config: Some(config), ..ConsumerInfo::default() })
+    ConsumerInfo { config: Some(config), ..ConsumerInfo::default() }
 }
 
 /// Adds what a reader must know of the stream to the response that creates or resets its consumer.

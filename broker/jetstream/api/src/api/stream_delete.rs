@@ -14,15 +14,28 @@ use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::api::{partitioned, site};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let condition = serde_json::from_slice::<PruneRequest>(cx.body).ok();
-    if condition.is_none() && !envelope::is_empty_request(cx.body) {
+    if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
+    keep_records(cx).await?;
+    delete(cx).await
+}
+
+/// Deletes a standby if its origin is gone.
+pub(super) async fn prune(cx: &Context<'_>, PruneRequest { orphan_of }: PruneRequest) -> ApiResult {
+    keep_records(cx).await?;
+    site::require_orphan(cx, &orphan_of).await?;
+    delete(cx).await
+}
+
+/// Records what must outlive the stream.
+async fn keep_records(cx: &Context<'_>) -> Result<(), ApiError> {
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
-    if let Some(PruneRequest { orphan_of }) = condition {
-        Box::pin(site::require_orphan(cx, &orphan_of)).await?;
-    }
+    Ok(())
+}
+
+async fn delete(cx: &Context<'_>) -> ApiResult {
     let command = MetaCommand::DeleteStream {
         now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),

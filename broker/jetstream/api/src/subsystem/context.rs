@@ -5,6 +5,7 @@ use std::sync::Arc;
 use levee_meta::unavailable::{self, Failure};
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoints::Request;
+use levee_protocol::api::endpoints::codec::Carried;
 use levee_protocol::api::envelope::Strictness;
 use levee_protocol::api::{AccountLimits, ApiError, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
@@ -47,6 +48,12 @@ impl Context<'_> {
     /// How unknown fields in the body are treated.
     pub(crate) fn strictness(&self) -> Strictness {
         self.jetstream.server.strictness()
+    }
+
+    /// The body, as the request of the carried endpoint that it has selected.
+    pub(crate) fn decode<T: Carried>(&self) -> Result<T, ApiError> {
+        debug_assert_eq!(self.request.endpoint, T::ENDPOINT);
+        T::decode(self.body)
     }
 
     /// The stream name in the request. An invalid name is reported as not found.

@@ -548,11 +548,11 @@ async fn reset(
     reader: &Reader,
     page: Option<u64>,
 ) -> Result<Response, Error> {
-    let mut request = call::consumer_reset(stream, &consumer.name, 0);
-    if let Some(end) = page {
-        // nats-server and earlier releases ignore the field.
-        request.body = format!(r#"{{"{}":{end}}}"#, terms::PAGE_KEY).into_bytes();
-    }
+    let request = match page {
+        None => call::consumer_reset(stream, &consumer.name, 0),
+        Some(terms::LATEST) => call::consumer_reset_with_terms(stream, &consumer.name),
+        Some(end) => call::consumer_terms(stream, &consumer.name, end),
+    };
     let response = api.provide(&request, b"").await?;
     if response.info.config.as_ref().is_some_and(|config| config.ack_policy == AckPolicy::FlowControl) {
         return Ok(response);

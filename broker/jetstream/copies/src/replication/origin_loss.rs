@@ -6,11 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::api::ApiError;
-use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::site::{OriginLoss, RefreshRequest};
+use levee_protocol::api::site::OriginLoss;
+use levee_protocol::api::site::protection::OriginLossRequest;
+use levee_protocol::api::{ApiError, call};
 use levee_replica::stream::Replica;
-use serde::de::IgnoredAny;
 use tokio::sync::watch;
 
 use crate::replication::Replicator;
@@ -76,7 +75,6 @@ async fn record(
     origin_loss: Option<OriginLoss>,
 ) -> Result<(), ApiError> {
     let assignment = replica.assignment();
-    let request = RefreshRequest { group: Some(assignment.group.0), origin_loss };
-    let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
-    replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &request).await.map(drop)
+    let request = OriginLossRequest { group: assignment.group, origin_loss };
+    replicator.api.call(&assignment.account, call::site_origin_loss(&assignment.config.name, &request)).await
 }

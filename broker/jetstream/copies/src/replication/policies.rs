@@ -7,15 +7,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::meta::protection::{self, LATER_ACCOUNTS, STOPPED};
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::call_at;
 use levee_meta::server::Server;
-use levee_protocol::api::ApiError;
-use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::ProtectRule;
-use levee_protocol::api::site::protection::{Notice, Policy, ProtectRequest};
+use levee_protocol::api::site::protection::{Notice, Policy};
+use levee_protocol::api::{ApiError, call};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
-use serde::de::IgnoredAny;
 
 use crate::replication::Replicator;
 
@@ -53,7 +51,7 @@ pub async fn notify(server: &Server, account: &AccountName, site: &str) -> Resul
         .nodes
         .meta()
         .read(|meta| notice(server, meta, (account, site), protection::has_rule(meta, account, site)));
-    send(server, (site, account), ProtectRequest::Notice(notice)).await
+    call_at(server, (site, account), call::site_notice(&notice)).await
 }
 
 fn notice(
@@ -67,10 +65,6 @@ fn notice(
         protects,
         exclude: protection::exclusions(meta, account, site),
     }
-}
-
-async fn send(server: &Server, at: (&str, &AccountName), request: ProtectRequest) -> Result<(), ApiError> {
-    request_at::<IgnoredAny>(server, at, (Endpoint::SiteProtect, ""), &request).await.map(drop)
 }
 
 /// Whether the next tick would get the same result.
@@ -92,9 +86,7 @@ async fn send_notices(server: &Server, sent: &mut BTreeMap<Key, Notice>) {
     for page in due.chunks(CONCURRENCY) {
         let requests: Vec<_> = page
             .iter()
-            .map(|((account, site), notice)| {
-                send(server, (site, account), ProtectRequest::Notice(notice.clone()))
-            })
+            .map(|((account, site), notice)| call_at(server, (site, account), call::site_notice(notice)))
             .collect();
         let results = join_all(requests).await;
         sent.extend(
@@ -128,10 +120,9 @@ async fn cover(replicator: &Replicator, account: &AccountName, mut policy: Polic
     let (server, site) = (&replicator.host.server, policy.rule.from.clone());
     let result = if server.nodes.meta().read(|meta| protection::has_replaced(meta, &site)) {
         policy.rule = ProtectRule { from: server.nodes.domain().to_owned(), ..ProtectRule::default() };
-        send(server, (&site, account), ProtectRequest::Policy(policy)).await
+        call_at(server, (&site, account), call::site_policy(&policy)).await
     } else {
-        let request = ProtectRequest::Policy(policy);
-        replicator.api.send::<IgnoredAny>(account, (Endpoint::SiteProtect, ""), &request).await.map(drop)
+        replicator.api.call(account, call::site_policy(&policy)).await
     };
     match &result {
         Ok(()) => tracing::info!("the new account {account} is protected between this site and {site}"),

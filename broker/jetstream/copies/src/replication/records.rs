@@ -8,14 +8,12 @@ use futures::future::join_all;
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::Replication;
-use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig, call};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::OriginState;
 use levee_protocol::ids::{AccountName, StreamName};
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
 use crate::replication::{Replicator, names};
 
@@ -24,22 +22,12 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A record is dropped when two sweeps in a row find it needless. Meanwhile the other sites learn of the deletion.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A body of `REFRESH` with which a stream's leader has the meta leader [`update`] its record.
-#[derive(Deserialize, Serialize)]
-pub struct UpdateRequest {
-    record: bool,
-}
-
+/// Has the meta leader [`update`] the record of a stream that is led here.
 pub(super) async fn request_update(
     replicator: &Replicator,
     stream: &StreamAssignment,
 ) -> Result<(), ApiError> {
-    let endpoint = (Endpoint::SiteRefresh, stream.config.name.as_str());
-    replicator
-        .api
-        .send::<IgnoredAny>(&stream.account, endpoint, &UpdateRequest { record: true })
-        .await
-        .map(drop)
+    replicator.api.call(&stream.account, call::site_name_record(&stream.config.name)).await
 }
 
 /// On the meta leader: records the state of a stream, or of all its partitions. A deletion and a replacement do that first.

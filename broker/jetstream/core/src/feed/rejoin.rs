@@ -1,11 +1,11 @@
 //! How a stream becomes a standby of the copy that was promoted in another site.
 
 use levee_protocol::api::ApiError;
+use levee_protocol::api::site::witnesses::Witnesses;
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::feed::gap;
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
-use serde::{Deserialize, Serialize};
 
 use super::standby::time_of;
 use crate::stream::{MessageView, StreamMachine};
@@ -74,45 +74,15 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
     Ok((if is_unchanged { Rejoin::InPlace } else { Rejoin::Rebuild }, common_seq))
 }
 
-/// The sequences and times of the live messages around a sequence. They show whether a former origin has stored other messages
-/// below a fork, as it does after a start from an older disk, where no terms show that. Field names are sent between sites.
+/// The witnesses around a sequence.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Witnesses {
-    /// The last one up to that sequence.
-    pub at_or_before: Option<(u64, i64)>,
-    /// The first one from that sequence on.
-    pub at_or_after: Option<(u64, i64)>,
-    /// Of a promoted stream: no message up to that sequence was later. This holds after they are all removed.
-    pub latest: Option<i64>,
-}
-
-impl Witnesses {
-    /// Reads them.
-    #[must_use]
-    pub fn around(machine: &StreamMachine, view: &dyn MessageView, seq: u64) -> Self {
-        let stamp = |seq: Seq| Some((seq.0, time_of(seq, view)?.0));
-        let last = machine.last_seq().0;
-        Self {
-            at_or_before: machine.live_through(seq).and_then(stamp),
-            at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
-            latest: machine.inherited_time(seq),
-        }
-    }
-
-    /// Whether the stream with these witnesses around `seq` never had a message of that time there. Times ascend in a history, and
-    /// none from before a promotion is later than `promoted_at`.
-    #[must_use]
-    pub fn refute(&self, (seq, time): (u64, i64), promoted_at: Option<i64>) -> bool {
-        match self.at_or_after {
-            Some((next, at)) if next == seq => at != time,
-            next => next
-                .map(|(_, at)| at)
-                .into_iter()
-                .chain(promoted_at)
-                .chain(self.latest)
-                .any(|bound| bound < time),
-        }
+#[must_use]
+pub fn witnesses_around(machine: &StreamMachine, view: &dyn MessageView, seq: u64) -> Witnesses {
+    let stamp = |seq: Seq| Some((seq.0, time_of(seq, view)?.0));
+    let last = machine.last_seq().0;
+    Witnesses {
+        at_or_before: machine.live_through(seq).and_then(stamp),
+        at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
+        latest: machine.inherited_time(seq),
     }
 }

@@ -5,6 +5,7 @@
 //! and records each before it stores a message of it. It goes back if the origin has an earlier term in the place of one of them.
 
 use levee_protocol::api::site::IMPORT_SITE;
+pub use levee_protocol::api::site::terms::{LATEST, PAGE_KEY};
 use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feature_level::FeatureLevel;
@@ -28,15 +29,6 @@ pub const NEXT_KEY: &str = "_levee.reader.next";
 /// The consumer metadata in which a reader names the first sequence that it lacks, or 0, so that the origin can move its durable
 /// back. The consumer's start may be earlier than that. Levee does not store it.
 pub const FROM_KEY: &str = "_levee.reader.from";
-
-/// The consumer metadata, or the field of a reset, in which a reader asks for a [`page`] of terms. Levee does not store it.
-///
-/// With [`LATEST`], the request also has its usual effect. Otherwise it has none, and is of this kind only because an export may
-/// allow no other.
-pub const PAGE_KEY: &str = "_levee.reader.terms";
-
-/// The end of the page that has the latest terms.
-pub const LATEST: u64 = u64::MAX;
 
 /// How many terms a full page has. Pages are small, because a response above any `max_payload` on its way would close a leaf
 /// link. The latest shares its response with the consumer's info and the lineage.

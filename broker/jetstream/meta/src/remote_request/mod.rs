@@ -3,6 +3,7 @@
 
 pub mod frame;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use levee_cluster::site::{LinkError, Links, Service};
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::{ApiError, call, envelope};
+use levee_protocol::api::{ApiError, Call, call, envelope};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
@@ -40,8 +41,22 @@ pub async fn request_at<T: DeserializeOwned>(
     let body = Bytes::from(serde_json::to_vec(body).map_err(ApiError::stream_general)?);
     let subject = subject(endpoint, stream);
     let response = request(server, site, account, &subject, body, REQUEST_TIMEOUT).await?;
-    serde_json::from_slice(&response)
-        .map_err(|error| ApiError::stream_general(format_args!("the response of site {site}: {error}")))
+    serde_json::from_slice(&response).map_err(|error| malformed(site, error))
+}
+
+/// Sends a typed request to another site.
+pub async fn call_at<R>(
+    server: &Server,
+    (site, account): (&str, &AccountName),
+    call: Call<R>,
+) -> Result<R, ApiError> {
+    let (subject, body) = (call.target.subject(), Bytes::copy_from_slice(&call.body));
+    let response = request(server, site, account, &subject, body, REQUEST_TIMEOUT).await?;
+    call.decode(&response).map_err(|error| malformed(site, error))
+}
+
+fn malformed(site: &str, error: impl Display) -> ApiError {
+    ApiError::stream_general(format_args!("the response of site {site}: {error}"))
 }
 
 /// Sends an idempotent request about a stream over a cluster gateway, which may be up while the link is down. It is sent only

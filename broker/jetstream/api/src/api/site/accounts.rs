@@ -11,21 +11,16 @@ use levee_meta::remote_request::REQUEST_TIMEOUT;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
-use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::site::protection::{LaterAccountsRequest, PruneRequest};
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::AccountName;
-use serde_json::Value;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
-use crate::api::site::{body, protect};
+use crate::api::site::body;
 
-pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    if let Ok(LaterAccountsRequest { later_accounts }) = serde_json::from_slice(cx.body) {
-        return Box::pin(protect::set_for_later_accounts(cx, later_accounts)).await;
-    }
+pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset, .. } = body(cx)?;
     let known = cx.jetstream.server.accounts();
     let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
@@ -58,10 +53,10 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::replication_refused("send requests for the user's own account directly"));
     }
     let subject = format!("{SUBJECT_START}{request}");
-    if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request.endpoint, &body)) {
+    let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+    if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request, &body)) {
         return Err(ApiError::replication_refused("the site commands make no such request"));
     }
-    let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     if site.is_empty() {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
         return internal::exchange(cx.jetstream, (&account, &client), &subject, &body).await;
@@ -83,12 +78,14 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
 }
 
 /// The system account gets no access to messages this way, and creates and deletes nothing but standbys.
-fn is_of_site_command(endpoint: Endpoint, body: &Value) -> bool {
+fn is_of_site_command(request: Request<'_>, body: &[u8]) -> bool {
+    let endpoint = request.endpoint;
     match endpoint {
         Endpoint::StreamInfo | Endpoint::ConsumerList => true,
-        Endpoint::StreamCreate => serde_json::from_value::<StreamConfig>(body.clone())
-            .is_ok_and(|config| config.standby_of().is_some()),
-        Endpoint::StreamDelete => serde_json::from_value::<PruneRequest>(body.clone()).is_ok(),
+        Endpoint::StreamCreate => {
+            serde_json::from_slice::<StreamConfig>(body).is_ok_and(|config| config.standby_of().is_some())
+        }
+        Endpoint::StreamDelete => request.identify(body).endpoint == Endpoint::SitePrune,
         Endpoint::SiteImport | Endpoint::SiteLeader | Endpoint::SiteRefresh => false,
         _ => endpoint.words().starts_with("LEVEE.SITE.") && endpoint.caller() == Caller::Anyone,
     }

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
-use levee_protocol::api::dry_run::DryRun;
-use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::endpoints::{Endpoint, codec};
 use levee_protocol::api::site::outlook::Outlook;
 use levee_protocol::api::site::{
     CHECK_STREAMS_MAX, CheckRequest, Conflict, ConflictKind, InfoRequest, Replication, Role, diverged_config,
@@ -27,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{declarations, require_link, validate};
-use crate::api::{dry_run, tiers};
+use crate::api::tiers;
 
 /// How long the streams' leaders have to report, all together. A stream without one must not make the check time out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,11 +37,7 @@ const CONCURRENCY: usize = 256;
 const CONSUMER_CONFLICTS_MAX: usize = 16;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let request: CheckRequest = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
-    let DryRun { declare } = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
-    if !declare.is_empty() {
-        return Box::pin(dry_run::handle(cx, &declare)).await;
-    }
+    let request = codec::decode_check(cx.body)?;
     let begun = clock::monotonic();
     if request.promote.len() + request.protect.len() + request.rejoin.len() > CHECK_STREAMS_MAX {
         return Err(ApiError::replication_refused(format_args!(

@@ -4,29 +4,16 @@ use std::collections::BTreeSet;
 
 use futures::future::join;
 use levee_protocol::api::ApiError;
-use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::clients::{
-    CLIENTS, Census, ClientsQuery, ClientsStatus, Detail, Home, MoveRequest, Moved, OTHERS_MAX,
+    Census, ClientsQuery, ClientsStatus, Detail, Home, MoveRequest, Moved, OTHERS_MAX,
 };
-use serde_json::Value;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::require_link;
 use crate::homes;
 
-pub(super) fn is_addressed(cx: &Context<'_>) -> bool {
-    matches!(
-        (cx.request.endpoint, cx.request.stream),
-        (Endpoint::SiteStatus, _) | (Endpoint::SitePromote, CLIENTS)
-    ) && serde_json::from_slice::<Value>(cx.body).is_ok_and(|body| body["clients"].is_string())
-}
-
-pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    if cx.request.endpoint == Endpoint::SitePromote {
-        return move_clients(cx).await;
-    }
+pub(super) async fn status(cx: &Context<'_>, ClientsQuery { clients }: ClientsQuery) -> ApiResult {
     let server = &cx.jetstream.server;
-    let ClientsQuery { clients } = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
     let census = match clients {
         Detail::Home => Census::default(),
         Detail::Census => homes::call_servers(server, cx.account, None).await,
@@ -34,8 +21,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&ClientsStatus { home: homes::current(server, cx.account), census }))
 }
 
-async fn move_clients(cx: &Context<'_>) -> ApiResult {
-    let request: MoveRequest = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
+pub(super) async fn move_clients(cx: &Context<'_>, request: MoveRequest) -> ApiResult {
     let server = &cx.jetstream.server;
     homes::require_level(server)?;
     let before = homes::current(server, cx.account);

@@ -1,7 +1,7 @@
-//! The form of `LEVEE.SITE.INFO.*` that lists a stream's contents, from its leader.
+//! Lists a stream's contents, from its leader.
 
 use levee_meta::unavailable;
-use levee_protocol::api::site::inventory::RANGES_MAX;
+use levee_protocol::api::site::inventory::{InventoryRequest, RANGES_MAX};
 use levee_protocol::api::{ApiError, StorageType};
 use levee_replica::stream::{Replica, usage};
 use levee_runtime::blocking::run_blocking;
@@ -9,12 +9,9 @@ use levee_storage::SpaceClass;
 
 use crate::api::context::{ApiResult, Context};
 
-pub(super) async fn respond(
-    cx: &Context<'_>,
-    replica: &Replica,
-    ends: Vec<u64>,
-    after_seq: u64,
-) -> ApiResult {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let replica = cx.local_leader()?.replica;
+    let InventoryRequest { ends, after_seq } = cx.decode()?;
     if ends.len() > RANGES_MAX || !ends.is_sorted_by(|one, next| one < next) {
         return Err(ApiError::replication_refused(format_args!(
             "an inventory takes at most {RANGES_MAX} sequences, in ascending order"
@@ -31,7 +28,7 @@ pub(super) async fn respond(
             first = range.last.saturating_add(1);
         }
     });
-    inventory.reached_limit = reached_limit(cx, replica).map(str::to_owned);
+    inventory.reached_limit = reached_limit(cx, &replica).map(str::to_owned);
     Ok(cx.request.endpoint.success(&inventory))
 }
 

@@ -1,47 +1,27 @@
 //! How a rejoin consults a standby's lease. Equal terms do not rule out a snapshot of a server's memory (broker/design/mirrors.md).
 
-use levee_broker_core::feed::rejoin::Witnesses;
 use levee_broker_core::feed::standby;
-use levee_meta::remote_request::request_at;
-use levee_protocol::api::ApiError;
-use levee_protocol::api::endpoints::Endpoint;
+use levee_meta::remote_request::call_at;
+use levee_protocol::api::site::witnesses::{LeaseReport, LeaseRequest};
 use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::api::{ApiError, call};
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feed::MessageStamp;
-use levee_replica::stream::Replica;
-use serde::{Deserialize, Serialize};
 
-use crate::api::context::Context;
-use crate::api::site::rejoin::WitnessRequest;
+use crate::api::context::{ApiResult, Context};
 
-/// A body of `INFO` that has a stream check another site's copy against its lease.
-#[derive(Deserialize, Serialize)]
-pub(super) struct LeaseRequest {
-    lease_of: RemoteStream,
-    /// Whether that site has taken over.
-    is_successor: bool,
-    last_seq: u64,
-    /// Those of that site, around `last_seq`.
-    witnesses: Witnesses,
-}
-
-#[derive(Deserialize, Serialize)]
-pub(super) struct LeaseReport {
-    #[serde(default)]
-    is_in_doubt: bool,
-}
-
-impl LeaseRequest {
-    pub(super) fn check(&self, replica: &Replica) -> LeaseReport {
-        let is_in_doubt = replica.read_messages(|machine, view| {
-            if self.is_successor {
-                return machine.may_have_unsent(&self.lease_of, self.last_seq, self.witnesses.latest);
-            }
-            let newest = self.witnesses.at_or_before.map(|(seq, at)| MessageStamp { seq, at });
-            standby::contradicts_lease(machine, view, (newest, self.last_seq), &self.lease_of)
-        });
-        LeaseReport { is_in_doubt }
-    }
+/// On the stream's leader: checks another site's copy against its lease.
+pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
+    let replica = cx.local_leader()?.replica;
+    let LeaseRequest { lease_of, is_successor, last_seq, witnesses } = cx.decode()?;
+    let is_in_doubt = replica.read_messages(|machine, view| {
+        if is_successor {
+            return machine.may_have_unsent(&lease_of, last_seq, witnesses.latest);
+        }
+        let newest = witnesses.at_or_before.map(|(seq, at)| MessageStamp { seq, at });
+        standby::contradicts_lease(machine, view, (newest, last_seq), &lease_of)
+    });
+    Ok(cx.request.endpoint.success(&LeaseReport { is_in_doubt }))
 }
 
 /// Whether `local` and the origin in `site` may differ up to `last_seq`, although their terms agree.
@@ -52,22 +32,21 @@ pub(super) async fn is_in_doubt(
     last_seq: u64,
 ) -> Result<bool, ApiError> {
     let (jetstream, there) = (&cx.jetstream, (site, cx.account));
-    let (info, around) =
-        ((Endpoint::SiteInfo, local.stream.as_str()), WitnessRequest { witnesses_around: last_seq });
+    let around = call::site_witnesses(&local.stream, last_seq);
     let copy_in = |site: &str| RemoteStream { site: site.to_owned(), stream: local.stream.clone() };
-    let report: LeaseReport = if local.role == Role::Standby {
+    let report = if local.role == Role::Standby {
         // Only the origin that it has followed has its lease.
         if local.site != site {
             return Ok(true);
         }
-        let witnesses = jetstream.local_api.send(cx.account, info, &around).await?;
+        let witnesses = jetstream.local_api.call(cx.account, around).await?;
         let lease_of = copy_in(jetstream.nodes.domain());
         let request = LeaseRequest { lease_of, is_successor: false, last_seq, witnesses };
-        request_at(&jetstream.server, there, info, &request).await?
+        call_at(&jetstream.server, there, call::site_lease(&local.stream, &request)).await?
     } else {
-        let witnesses: Witnesses = request_at(&jetstream.server, there, info, &around).await?;
+        let witnesses = call_at(&jetstream.server, there, around).await?;
         let request = LeaseRequest { lease_of: copy_in(site), is_successor: true, last_seq, witnesses };
-        jetstream.local_api.send(cx.account, info, &request).await?
+        jetstream.local_api.call(cx.account, call::site_lease(&local.stream, &request)).await?
     };
     Ok(report.is_in_doubt)
 }

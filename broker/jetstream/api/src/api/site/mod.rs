@@ -5,7 +5,6 @@ mod check;
 mod clients;
 pub(super) mod declarations;
 mod gap;
-mod info_query;
 mod inventory;
 mod leases;
 mod orphans;
@@ -37,33 +36,59 @@ pub(super) use self::partitions::check_new_standby;
 use crate::api::context::{ApiResult, Context};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    if clients::is_addressed(cx) {
-        return clients::handle(cx).await;
-    }
     let endpoint = cx.request.endpoint;
-    if !matches!(
-        endpoint,
-        Endpoint::SiteStatus | Endpoint::SiteInfo | Endpoint::SiteAccounts | Endpoint::SiteAccount
-    ) {
+    if needs_replication(endpoint) {
         require_level(cx)?;
     }
     match endpoint {
         Endpoint::SiteStatus => status::status(cx).await,
         Endpoint::SiteProtect => Box::pin(protect::handle(cx)).await,
         Endpoint::SiteCheck => check::handle(cx).await,
-        Endpoint::SiteAccounts => accounts::handle(cx).await,
+        Endpoint::SiteAccounts => accounts::handle(cx),
         Endpoint::SiteAccount => accounts::request(cx).await,
         Endpoint::SiteResources => resources::resources(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,
-        Endpoint::SiteInfo => stream::info(cx).await,
+        Endpoint::SiteInfo => stream::info(cx),
         Endpoint::SiteFence => stream::fence(cx).await,
         Endpoint::SiteReclaim => stream::reclaim(cx).await,
         Endpoint::SiteLeader => stream::leader(cx),
         Endpoint::SiteImport => stream::import(cx).await,
+        Endpoint::SiteGap => gap::handle(cx).await,
+        Endpoint::SiteDeletion => Box::pin(orphans::confirm_deletion(cx)).await,
+        Endpoint::SiteInventory => inventory::handle(cx).await,
+        Endpoint::SiteTerms => stream::terms(cx),
+        Endpoint::SiteWitnesses => stream::witnesses(cx),
+        Endpoint::SiteLease => leases::handle(cx),
+        Endpoint::SitePolicy => Box::pin(protect::set_policy(cx, cx.decode()?)).await,
+        Endpoint::SiteNotice => Box::pin(protect::notice(cx, cx.decode()?)).await,
+        Endpoint::SiteLaterAccounts => Box::pin(protect::set_for_later_accounts(cx, cx.decode()?)).await,
+        Endpoint::SiteNameRecord => refresh::name_record(cx).await,
+        Endpoint::SiteOriginLoss => refresh::origin_loss(cx, cx.decode()?).await,
+        Endpoint::ClientsStatus => clients::status(cx, cx.decode()?).await,
+        Endpoint::ClientsMove => clients::move_clients(cx, cx.decode()?).await,
         _ => cx.jetstream.frontend_endpoints.handle(cx).await,
     }
+}
+
+/// Whether a request needs the feature level of replication. The others only report, or require a level themselves.
+fn needs_replication(endpoint: Endpoint) -> bool {
+    !matches!(
+        endpoint,
+        Endpoint::SiteStatus
+            | Endpoint::SiteInfo
+            | Endpoint::SiteDeletion
+            | Endpoint::SiteInventory
+            | Endpoint::SiteTerms
+            | Endpoint::SiteWitnesses
+            | Endpoint::SiteLease
+            | Endpoint::SiteAccounts
+            | Endpoint::SiteAccount
+            | Endpoint::SiteLaterAccounts
+            | Endpoint::ClientsStatus
+            | Endpoint::ClientsMove
+    )
 }
 
 /// Checks the replication keys in the configuration of a create, update or restore.
@@ -86,7 +111,7 @@ pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Resul
     config.sync_site().filter(is_new).map_or(Ok(()), |site| require_link(cx, site))
 }
 
-fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
+pub(super) fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
     cx.jetstream.nodes.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
 }
 

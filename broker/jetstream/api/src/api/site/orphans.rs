@@ -4,16 +4,16 @@ use levee_copies::replication::{describe, names};
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::site::protection::Deletion;
 use levee_protocol::api::{ApiError, code};
-use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::rejoin::origin;
 use crate::api::site::{assignment, replication};
 
 /// Responds whether the site that a standby follows has a record of deleting its origin.
-pub(super) async fn confirm_deletion(cx: &Context<'_>, led: &LeaderHandle) -> ApiResult {
+pub(super) async fn confirm_deletion(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
     let config = assignment(cx)?.config;
-    let lineage = describe(&cx.jetstream.server, led, &InfoRequest::default()).lineage;
+    let lineage = describe(&cx.jetstream.server, &led, &InfoRequest::default()).lineage;
     let is_deleted = match (config.standby_of(), &config.mirror, &lineage) {
         (Some(site), Some(source), Some(lineage)) => {
             names::has_deleted(&cx.jetstream.server, (site, cx.account), &source.name, &lineage.identity)

@@ -1,4 +1,4 @@
-//! `LEVEE.SITE.PROTECT`, from the meta leader, and the rule for later accounts.
+//! Protect rules and other sites' notices, from the meta leader, and the rule for later accounts.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use levee_copies::replication::policies;
 use levee_meta::resources;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::ProtectRule;
-use levee_protocol::api::site::protection::{Exclusions, Notice, Policy, ProtectRequest};
+use levee_protocol::api::site::protection::{Exclusions, LaterAccountsRequest, Notice, Policy};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -24,20 +24,20 @@ use crate::api::stream_create;
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let rule: ProtectRule = body(cx)?;
+    let exclude = cx.jetstream.nodes.meta().read(|meta| protection::exclusions(meta, cx.account, &rule.from));
+    set_policy(cx, Policy { rule, exclude }).await
+}
+
+pub(super) async fn notice(cx: &Context<'_>, notice: Notice) -> ApiResult {
+    require_link(cx, &notice.site)?;
+    notice.exclude.check()?;
+    record(cx, (cx.account, PROTECTED_BY, &notice.site), Some(&notice)).await?;
+    Ok(cx.request.endpoint.success(&notice))
+}
+
+pub(super) async fn set_policy(cx: &Context<'_>, policy: Policy) -> ApiResult {
     let meta = cx.jetstream.nodes.meta();
-    let policy = match serde_json::from_slice(cx.body) {
-        Ok(ProtectRequest::Notice(notice)) => {
-            require_link(cx, &notice.site)?;
-            notice.exclude.check()?;
-            record(cx, (cx.account, PROTECTED_BY, &notice.site), Some(&notice)).await?;
-            return Ok(cx.request.endpoint.success(&notice));
-        }
-        Ok(ProtectRequest::Policy(policy)) => policy,
-        Err(_) => {
-            let rule: ProtectRule = body(cx)?;
-            Policy { exclude: meta.read(|meta| protection::exclusions(meta, cx.account, &rule.from)), rule }
-        }
-    };
     check(cx, &policy)?;
     let Policy { rule, exclude } = policy;
     let (site, has_records) = (rule.from.as_str(), meta.read(MetaMachine::level) >= FeatureLevel::V6);
@@ -64,7 +64,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 }
 
 /// From any server.
-pub(super) async fn set_for_later_accounts(cx: &Context<'_>, policy: Policy) -> ApiResult {
+pub(super) async fn set_for_later_accounts(cx: &Context<'_>, request: LaterAccountsRequest) -> ApiResult {
+    let policy = request.later_accounts;
     check(cx, &policy)?;
     let kept = (!policy.rule.remove).then_some(&policy);
     resources::catch_up(&cx.jetstream.nodes).await?;

@@ -1,32 +1,21 @@
-//! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed. Or
-//! it records that its origin is gone. For a fenced partition, the request fences the others. Any stream's leader may instead have
-//! the record of its name updated.
+//! What a stream's leader requests from the meta leader. With `LEVEE.SITE.REFRESH.*`, a standby takes its origin's limits and
+//! settings, and releases its seed. For a fenced partition, that request fences the others.
 
 use levee_copies::replication::records;
-use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, Role, refreshed_config};
+use levee_protocol::api::endpoints::{Endpoint, codec};
+use levee_protocol::api::site::protection::OriginLossRequest;
+use levee_protocol::api::site::{InfoRequest, Replication, Role, refreshed_config};
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::meta::{RoleChange, Seed};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, partitions, replication};
+use crate::api::site::{assignment, change_role, partitions, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    if serde_json::from_slice::<records::UpdateRequest>(cx.body).is_ok() {
-        Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
-        return Ok(cx.request.endpoint.success(&json!({})));
-    }
-    let (RefreshRequest { group, origin_loss }, current) = (body(cx)?, assignment(cx)?);
-    if let Some(group) = group {
-        if group == current.group.0 && current.config.standby_of().is_some() {
-            let mut config = current.config.clone();
-            config.set_origin_loss(origin_loss);
-            change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: true }).await?;
-        }
-        return Ok(cx.request.endpoint.success(&json!({})));
-    }
+    codec::decode_refresh(cx.body)?;
+    let current = assignment(cx)?;
     if current.shares_role() && current.config.standby_of().is_none() {
         partitions::share_fence(cx, &current).await?;
         return Ok(cx.request.endpoint.success(&json!({})));
@@ -44,6 +33,21 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         // First, because the request is repeated only while the configuration is outdated.
         partitions::follow_growth(cx, &current, &config).await?;
         change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: copied.is_none() }).await?;
+    }
+    Ok(cx.request.endpoint.success(&json!({})))
+}
+
+pub(super) async fn name_record(cx: &Context<'_>) -> ApiResult {
+    Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
+    Ok(cx.request.endpoint.success(&json!({})))
+}
+
+pub(super) async fn origin_loss(cx: &Context<'_>, request: OriginLossRequest) -> ApiResult {
+    let current = assignment(cx)?;
+    if request.group == current.group && current.config.standby_of().is_some() {
+        let mut config = current.config.clone();
+        config.set_origin_loss(request.origin_loss);
+        change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: true }).await?;
     }
     Ok(cx.request.endpoint.success(&json!({})))
 }

@@ -1,18 +1,16 @@
 //! `LEVEE.SITE.REJOIN.*`, from the meta leader: a stream becomes a standby of its copy that another site has promoted.
 
-use levee_broker_core::feed::rejoin::{Rejoin, Witnesses, plan};
-use levee_meta::remote_request::request_at;
+use levee_broker_core::feed::rejoin::{Rejoin, plan};
+use levee_meta::remote_request::{call_at, request_at};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::response::MessageFound;
-use levee_protocol::api::site::terms::{TermReport, TermRequest};
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, diverged_name,
     refreshed_config,
 };
-use levee_protocol::api::{ApiError, GetRequest, code};
+use levee_protocol::api::{ApiError, GetRequest, call, code};
 use levee_protocol::command::meta::RoleChange;
 use levee_protocol::feature_level::FeatureLevel;
-use serde::{Deserialize, Serialize};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{
@@ -22,12 +20,6 @@ use crate::api::tiers;
 
 /// How many sequences are searched for a message that both sites still have.
 const COMPARED_MAX: usize = 16;
-
-/// A body of `INFO` that asks for [`Witnesses`]. The response of an earlier release has none.
-#[derive(Deserialize, Serialize)]
-pub(super) struct WitnessRequest {
-    pub(super) witnesses_around: u64,
-}
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: RejoinRequest = body(cx)?;
@@ -149,9 +141,8 @@ async fn divergence(
     (origin, site): (&Replication, &str),
     (rejoin, common_seq): (Rejoin, u64),
 ) -> Result<Option<u64>, ApiError> {
-    let (info, request) = ((Endpoint::SiteInfo, local.stream.as_str()), TermRequest { terms: true });
-    let own: TermReport = cx.jetstream.local_api.send(cx.account, info, &request).await?;
-    let theirs: TermReport = request_at(&cx.jetstream.server, (site, cx.account), info, &request).await?;
+    let own = cx.jetstream.local_api.call(cx.account, call::site_terms(&local.stream)).await?;
+    let theirs = call_at(&cx.jetstream.server, (site, cx.account), call::site_terms(&local.stream)).await?;
     let seq = common_seq.min(theirs.last_seq);
     let (has_own, has_theirs) = (own.terms.of(seq).is_some(), theirs.terms.of(seq).is_some());
     if has_own && has_theirs {
@@ -184,7 +175,7 @@ async fn divergence(
 }
 
 /// Where terms do not, only a message that both sites have proves that they agree up to it. Returns the last of those, or 0, if this site
-/// has later ones up to `common_seq`. A site that is not known to report [`Witnesses`] is asked for each message.
+/// has later ones up to `common_seq`. A site that is not known to report witnesses is asked for each message.
 async fn unproven_after(
     cx: &Context<'_>,
     name: &str,
@@ -193,14 +184,12 @@ async fn unproven_after(
 ) -> Result<Option<u64>, ApiError> {
     let mut last = common_seq;
     for _ in 0..COMPARED_MAX {
-        let (request, has_unproven) = (WitnessRequest { witnesses_around: last }, last < common_seq);
-        let own: Witnesses =
-            cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, name), &request).await?;
+        let has_unproven = last < common_seq;
+        let own = cx.jetstream.local_api.call(cx.account, call::site_witnesses(name, last)).await?;
         let Some((seq, time)) = own.at_or_before else { return Ok(has_unproven.then_some(0)) };
-        let (at, around) = ((site, cx.account), WitnessRequest { witnesses_around: seq });
+        let at = (site, cx.account);
         // A promoted stream remembers the time of its last inherited message after removing it.
-        let theirs: Witnesses =
-            request_at(&cx.jetstream.server, at, (Endpoint::SiteInfo, name), &around).await?;
+        let theirs = call_at(&cx.jetstream.server, at, call::site_witnesses(name, seq)).await?;
         let (get, request) = ((Endpoint::MessageGet, name), GetRequest { seq, ..GetRequest::default() });
         if theirs.latest == Some(time)
             || theirs.at_or_before == Some((seq, time))
@@ -234,12 +223,10 @@ async fn has_reused_sequences(
     (origin, site): (&Replication, &str),
     common_seq: u64,
 ) -> Result<bool, ApiError> {
-    let (info, around) =
-        ((Endpoint::SiteInfo, local.stream.as_str()), |seq| WitnessRequest { witnesses_around: seq });
-    let own: Witnesses = cx.jetstream.local_api.send(cx.account, info, &around(common_seq)).await?;
+    let around = |seq| call::site_witnesses(&local.stream, seq);
+    let own = cx.jetstream.local_api.call(cx.account, around(common_seq)).await?;
     let Some(newest) = own.at_or_before else { return Ok(false) };
-    let theirs: Witnesses =
-        request_at(&cx.jetstream.server, (site, cx.account), info, &around(newest.0)).await?;
+    let theirs = call_at(&cx.jetstream.server, (site, cx.account), around(newest.0)).await?;
     // Below feature level 5, a promotion has the time of a clock that may be behind this site's.
     let is_bound = cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V5);
     let lineages = local.lineage.as_ref().zip(origin.lineage.as_ref());

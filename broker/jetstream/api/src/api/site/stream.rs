@@ -1,9 +1,10 @@
 //! The site endpoints that a stream's leader answers.
 
-use levee_broker_core::feed::rejoin::Witnesses;
+use levee_broker_core::feed::rejoin::witnesses_around;
 use levee_copies::replication::{self, RoleTasks, fencing, import};
 use levee_protocol::api::ApiError;
-use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::endpoints::{Endpoint, codec};
+use levee_protocol::api::site::witnesses::WitnessRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
@@ -13,31 +14,27 @@ use levee_runtime::blocking::run_blocking;
 use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::info_query::InfoQuery;
-use crate::api::site::rejoin::WitnessRequest;
-use crate::api::site::{body, gap, inventory, orphans, require_link};
+use crate::api::site::{body, require_link};
 use crate::api::spanning;
 
-pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
+pub(super) fn info(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
-    match body(cx)? {
-        InfoQuery::Inventory { ends, after_seq } => {
-            inventory::respond(cx, &led.replica, ends, after_seq).await
-        }
-        InfoQuery::Terms => {
-            let raft_term = led.replica.group().leadership().borrow().raft_term;
-            let report = led.replica.read(|machine, _| machine.term_report(raft_term));
-            Ok(cx.request.endpoint.success(&report))
-        }
-        InfoQuery::Deletion => Box::pin(orphans::confirm_deletion(cx, &led)).await,
-        InfoQuery::Witnesses(WitnessRequest { witnesses_around }) => {
-            let witnesses =
-                led.replica.read_messages(|machine, view| Witnesses::around(machine, view, witnesses_around));
-            Ok(cx.request.endpoint.success(&witnesses))
-        }
-        InfoQuery::Lease(request) => Ok(cx.request.endpoint.success(&request.check(&led.replica))),
-        InfoQuery::Replication(request) => respond(cx, &led, &request),
-    }
+    respond(cx, &led, &body(cx)?)
+}
+
+pub(super) fn terms(cx: &Context<'_>) -> ApiResult {
+    let replica = cx.local_leader()?.replica;
+    let raft_term = replica.group().leadership().borrow().raft_term;
+    Ok(cx.request.endpoint.success(&replica.read(|machine, _| machine.term_report(raft_term))))
+}
+
+pub(super) fn witnesses(cx: &Context<'_>) -> ApiResult {
+    let replica = cx.local_leader()?.replica;
+    let WitnessRequest { witnesses_around: seq } = cx.decode()?;
+    Ok(cx
+        .request
+        .endpoint
+        .success(&replica.read_messages(|machine, view| witnesses_around(machine, view, seq))))
 }
 
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
@@ -58,10 +55,7 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
 
 pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
-    if gap::is_requested(cx)? {
-        gap::record(cx, &led.replica).await?;
-        return respond(cx, &led, &InfoRequest::default());
-    }
+    codec::decode_reclaim(cx.body)?;
     if led.replica.assignment().shares_role() {
         return Err(ApiError::replication_refused(
             "all partitions of a stream have the same role; promote the stream",
@@ -88,7 +82,7 @@ pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&imported))
 }
 
-fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
+pub(super) fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
     let mut replication = replication::describe(&cx.jetstream.server, led, request);
     // A new stream has a leader a moment before it has a configuration.
     if replication.stream.is_empty() {

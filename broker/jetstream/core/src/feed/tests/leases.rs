@@ -366,7 +366,7 @@ fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor(
     assert!(copy.machine.lineage().promotions[0].is_lossless);
     delete(&mut copy, 1..=3);
 
-    let latest = rejoin::Witnesses::around(&copy.machine, &copy.view, 3).latest;
+    let latest = rejoin::witnesses_around(&copy.machine, &copy.view, 3).latest;
 
     let doubts = [former, resumed].map(|origin| origin.machine.may_have_unsent(&STANDBY, 3, latest));
     assert_eq!(doubts, [false, true]);
