@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::progress::settlement_from;
@@ -9,6 +11,7 @@ use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement,
 };
 use crate::command::site::{Fence, Registration, RemoteStream, SiteCommand};
+use crate::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use crate::feed::{Changes, Removals, Runs};
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::record::{BlockBuilder, RecordFlags, RecordRef};
@@ -267,8 +270,35 @@ fn pinned(command: &StreamCommand, bytes: &str) {
     assert_eq!(StreamCommand::decode(encoded).as_ref(), Ok(command));
 }
 
+/// Asserts that the commands include each variant. A new variant does not compile until it is listed.
+macro_rules! assert_each_variant {
+    ($commands:expr, $type:ident: $($variant:ident)*) => {
+        let variant = |command: &$type| match command {
+            $($type::$variant { .. } => stringify!($variant),)*
+        };
+        assert_eq!($commands.iter().map(variant).collect::<BTreeSet<_>>(), [$(stringify!($variant)),*].into());
+    };
+}
+
 #[test]
-fn bytes_of_stream_commands_are_pinned() {
+fn bytes_of_each_stream_command_are_pinned() {
+    let all = [plain_commands(), commands_with_documents(), commands_with_messages()].concat();
+
+    for (command, bytes) in &all {
+        pinned(command, bytes);
+    }
+
+    let commands: Vec<_> = all.into_iter().map(|(command, _)| command).collect();
+    assert_each_variant!(commands, StreamCommand:
+        Publish Configure Purge DeleteMessage EraseMessage SkipLost Tick CreateConsumer DeleteConsumer Progress
+        PauseConsumer RestoreBegin RestoreConsumer Restore RestoreEnd ResetConsumer RaiseLevel Site Tier
+        UnconfirmedCopies Compact CopyConsumer AdvanceConsumer EndTransaction Return RenewLease RequestGap
+    );
+}
+
+fn plain_commands() -> Vec<(StreamCommand, String)> {
+    let mut all = Vec::new();
+    let mut pinned = |command: &StreamCommand, bytes: &str| all.push((command.clone(), bytes.to_owned()));
     let now = Timestamp(0x0102_0304_0506_0708);
     let name = || ConsumerName::parse("c").unwrap();
     let request = PurgeRequest { filter: "a.>".to_owned(), seq: 300, keep: 1 };
@@ -285,12 +315,13 @@ fn bytes_of_stream_commands_are_pinned() {
         (SiteCommand::Reclaim(true), "2001"),
         (SiteCommand::FenceConfirmed(2), "2802"),
         (SiteCommand::RolledBack(2), "4002"),
+        (SiteCommand::ReleaseLate(2), "6002"),
         (
             SiteCommand::RolledBackTo(crate::command::site::Rollback { epoch: 2, shared_seq: 5 }),
             "6a0408021005",
         ),
         (SiteCommand::AddStandby(standby.clone()), "32060a0177120153"),
-        (SiteCommand::RemoveStandby(standby), "3a060a0177120153"),
+        (SiteCommand::RemoveStandby(standby.clone()), "3a060a0177120153"),
     ] {
         pinned(&site(command), &format!("41090100000000000000{body}"));
     }
@@ -299,8 +330,6 @@ fn bytes_of_stream_commands_are_pinned() {
         &StreamCommand::RestoreEnd { now, last: Seq(7), last_time: Timestamp(2) },
         "220908070605040302011007190200000000000000",
     );
-    let consumer = StreamCommand::RestoreConsumer { now, name: name(), consumer: Box::default() };
-    assert_eq!(consumer.encode().into_bytes()[0], 33);
     pinned(&StreamCommand::DeleteMessage { now, seq: Seq(7) }, "120908070605040302011007");
     pinned(&StreamCommand::EraseMessage { now, seq: Seq(7) }, "460908070605040302011007");
     pinned(&StreamCommand::SkipLost { now, ranges: vec![(Seq(3), Seq(7))] }, "4709080706050403020112020307");
@@ -365,36 +394,128 @@ fn bytes_of_stream_commands_are_pinned() {
         &StreamCommand::Progress(Progress { now, consumers: vec![extended] }),
         "3109080706050403020112200a016310052a07080210011a01783201073a0b08071104000000000000004009",
     );
-    let block = {
-        let mut builder = BlockBuilder::default();
-        builder.push(b"a", b"", b"x");
-        builder.finish(Timestamp(1))
-    };
-    assert_eq!(BlockBuilder::placed(Seq(1), 0).finish(Timestamp(1)).as_bytes()[0], 4);
-    assert_eq!(block.as_bytes()[0], 2, "the version of a block is what tells it from other commands");
+    let now = Timestamp(1);
+    pinned(
+        &StreamCommand::DeleteConsumer { now, name: name(), incarnation: Some(5) },
+        "150901000000000000001201631805",
+    );
+    pinned(&StreamCommand::RequestGap { now }, "68090100000000000000");
+    pinned(
+        &StreamCommand::RenewLease { now, registration: Registration { standby, contact_seq: 0 } },
+        "4109010000000000000032060a01771201537800",
+    );
+    pinned(
+        &StreamCommand::Return { now, name: name(), incarnation: 5, seq: Seq(7) },
+        "1609010000000000000012140a016310051a0d10071801290100000000000000",
+    );
+    all
+}
+
+fn commands_with_documents() -> Vec<(StreamCommand, String)> {
+    const STREAM: &str = concat!(
+        r#"{"name":"","retention":"limits","max_consumers":0,"max_msgs":0,"max_bytes":0,"max_age":0,"#,
+        r#""max_msgs_per_subject":0,"discard":"old","storage":"file","num_replicas":0,"#,
+        r#""compression":"none","allow_direct":false,"mirror_direct":false,"sealed":false,"#,
+        r#""deny_delete":false,"deny_purge":false,"allow_rollup_hdrs":false,"consumer_limits":{},"#,
+        r#""allow_msg_ttl":false}"#,
+    );
+    const CONSUMER: &str =
+        r#"{"deliver_policy":"all","ack_policy":"none","replay_policy":"instant","num_replicas":0}"#;
+    const STATE: &str =
+        r#"{"delivered":{"consumer_seq":0,"stream_seq":0},"ack_floor":{"consumer_seq":0,"stream_seq":0}}"#;
+    let archived = format!(r#"{{"config":{CONSUMER},"state":{STATE}}}"#);
+    let [stream, consumer, archived] = [STREAM, CONSUMER, &archived].map(|json| hex(json.as_bytes()));
+    let (now, name, action) =
+        (Timestamp(1), || ConsumerName::parse("c").unwrap(), ConsumerCreateAction::Update);
+    vec![
+        (
+            StreamCommand::Configure { now, created: Timestamp(2), revision: 3, config: Box::default() },
+            format!("100901000000000000001102000000000000001adf02{stream}2003"),
+        ),
+        (
+            StreamCommand::CreateConsumer {
+                now,
+                name: name(),
+                config: Box::default(),
+                action,
+                default_max: 4,
+            },
+            format!("140901000000000000001201631a57{consumer}20022808"),
+        ),
+        (
+            StreamCommand::RestoreConsumer { now, name: name(), consumer: Box::default() },
+            format!("210901000000000000001201631ac801{archived}"),
+        ),
+        (
+            StreamCommand::CopyConsumer { now, name: name(), config: Box::default() },
+            format!("5a0901000000000000001201631a57{consumer}"),
+        ),
+    ]
+}
+
+/// The first byte of a block is its version, which tells it from other commands.
+fn commands_with_messages() -> Vec<(StreamCommand, String)> {
+    let (now, mut published, mut placed) =
+        (Timestamp(1), BlockBuilder::default(), BlockBuilder::placed(Seq(7), 0));
+    published.push(b"a", b"", b"x");
+    placed.push_timed(
+        RecordFlags::PUBLISHED,
+        &RecordRef { timestamp: now, subject: b"a", header: b"", payload: b"x" },
+    );
+    let (id, layout) = (ObjectId { epoch: 1, nonce: 2 }, Bytes::from_static(b"l"));
+    let object = TierObject { id, first: Seq(3), last: Seq(4), messages: 2, bytes: 5, layout };
+    let replaces = Some(ObjectId { epoch: 6, nonce: 7 });
+    let uploaded = Box::new(UploadedObject { object, replaces, erasures: 8, summary: Vec::new() });
+    let all = [
+        (
+            StreamCommand::Publish(published.finish(now)),
+            "020000000100000001000000000000000000010000000000010000000b965bd8617810000000f2c3722b",
+        ),
+        (
+            StreamCommand::Restore(placed.finish(now)),
+            concat!(
+                "040000000100000001000000000000000700000000000000000001000000",
+                "0000010000001995da3d01000000000000006178180000009bc58092"
+            ),
+        ),
+        (
+            StreamCommand::Tier { now, command: TierCommand::BeginEpoch { directory: "d".into() } },
+            "4b090100000000000000120164",
+        ),
+        (
+            StreamCommand::Tier { now, command: TierCommand::Commit(uploaded) },
+            concat!(
+                "4b0901000000000000001a250a1608011102000000000000001803200428",
+                "0230053a016c10061907000000000000002008"
+            ),
+        ),
+    ];
+    all.map(|(command, bytes)| (command, bytes.to_owned())).into()
+}
+
+/// Each line is the number and the JSON of a command, as release 0.6.0 encodes it.
+fn released_meta_commands() -> impl Iterator<Item = Vec<u8>> {
+    include_str!("meta_commands.txt").lines().map(|line| {
+        let (number, json) = line.split_once(' ').unwrap();
+        [&[number.parse().unwrap()], json.as_bytes()].concat()
+    })
 }
 
 #[test]
-fn numbers_of_configurations_in_commands_are_pinned() {
-    let now = Timestamp(1);
-    let configure = StreamCommand::Configure {
-        now,
-        created: now,
-        revision: 1,
-        config: Box::new(StreamConfig::default()),
+fn bytes_of_each_meta_command_are_pinned() {
+    let mut commands = Vec::new();
+
+    for bytes in released_meta_commands() {
+        let command = MetaCommand::decode(&bytes).unwrap();
+        assert_eq!(command.encode().into_bytes(), bytes);
+        commands.push(command);
     }
-    .encode();
-    assert_eq!(configure.into_bytes()[0], 16);
-    let create = StreamCommand::CreateConsumer {
-        now,
-        name: ConsumerName::parse("c").unwrap(),
-        config: Box::new(ConsumerConfig::default()),
-        action: ConsumerCreateAction::Update,
-        default_max: 0,
-    };
-    let bytes = create.encode().into_bytes();
-    assert_eq!(bytes[0], 20);
-    assert!(bytes.ends_with(&[0x20, 2]));
+
+    assert_each_variant!(commands, MetaCommand:
+        RegisterNode RemoveNode CreateStream UpdateStream DeleteStream MoveReplica MoveStream CancelMove EndMove
+        EvacuateNode FillUp EndRestore RaiseLevel ChangeRole SetProtectRule Recover ChangeResource ReplaceNode
+        PinTopicId FencePartitions ChangePartitionRoles ReplaceStream
+    );
 }
 
 #[test]

@@ -20,6 +20,8 @@ use super::usage::Totals;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
 mod invariants;
+#[cfg(test)]
+mod stored_rows;
 
 /// First byte of every row's value. Persisted: a new layout gets a new number, and old ones stay readable.
 const VERSION: u8 = 1;
