@@ -13,6 +13,11 @@ const FROZEN: &[(&str, &[&str], &[&str])] = &[
         &["kinds", "released"],
         &["broker/messaging/cluster/src/kinds.rs", "broker/messaging/cluster/src/rpc.rs"],
     ),
+    (
+        "MetaCommand",
+        &["command", "meta", "released"],
+        &["protocol/src/command/mod.rs", "protocol/src/command/meta.rs"],
+    ),
 ];
 
 const ENDPOINT_EXPORTS: &[&str] = &["protocol/src/api/mod.rs", "protocol/src/api/endpoint/mod.rs"];

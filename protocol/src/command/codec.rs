@@ -2,11 +2,11 @@
 //!
 //! The first byte says what follows. A publish batch is its own encoding: the first byte of a block is the
 //! block's version, 1, so the numbers of all other stream commands start at 16. Their bodies are protobuf
-//! messages, in which configurations are JSON documents. Commands of the meta group are few and small: their
-//! number, then JSON.
+//! messages, in which configurations are JSON documents. `meta` encodes the commands of the meta group.
 //!
 //! These bytes are in logs on disks: numbers and fields are appended to, never changed, never reused.
 
+mod meta;
 mod progress;
 mod site;
 
@@ -17,7 +17,6 @@ use serde::de::DeserializeOwned;
 
 use crate::api::{ConsumerCreateAction, PurgeRequest, SpanState};
 use crate::command::entry::StreamCommand;
-use crate::command::meta::MetaCommand;
 use crate::command::progress::Progress;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
@@ -321,60 +320,6 @@ impl StreamCommand {
             unknown => Err(Undecodable(format!(
                 "unknown stream command {unknown}; it may come from a newer release"
             ))),
-        }
-    }
-}
-
-impl MetaCommand {
-    /// The bytes of the command.
-    #[must_use]
-    pub fn encode(&self) -> Encoded {
-        let mut bytes = vec![self.number()];
-        bytes.extend_from_slice(&json(self));
-        Encoded::Inline(bytes.into())
-    }
-
-    /// Reads what `encode` wrote, in this or an older version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let Some((&first, body)) = bytes.split_first() else {
-            return Err(Undecodable("it is empty".to_owned()));
-        };
-        let command: Self =
-            from_json(body).map_err(|error| Undecodable(format!("meta command {first}: {}", error.0)))?;
-        if command.number() != first {
-            return Err(Undecodable(format!("meta command {first} holds a command {}", command.number())));
-        }
-        if let Self::RaiseLevel { level } = command {
-            supported(level)?;
-        }
-        Ok(command)
-    }
-
-    /// Persisted: never renumber, add at the end.
-    const fn number(&self) -> u8 {
-        match self {
-            Self::RegisterNode { .. } => 1,
-            Self::RemoveNode { .. } => 2,
-            Self::CreateStream { .. } => 3,
-            Self::UpdateStream { .. } => 4,
-            Self::DeleteStream { .. } => 5,
-            Self::EndRestore { .. } => 16,
-            Self::MoveReplica { .. } => 17,
-            Self::EvacuateNode { .. } => 18,
-            Self::FillUp { .. } => 19,
-            Self::MoveStream { .. } => 20,
-            Self::CancelMove { .. } => 21,
-            Self::EndMove { .. } => 22,
-            Self::RaiseLevel { .. } => 32,
-            Self::ChangeRole { .. } => 33,
-            Self::SetProtectRule { .. } => 34,
-            Self::Recover { .. } => 40,
-            Self::ChangeResource(_) => 41,
-            Self::ReplaceNode { .. } => 42,
-            Self::PinTopicId { .. } => 49,
-            Self::FencePartitions { .. } => 50,
-            Self::ChangePartitionRoles { .. } => 51,
-            Self::ReplaceStream { .. } => 52,
         }
     }
 }

@@ -4,6 +4,8 @@ pub mod codec;
 #[doc(hidden)]
 pub mod entry;
 pub mod meta;
+#[doc(hidden)]
+pub mod meta_entry;
 pub mod origin;
 pub mod progress;
 pub mod site;

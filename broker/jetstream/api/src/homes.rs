@@ -14,7 +14,7 @@ use levee_meta::resources;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::clients::{Census, Home, OTHERS_MAX};
-use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use tokio::time::{sleep, timeout};

@@ -1,11 +1,19 @@
-//! Released functions that name the frozen [`StreamCommand`]. Levee itself calls the ones that they wrap.
+//! Released functions that name the frozen [`StreamCommand`] or [`MetaCommand`]. Levee itself calls the ones that they wrap.
 
-use levee_protocol::command::StreamCommand;
+use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
 
+use crate::meta::{MetaMachine, MetaReply};
 use crate::mirror::readers;
 use crate::stream::{MessageView, Outcome, ReadFailed, StreamMachine};
+
+impl MetaMachine {
+    /// Applies one committed command.
+    pub fn apply(&mut self, log_index: u64, command: &MetaCommand) -> MetaReply {
+        self.apply_command(log_index, &command.to_entry())
+    }
+}
 
 impl StreamMachine {
     /// Applies one committed command. `log_index` is its log index, which also identifies anything it creates.

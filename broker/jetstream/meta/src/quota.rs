@@ -584,8 +584,8 @@ impl Quota {
 mod tests {
     use levee_broker_core::meta::MetaReply;
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::MetaCommand;
     use levee_protocol::command::meta::NodeRegistration;
+    use levee_protocol::command::meta_entry::MetaCommand;
     use levee_protocol::ids::StreamName;
     use levee_protocol::time::Timestamp;
 
@@ -617,7 +617,7 @@ mod tests {
                 tags: Vec::new(),
                 unique_tag: String::new(),
             };
-            meta.apply(id, &MetaCommand::RegisterNode { now, node });
+            meta.apply_command(id, &MetaCommand::RegisterNode { now, node });
         }
         for (number, num_replicas) in streams.iter().enumerate() {
             let config = StreamConfig {
@@ -634,7 +634,7 @@ mod tests {
                 limits: AccountLimits::default(),
                 restoring: false,
             };
-            assert!(matches!(meta.apply(4, &create), MetaReply::Created(_)));
+            assert!(matches!(meta.apply_command(4, &create), MetaReply::Created(_)));
         }
         meta
     }
@@ -743,7 +743,7 @@ mod tests {
         assert_eq!(found(&quota), [300]);
 
         let (account, name) = (AccountName::parse("A").unwrap(), StreamName::parse("S1").unwrap());
-        meta.apply(5, &MetaCommand::DeleteStream { now: Timestamp(2), account, name });
+        meta.apply_command(5, &MetaCommand::DeleteStream { now: Timestamp(2), account, name });
         look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [0]);
         assert!(quota.usage.lock().is_empty());

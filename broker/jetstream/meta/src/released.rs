@@ -1,11 +1,15 @@
 //! Released methods that take a frozen type. Levee itself calls the ones that they wrap.
 
 use futures::future::BoxFuture;
+use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::AccountName;
+use levee_raft::ProposeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::Meta;
 use crate::local_api::LocalApi;
 
 impl LocalApi {
@@ -27,5 +31,12 @@ impl LocalApi {
         body: Vec<u8>,
     ) -> BoxFuture<'a, Result<T, ApiError>> {
         self.send_encoded(account, (endpoint.current(), stream), body)
+    }
+}
+
+impl Meta {
+    /// Proposes a command and returns its reply. Fails on every node but the leader.
+    pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
+        self.propose_command(&command.to_entry()).await
     }
 }

@@ -19,8 +19,8 @@ pub use levee_broker_core::resource_copies::RECEIPTS;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
@@ -99,7 +99,7 @@ async fn respond(
         Ok(admitted) => admitted,
         Err(error) => return Some(Json(Err(error))),
     };
-    let changed = match meta.propose(&MetaCommand::ChangeResource(change)).await {
+    let changed = match meta.propose_command(&MetaCommand::ChangeResource(change)).await {
         Ok(MetaReply::Rejected(error)) => Err(error),
         // The barrier makes the count include the change.
         Ok(_) => match group.read_barrier().await {

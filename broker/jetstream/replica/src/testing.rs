@@ -18,8 +18,8 @@ use levee_meta::quota::Quota;
 use levee_meta::server::Server;
 pub use levee_meta::testing::{apply, mark_caught_up, notify_change};
 use levee_protocol::api::{AccountLimits, ServerLimits, StreamConfig};
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::Timestamp;
 use levee_raft::{Groups, JoinMode, LocalNetwork};
@@ -159,7 +159,7 @@ pub async fn decide(
         limits: AccountLimits::default(),
         restoring,
     };
-    match host.nodes.meta().propose(&command).await.unwrap() {
+    match host.nodes.meta().propose_command(&command).await.unwrap() {
         MetaReply::Created(assignment) => *assignment,
         other => panic!("{other:?}"),
     }

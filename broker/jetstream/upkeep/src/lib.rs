@@ -20,5 +20,6 @@ pub mod membership;
 pub mod rebuild;
 pub mod reconcile;
 pub mod recovery;
+mod released;
 pub mod repair;
 pub mod scrub;

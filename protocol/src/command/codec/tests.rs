@@ -6,7 +6,8 @@ use super::progress::settlement_from;
 use super::*;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
-use crate::command::meta::NodeRegistration;
+use crate::command::meta::{MetaCommand as ReleasedMeta, NodeRegistration};
+use crate::command::meta_entry::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement,
 };
@@ -508,6 +509,10 @@ fn bytes_of_each_meta_command_are_pinned() {
     for bytes in released_meta_commands() {
         let command = MetaCommand::decode(&bytes).unwrap();
         assert_eq!(command.encode().into_bytes(), bytes);
+        let released = ReleasedMeta::decode(&bytes).unwrap();
+        assert_eq!(released.encode().into_bytes(), bytes);
+        assert_eq!(json(&released), bytes[1..]);
+        assert_eq!(released.to_entry(), command);
         commands.push(command);
     }
 

@@ -4,8 +4,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::response::PurgeInitiated;
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 
 use crate::api::context::{ApiResult, Context, removal_failed};
@@ -30,7 +30,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         for name in names {
             let now = cx.jetstream.server.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
-            match cx.jetstream.nodes.meta().propose(&command).await {
+            match cx.jetstream.nodes.meta().propose_command(&command).await {
                 // Another request may have deleted it meanwhile.
                 Ok(MetaReply::Deleted(_) | MetaReply::Rejected(_)) => {}
                 Ok(_) => return Err(ApiError::not_available()),
@@ -64,7 +64,7 @@ async fn delete_resources(cx: &Context<'_>, account: &AccountName) -> Result<(),
             cx.jetstream
                 .nodes
                 .meta()
-                .propose(&command)
+                .propose_command(&command)
                 .await
                 .map(drop)
                 .map_err(|error| removal_failed(&error))

@@ -16,7 +16,7 @@ use levee_protocol::api::{
     Adjust, ApiError, StreamConfig, StreamConfigRequest, StreamSource, compression, confirmation,
     consumer_policy, republish, stream_check, stream_metadata,
 };
-use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{NodeId, StreamName};
 use levee_protocol::{subject, topic};
@@ -314,7 +314,7 @@ pub(super) async fn propose(
         lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), &config)
             .await;
     let (command, shortage) = command(cx, config, restoring)?;
-    match cx.jetstream.nodes.meta().propose(&command).await {
+    match cx.jetstream.nodes.meta().propose_command(&command).await {
         Ok(MetaReply::Rejected(error)) => Err(shortage.explain(error)),
         Ok(decided) => Ok(decided),
         Err(error) => Err(cx.failed(&error)),

@@ -8,8 +8,8 @@ use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::site::clients::HomeState;
 use levee_protocol::api::stream_config::ConsumerLimits;
 use levee_protocol::api::{ApiError, ConsumerConfig, NamesRequest, ResponseError, StreamConfig, call};
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{GroupId, NodeId, StreamName};
 use levee_protocol::transaction;
 use levee_replica::log;
@@ -29,7 +29,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
     let (command, shortage) = command(cx, config)?;
-    let decided = cx.jetstream.nodes.meta().propose(&command).await;
+    let decided = cx.jetstream.nodes.meta().propose_command(&command).await;
     drop((turn, guard));
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {

@@ -4,8 +4,8 @@
 //! parts, and neither frontends, backups nor other sites see these.
 
 use levee_protocol::api::ApiError;
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use serde::Serialize;
@@ -90,8 +90,8 @@ mod tests {
         meta.level = FeatureLevel::V6;
         let command = meta.set_site_record(&account, "kind", "west", Some(&1)).unwrap();
 
-        assert_eq!(meta.apply(1, &command), MetaReply::ResourceChanged);
-        assert_eq!(meta.apply(2, &command), MetaReply::Rejected(ApiError::resource_changed()));
+        assert_eq!(meta.apply_command(1, &command), MetaReply::ResourceChanged);
+        assert_eq!(meta.apply_command(2, &command), MetaReply::Rejected(ApiError::resource_changed()));
 
         for rows in [meta.all_rows(), meta.dirty_rows()] {
             let loaded = MetaMachine::load(rows.into_iter()).unwrap();

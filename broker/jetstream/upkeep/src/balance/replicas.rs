@@ -16,7 +16,7 @@ use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::rebalance::{MovingStream, RebalancePlan, RebalanceStatus, ReplicaMove, ServerLoad};
 use levee_protocol::api::{ApiError, StorageType};
-use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_replica::stream::members;
@@ -25,6 +25,7 @@ use levee_storage::SpaceClass;
 use prost::Message;
 
 use crate::balance::Balancer;
+pub use crate::released::command;
 
 /// Short enough for the response to reach a client that waits five seconds.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -134,7 +135,8 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
 
 /// The command that starts a move, which is checked against the cluster as it is now. `None` if the move was started before,
 /// so that a request can be repeated.
-pub fn command<'a>(
+#[doc(hidden)]
+pub fn move_command<'a>(
     server: &'a Server,
     request: &'a ReplicaMove,
 ) -> BoxFuture<'a, Result<Option<MetaCommand>, ApiError>> {

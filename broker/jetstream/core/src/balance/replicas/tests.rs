@@ -1,8 +1,8 @@
 //! Plans against a real meta machine, which also carries them out.
 
 use levee_protocol::api::{AccountLimits, Placement, StreamConfig, leader_tags};
-use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
+use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 use proptest::prelude::*;
@@ -30,7 +30,7 @@ impl Cluster {
                 tags: tags.split_whitespace().map(str::to_owned).collect(),
                 unique_tag: unique_tag.into(),
             };
-            cluster.meta.apply(1, &MetaCommand::RegisterNode { now: NOW, node });
+            cluster.meta.apply_command(1, &MetaCommand::RegisterNode { now: NOW, node });
             cluster.measured.capacities.insert(id, Capacity { file: AMPLE, memory: AMPLE });
         }
         cluster
@@ -47,7 +47,7 @@ impl Cluster {
             limits: AccountLimits::default(),
             restoring: false,
         };
-        assert!(matches!(self.meta.apply(1, &command), MetaReply::Created(_)));
+        assert!(matches!(self.meta.apply_command(1, &command), MetaReply::Created(_)));
         self.measured.sizes.insert(group, bytes);
         group
     }
@@ -71,7 +71,7 @@ impl Cluster {
             tags: Vec::new(),
             alive: stream.replicas.iter().copied().chain([to]).collect(),
         };
-        let MetaReply::Updated { assignment, .. } = self.meta.apply(1, &command) else {
+        let MetaReply::Updated { assignment, .. } = self.meta.apply_command(1, &command) else {
             panic!("meta refuses {command:?}")
         };
         assert!(assignment.replicas.contains(&to) && !assignment.replicas.contains(&from));
@@ -85,7 +85,7 @@ impl Cluster {
         for next in &moves {
             assert_eq!(self.layout().check(*next), Ok(()));
             let replicas = self.start(*next);
-            self.meta.apply(1, &MetaCommand::EndMove { now: NOW, group: next.group, replicas });
+            self.meta.apply_command(1, &MetaCommand::EndMove { now: NOW, group: next.group, replicas });
         }
         moves.len()
     }
