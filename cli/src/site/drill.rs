@@ -93,7 +93,7 @@ impl Drill {
                 "{from} is not the origin of a stream {name}"
             );
         }
-        let patterns = exclusions::of_rule(here, from);
+        let patterns = exclusions::of_rule(here, from)?;
         let is_excluded = |name: &str| {
             named.is_empty()
                 && there.as_ref().is_some_and(|there| exclusions::leaves_out(&patterns, (here, there), name))

@@ -4,6 +4,7 @@ use levee_failover::copies::is_same_stream;
 use levee_failover::promote::follows;
 use levee_failover::{LeftOut, LeftOutKind};
 use levee_protocol::api::site::protection::Exclusions;
+use levee_protocol::api::site::records::{RecordKind, UnreadableRecord};
 
 use crate::site::api::Snapshot;
 use crate::site::protect::has_rule;
@@ -12,12 +13,13 @@ use crate::site::protect::has_rule;
 pub(super) const DETAIL: &str = "it is excluded from protection";
 
 /// The exclusions of a site's rule for the streams of `origin`.
-pub(super) fn of_rule(standby: &Snapshot, origin: &str) -> Exclusions {
-    standby.protection.excluded.get(origin).cloned().unwrap_or_default()
+pub(super) fn of_rule(standby: &Snapshot, origin: &str) -> Result<Exclusions, UnreadableRecord> {
+    standby.protection.require_readable(&RecordKind::Exclusions, origin)?;
+    Ok(standby.protection.excluded.get(origin).cloned().unwrap_or_default())
 }
 
 /// Those, or else the ones of the rule that a failover reverses.
-pub(super) fn of_failover(here: &Snapshot, there: &Snapshot) -> Exclusions {
+pub(super) fn of_failover(here: &Snapshot, there: &Snapshot) -> Result<Exclusions, UnreadableRecord> {
     if has_rule(here, there.name()) { of_rule(here, there.name()) } else { of_rule(there, here.name()) }
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use levee_failover::protect::Plan;
 use levee_protocol::api::site::protection::{Exclusions, Policy};
+use levee_protocol::api::site::records::{RecordKind, UnreadableRecord};
 use levee_protocol::api::site::resources::MQTT_SESSIONS;
 use levee_protocol::api::site::{
     ConflictKind, InfoRequest, ProtectRule, Replication, Role, may_protect, standby_config,
@@ -42,7 +43,7 @@ pub(crate) struct Protect {
 impl Protect {
     pub(super) async fn run(&self) -> Result<()> {
         let (sites, mut report) = self.options.connect().await?;
-        let exclude = self.exclusions(Exclusions::default());
+        let exclude = self.exclusions(Ok(Exclusions::default()))?;
         exclude.check()?;
         require_level(&sites[0], &exclude)?;
         let results =
@@ -58,18 +59,21 @@ impl Protect {
         report.finish(&self.options)
     }
 
-    /// The patterns of this run, given those of the last.
-    fn exclusions(&self, before: Exclusions) -> Exclusions {
-        if self.exclude.is_empty() {
-            return before;
+    /// The patterns of this run, given those of the last. Those need not parse if this run replaces or removes them.
+    fn exclusions(&self, before: Result<Exclusions, UnreadableRecord>) -> Result<Exclusions> {
+        if self.exclude.is_empty() && !self.stop {
+            return Ok(before?);
         }
-        Exclusions(self.exclude.iter().filter(|pattern| !pattern.is_empty()).cloned().collect())
+        Ok(Exclusions(self.exclude.iter().filter(|pattern| !pattern.is_empty()).cloned().collect()))
     }
 
     /// What the flags make of an earlier policy.
-    fn policy(&self, replicas: i32, exclude: Exclusions) -> Policy {
+    fn policy(&self, replicas: i32, exclude: Result<Exclusions, UnreadableRecord>) -> Result<Policy> {
         let (from, replicas) = (self.options.from.clone(), self.replicas.unwrap_or(replicas));
-        Policy { rule: ProtectRule { from, replicas, remove: self.stop }, exclude: self.exclusions(exclude) }
+        Ok(Policy {
+            rule: ProtectRule { from, replicas, remove: self.stop },
+            exclude: self.exclusions(exclude)?,
+        })
     }
 
     /// Returns a note.
@@ -77,9 +81,10 @@ impl Protect {
         if has_policies(here) && !self.options.dry_run {
             let before = here.protection.later_accounts.iter().find(|one| one.rule.from == self.options.from);
             let Policy { rule, exclude } = before.cloned().unwrap_or_default();
+            let readable = here.protection.require_readable(&RecordKind::LaterAccounts, &self.options.from);
             here.api
                 .in_own_account()
-                .call(call::site_later_accounts(self.policy(rule.replicas, exclude)))
+                .call(call::site_later_accounts(self.policy(rule.replicas, readable.map(|()| exclude))?))
                 .await?;
         }
         let state = match (self.stop, has_policies(here)) {
@@ -95,7 +100,8 @@ impl Protect {
         let (options, from) = (&self.options, self.options.from.as_str());
         let mut report = Report::new(here.name(), options);
         if self.stop {
-            if !has_rule(here, from) && !here.protection.protected_by.contains_key(from) {
+            let is_unreadable = here.protection.unreadable.iter().any(|record| record.name == from);
+            if !has_rule(here, from) && !here.protection.protected_by.contains_key(from) && !is_unreadable {
                 here.check_remote(from)?;
             }
             self.set_rule(here).await?;
@@ -106,7 +112,7 @@ impl Protect {
         let there = here.of_remote(from).await?;
         report.learn_partitions(&there);
         let patterns = if options.selects_all() {
-            self.exclusions(exclusions::of_rule(here, from))
+            self.exclusions(exclusions::of_rule(here, from))?
         } else {
             Exclusions::default()
         };
@@ -197,7 +203,7 @@ impl Protect {
         if !self.options.dry_run {
             let from = self.options.from.as_str();
             let before = here.status.protects.iter().find(|rule| rule.from == from).map(|rule| rule.replicas);
-            set_policy(here, self.policy(before.unwrap_or(0), exclusions::of_rule(here, from))).await?;
+            set_policy(here, self.policy(before.unwrap_or(0), exclusions::of_rule(here, from))?).await?;
         }
         Ok(())
     }
@@ -232,7 +238,10 @@ pub(super) fn has_rule(standby: &Snapshot, origin: &str) -> bool {
 pub(super) async fn reverse_rule(old_origin: &Snapshot, new_origin: &Snapshot) -> String {
     let (site, from) = (old_origin.name(), new_origin.name());
     let rule = ProtectRule { from: from.to_owned(), ..ProtectRule::default() };
-    let exclude = exclusions::of_rule(new_origin, site);
+    let exclude = match exclusions::of_rule(new_origin, site) {
+        Ok(exclude) => exclude,
+        Err(record) => return format!("{} In {from}, {record}.", missing_rule(site, from)),
+    };
     let except = exclusions::clause(&exclude);
     match set_policy(old_origin, Policy { rule, exclude }).await {
         Ok(()) => format!("Streams that {from} creates later get a standby in {site}{except}."),

@@ -57,7 +57,7 @@ impl Rejoin {
         let Plan { selected: mut names, steps: mut work, mut left_out } =
             Plan::new(here, &there, options.selected());
         if options.selects_all() {
-            let patterns = exclusions::of_failover(here, &there);
+            let patterns = exclusions::of_failover(here, &there)?;
             let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
             names.retain(|name| !is_excluded(name));
             exclusions::excuse(&patterns, (here, &there), &mut left_out);

@@ -133,8 +133,9 @@ impl Status {
             summary.notes.extend(findings.notes);
             if !from.is_empty() && from != IMPORT_SITE {
                 let excluded = exclusions::of_rule(here, from);
-                let is_shown =
-                    |name: &str| is_named(name) && (!excluded.contains(name) || names.contains(&name));
+                // Exclusions that do not parse hide nothing, and have a note.
+                let is_excluded = |name: &str| excluded.as_ref().is_ok_and(|all| all.contains(name));
+                let is_shown = |name: &str| is_named(name) && (!is_excluded(name) || names.contains(&name));
                 summary.add_resources(account, resources::check(&here.api, from).await.of_streams(is_shown));
                 summary.explain_mqtt(here, from).await;
             }
@@ -277,6 +278,10 @@ fn protection_notes(status: &Summary) -> Vec<String> {
         });
         notes.extend(excluded.chain(protectors).map(|note| accounts::note(account, &note)));
     }
+    // Each account lists the rules for later accounts.
+    let unreadable: BTreeSet<String> =
+        status.protection.iter().flat_map(|one| &one.item.unreadable).map(ToString::to_string).collect();
+    notes.extend(unreadable.iter().map(|record| format!("Warning: {record}.")));
     let later = status.protection.iter().take(1).flat_map(|any| &any.item.later_accounts);
     notes
         .extend(later.map(|one| {

@@ -149,9 +149,7 @@ impl Switchover {
 
     async fn plan<'a>(&self, sites: &'a [Snapshot], report: &mut Report) -> Result<Vec<Plan<'a>>> {
         let (options, from) = (&self.options, self.options.from.as_str());
-        let plan = async |here: &'a Snapshot| {
-            anyhow::Ok(Plan::new(here, here.of_remote(from).await?, options).await)
-        };
+        let plan = async |here: &'a Snapshot| Plan::new(here, here.of_remote(from).await?, options).await;
         let results = futures::stream::iter(sites).map(plan).buffered(accounts::CONCURRENCY);
         let mut plans = Vec::new();
         for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
@@ -234,7 +232,16 @@ async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<St
     if !protect::has_rule(here, there.name()) || protect::has_rule(there, here.name()) {
         return None;
     }
-    let excluded = super::exclusions::of_rule(here, there.name());
+    let excluded = match super::exclusions::of_rule(here, there.name()) {
+        Ok(excluded) => excluded,
+        Err(record) => {
+            return Some(format!(
+                "{} In {}, {record}.",
+                protect::missing_rule(there.name(), here.name()),
+                here.name()
+            ));
+        }
+    };
     Some(if here.streams.keys().all(|name| there.streams.contains_key(name) || excluded.contains(name)) {
         protect::reverse_rule(there, here).await
     } else {

@@ -48,6 +48,8 @@ pub mod inventory;
 pub mod outlook;
 #[doc(hidden)]
 pub mod protection;
+#[doc(hidden)]
+pub mod records;
 pub mod resources;
 #[doc(hidden)]
 pub mod stop_reason;

@@ -6,7 +6,8 @@
 //!
 //! These bytes are in logs on disks: numbers and fields are appended to, never changed, never reused.
 
-mod meta;
+#[doc(hidden)]
+pub mod meta;
 mod progress;
 mod site;
 

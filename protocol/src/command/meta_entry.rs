@@ -1,4 +1,5 @@
-//! Commands of the meta group. The names of variants and fields are persisted.
+//! Commands of the meta group. The names of variants and fields are persisted, except those of the
+//! variants that serde skips, which `codec/meta.rs` encodes.
 //!
 //! This module is internal, so the enum can grow. `meta/released.rs` has the frozen copy that other programs see.
 
@@ -7,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::api::site::ProtectRule;
+use crate::api::site::records::RecordKind;
 use crate::api::{AccountLimits, StreamConfig};
 use crate::command::meta::{NodeRegistration, PartitionStep, ResourceChange, RoleChange, SeenPartition};
 use crate::feature_level::FeatureLevel;
@@ -240,4 +242,38 @@ pub enum MetaCommand {
         /// The groups of all that is staged for it. The command fails if they are others.
         staged: BTreeSet<GroupId>,
     },
+    /// Writes or deletes the record of a protected name. Feature level 5.
+    #[serde(skip)]
+    ChangeProtectedName(ProtectedNameChange),
+    /// Writes or deletes a site record. Feature level 6.
+    #[serde(skip)]
+    ChangeSiteRecord(SiteRecordChange),
+}
+
+/// See [`MetaCommand::ChangeProtectedName`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct ProtectedNameChange {
+    /// The owning account.
+    pub account: AccountName,
+    /// The stream's name.
+    pub name: String,
+    /// The revision that the record must have; 0 if it must not exist.
+    pub revision: u64,
+    /// The new record as JSON. The command is rejected if that does not parse.
+    pub document: Option<String>,
+}
+
+/// See [`MetaCommand::ChangeSiteRecord`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct SiteRecordChange {
+    /// The owning account.
+    pub account: AccountName,
+    /// The record's kind.
+    pub kind: RecordKind,
+    /// Its name.
+    pub name: String,
+    /// The revision that it must have; 0 if it must not exist.
+    pub revision: u64,
+    /// The new record as JSON. Replicas store it unparsed, so they agree even if their releases would parse it differently.
+    pub document: Option<String>,
 }

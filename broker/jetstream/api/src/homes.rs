@@ -14,16 +14,13 @@ use levee_meta::resources;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::clients::{Census, Home, OTHERS_MAX};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::api::site::records::{HOME, UnreadableRecord};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use tokio::time::{sleep, timeout};
 
 /// A site sends the home that it knows, if any, and gets the other's. No client can send this subject over a link.
 pub(crate) const SUBJECT: &str = "$LEVEE.CLIENTS";
-/// The kind and the name of meta's record.
-const KIND: &str = "clients";
-const NAME: &str = "home";
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 /// A server needs up to 2.2 s to send its clients away.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -81,28 +78,53 @@ pub(crate) fn require_level(server: &Server) -> Result<(), ApiError> {
 }
 
 /// The latest home that this server knows of.
-pub(crate) fn current(server: &Server, account: &AccountName) -> Option<Home> {
-    let stored: Option<Home> = server.nodes.meta().read(|meta| meta.site_record(account, KIND, NAME));
-    stored.max(server.router().homes().of(account))
+pub(crate) fn current(server: &Server, account: &AccountName) -> Result<Option<Home>, UnreadableRecord> {
+    let stored: Option<Home> = server.nodes.meta().read(|meta| meta.site_record(account, HOME))?;
+    Ok(stored.max(server.router().homes().of(account)))
 }
 
 fn load(server: &Server) {
+    let homes = server.router().homes();
     server.nodes.meta().read(|meta| {
-        for (account, _, home) in meta.site_records::<Home>(KIND) {
-            server.router().homes().learn(server.nodes.domain(), account, &home);
+        let mut unreadable = BTreeSet::new();
+        for (account, _, home) in meta.site_records::<Home>() {
+            match home {
+                Ok(home) => homes.learn(server.nodes.domain(), account, &home),
+                Err(record) => drop(unreadable.insert(record.account)),
+            }
         }
+        homes.set_unreadable(unreadable);
     });
 }
 
+/// What [`store`] does about a stored home that does not parse.
+#[derive(Clone, Copy)]
+pub(crate) enum IfUnreadable {
+    /// For another site's home, which may be older.
+    Fail,
+    /// For the operator's new decision.
+    Replace,
+}
+
 /// Returns when the meta state has this home, or a later one.
-pub(crate) async fn store(server: &Server, account: &AccountName, home: &Home) -> Result<(), ApiError> {
+pub(crate) async fn store(
+    server: &Server,
+    account: &AccountName,
+    home: &Home,
+    if_unreadable: IfUnreadable,
+) -> Result<(), ApiError> {
     for _ in 0..STORE_ATTEMPTS {
-        let command = server.nodes.meta().read(|meta| {
-            let is_news = meta.site_record::<Home>(account, KIND, NAME).as_ref() < Some(home);
-            is_news.then(|| meta.set_site_record(account, KIND, NAME, Some(home))).transpose()
+        let change = server.nodes.meta().read(|meta| {
+            match (meta.site_record::<Home>(account, HOME), if_unreadable) {
+                (Ok(Some(stored)), _) if stored >= *home => Ok(None),
+                (Err(record), IfUnreadable::Fail) => Err(record.into()),
+                (Ok(_), _) | (Err(_), IfUnreadable::Replace) => {
+                    meta.set_site_record(account, HOME, Some(home))
+                }
+            }
         })?;
-        let Some(MetaCommand::ChangeResource(change)) = command else { return Ok(()) };
-        match resources::change(&server.nodes, change).await {
+        let Some(change) = change else { return Ok(()) };
+        match resources::change_site_record(&server.nodes, &change).await {
             Err(error) if error == ApiError::resource_changed() => resources::catch_up(&server.nodes).await?,
             outcome => return outcome,
         }
@@ -187,7 +209,7 @@ pub(crate) async fn exchange(
 
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
 pub(crate) async fn respond(server: &Server, site: &str, account: &AccountName, request: &[u8]) -> Vec<u8> {
-    let response = accept(server, site, account, request).await.map(|()| current(server, account));
+    let response = accept(server, site, account, request).await.and_then(|()| Ok(current(server, account)?));
     serde_json::to_vec(&response).expect("a response is plain JSON")
 }
 
@@ -202,7 +224,9 @@ async fn accept(server: &Server, site: &str, account: &AccountName, request: &[u
     }
     require_level(server)?;
     // The servers act on it even while their site has no quorum to store it.
-    join(store(server, account, &home), call_servers(server, account, Some(&home))).await.0
+    join(store(server, account, &home, IfUnreadable::Fail), call_servers(server, account, Some(&home)))
+        .await
+        .0
 }
 
 /// The system account has no streams, so its clients are never moved.

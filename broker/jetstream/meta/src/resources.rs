@@ -20,7 +20,7 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::meta_entry::{MetaCommand, SiteRecordChange};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
@@ -63,7 +63,7 @@ struct ResourcesRpc;
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(untagged)]
 enum Request {
-    /// Applies a change, if there is one.
+    /// Applies a change, if there is one. That of a site record is encoded as in the log.
     Change(Option<ResourceChange>),
     /// Waits for the changes of an account that have been admitted. Feature level 3.
     Settle { settle: AccountName },
@@ -99,7 +99,7 @@ async fn respond(
         Ok(admitted) => admitted,
         Err(error) => return Some(Json(Err(error))),
     };
-    let changed = match meta.propose_command(&MetaCommand::ChangeResource(change)).await {
+    let changed = match meta.propose_command(&MetaCommand::from_resource_change(change)).await {
         Ok(MetaReply::Rejected(error)) => Err(error),
         // The barrier makes the count include the change.
         Ok(_) => match group.read_barrier().await {
@@ -116,6 +116,12 @@ async fn respond(
 pub async fn change(nodes: &Nodes, change: ResourceChange) -> Result<(), ApiError> {
     require_level(nodes)?;
     call_leader(nodes, Request::Change(Some(change))).await
+}
+
+/// Like [`change`], for a site record.
+#[doc(hidden)]
+pub async fn change_site_record(nodes: &Nodes, change: &SiteRecordChange) -> Result<(), ApiError> {
+    call_leader(nodes, Request::Change(Some(change.to_resource_change()))).await
 }
 
 /// Fails if the resources of a stream belong to another site, because it is a standby or fenced. [`change`] checks that too;

@@ -1,10 +1,12 @@
 //! This server's copy of where each account's clients belong. JetStream fills it, and the frontends obey it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::clients::{Home, HomeState};
 use levee_protocol::ids::AccountName;
 use tokio::sync::watch;
+
+const UNREADABLE: &str = "the record of which site serves this account does not parse; see levee status";
 
 /// The homes of the accounts whose clients were ever moved.
 #[derive(Default)]
@@ -16,6 +18,8 @@ pub struct Known {
     /// This site. A server without JetStream learns it with the homes.
     site: String,
     by_account: BTreeMap<AccountName, Home>,
+    /// The accounts whose stored home does not parse. It may be later than any other, so their clients are turned away.
+    unreadable: BTreeSet<AccountName>,
 }
 
 impl Homes {
@@ -37,6 +41,22 @@ impl Homes {
         }
     }
 
+    /// Replaces the accounts whose stored home does not parse.
+    pub fn set_unreadable(&self, accounts: BTreeSet<AccountName>) {
+        self.0.send_if_modified(|known| {
+            let before = std::mem::replace(&mut known.unreadable, accounts);
+            for account in known.unreadable.difference(&before) {
+                tracing::error!("turning the clients of account {account} away: {UNREADABLE}");
+            }
+            known.unreadable != before
+        });
+    }
+
+    /// The accounts whose stored home does not parse.
+    pub fn unreadable(&self) -> BTreeSet<AccountName> {
+        self.0.borrow().unreadable.clone()
+    }
+
     /// The home of an account.
     pub fn of(&self, account: &AccountName) -> Option<Home> {
         self.0.borrow().by_account.get(account).cloned()
@@ -50,6 +70,9 @@ impl Homes {
     /// Why this site turns an account's clients away, if it does.
     pub fn refusal(&self, account: &AccountName) -> Option<String> {
         let known = self.0.borrow();
+        if known.unreadable.contains(account) {
+            return Some(UNREADABLE.to_owned());
+        }
         known.by_account.get(account)?.refusal(&known.site)
     }
 
@@ -65,5 +88,26 @@ impl Homes {
     /// Watches for new homes.
     pub fn changes(&self) -> watch::Receiver<Known> {
         self.0.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_turned_away_while_their_stored_home_does_not_parse() {
+        let (homes, account) = (Homes::default(), AccountName::global());
+        let home = Home { version: 1, site: "east".into(), others: BTreeSet::new(), state: HomeState::Moved };
+        let changes = homes.changes();
+
+        homes.set_unreadable([account.clone()].into());
+        assert!(changes.has_changed().unwrap());
+        homes.learn("east", &account, &home);
+
+        assert_eq!(homes.refusal(&account).as_deref(), Some(UNREADABLE));
+        assert_eq!(homes.refusal(&AccountName::system()), None);
+        homes.set_unreadable(BTreeSet::new());
+        assert_eq!(homes.refusal(&account), None);
     }
 }

@@ -54,7 +54,10 @@ async fn run(jetstream: Weak<JetStream>) {
         }
         let rules: Vec<_> = jetstream.nodes.meta().read(|meta| meta.protect_rules().cloned().collect());
         for (account, rule) in rules {
-            if jetstream.nodes.meta().read(|meta| meta.is_excluded(&account, &rule.from, MQTT_SESSIONS)) {
+            let is_excluded =
+                jetstream.nodes.meta().read(|meta| meta.is_excluded(&account, &rule.from, MQTT_SESSIONS));
+            // `levee status` shows exclusions that do not parse.
+            if is_excluded != Ok(false) {
                 continue;
             }
             // `levee site status` shows a site that can not be reached.

@@ -31,17 +31,25 @@ pub(super) enum Stage {
 
 impl<'a> Plan<'a> {
     /// The plan, and the rows of the selected streams that are not part of it.
-    pub(super) async fn new(here: &'a Snapshot, there: Snapshot, options: &Options) -> (Self, Report) {
+    pub(super) async fn new(
+        here: &'a Snapshot,
+        there: Snapshot,
+        options: &Options,
+    ) -> Result<(Self, Report)> {
         let mut streams = switchover::Plan::new(here, &there, options.selected());
         if options.selects_all() {
-            exclusions::excuse(&exclusions::of_failover(here, &there), (here, &there), &mut streams.left_out);
+            exclusions::excuse(
+                &exclusions::of_failover(here, &there)?,
+                (here, &there),
+                &mut streams.left_out,
+            );
         }
         let origins = streams.streams_to_read(here, &there);
         streams.order(topology::read(&there, there.name(), origins.into_iter()).await);
         let mut report = Report::new(here.name(), options);
         report.learn_partitions(&there);
         report.streams.extend(streams.left_out.iter().map(|stream| Row::left_out(stream, here)));
-        (Self { here, there, streams }, report)
+        Ok((Self { here, there, streams }, report))
     }
 
     /// Whether the stream, or its partitions, take over.

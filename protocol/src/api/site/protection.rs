@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::records::{RecordKind, UnreadableRecord};
 use super::{OriginLoss, ProtectRule, SiteStatus, Unprotected};
 use crate::api::ApiError;
 use crate::ids::{GroupId, StreamName};
@@ -119,6 +120,17 @@ pub struct Protection {
     pub protected_by: BTreeMap<String, Exclusions>,
     /// The rules for later accounts.
     pub later_accounts: Vec<Policy>,
+    /// The records that do not parse, and are therefore missing above.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<UnreadableRecord>,
+}
+
+impl Protection {
+    /// Fails if the record of this kind about `site` does not parse.
+    pub fn require_readable(&self, kind: &RecordKind, site: &str) -> Result<(), UnreadableRecord> {
+        let found = self.unreadable.iter().find(|record| record.kind == *kind && record.name == site);
+        found.cloned().map_or(Ok(()), Err)
+    }
 }
 
 /// The whole response to `STATUS`.

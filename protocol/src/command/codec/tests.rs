@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::progress::settlement_from;
 use super::*;
+use crate::api::site::records::RecordKind;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
 use crate::command::meta::{MetaCommand as ReleasedMeta, NodeRegistration};
@@ -519,8 +520,23 @@ fn bytes_of_each_meta_command_are_pinned() {
     assert_each_variant!(commands, MetaCommand:
         RegisterNode RemoveNode CreateStream UpdateStream DeleteStream MoveReplica MoveStream CancelMove EndMove
         EvacuateNode FillUp EndRestore RaiseLevel ChangeRole SetProtectRule Recover ChangeResource ReplaceNode
-        PinTopicId FencePartitions ChangePartitionRoles ReplaceStream
+        PinTopicId FencePartitions ChangePartitionRoles ReplaceStream ChangeProtectedName ChangeSiteRecord
     );
+}
+
+#[test]
+fn site_records_of_release_0_6_decode_as_their_kinds() {
+    use RecordKind::{Exclusions, Home, LaterAccounts, Notice, Stopped, Unknown};
+
+    let written = released_meta_commands().filter_map(|bytes| match MetaCommand::decode(&bytes).unwrap() {
+        MetaCommand::ChangeSiteRecord(change) => Some((change.kind, change.document?)),
+        _ => None,
+    });
+
+    let kinds: Vec<_> =
+        written.map(|(kind, document)| kind.check(&document).map(|()| kind).unwrap()).collect();
+
+    assert_eq!(kinds, [Exclusions, Stopped, Notice, LaterAccounts, Home, Unknown("unknown".to_owned())]);
 }
 
 #[test]

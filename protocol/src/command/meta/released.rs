@@ -266,7 +266,7 @@ macro_rules! conversions {
             pub fn to_entry(&self) -> Entry {
                 match self.clone() {
                     $(Self::$variant $fields => Entry::$variant $fields,)*
-                    Self::ChangeResource(change) => Entry::ChangeResource(change),
+                    Self::ChangeResource(change) => Entry::from_resource_change(change),
                 }
             }
 
@@ -277,6 +277,8 @@ macro_rules! conversions {
                 match entry {
                     $(Entry::$variant $fields => Self::$variant $fields,)*
                     Entry::ChangeResource(change) => Self::ChangeResource(change),
+                    Entry::ChangeProtectedName(change) => Self::ChangeResource(change.to_resource_change()),
+                    Entry::ChangeSiteRecord(change) => Self::ChangeResource(change.to_resource_change()),
                 }
             }
         }

@@ -199,14 +199,14 @@ pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> R
     let api = &cx.jetstream.local_api;
     let info: StreamInfo = api.send(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
     let site: Replication = api.send(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
-    let are_replaced = cx.jetstream.nodes.meta().read(|meta| {
-        site.standbys.iter().all(|lag| {
-            site.messages == 0
-                && lag.stream == config.name
-                && lag.connected
-                && protection::is_covered(meta, cx.account, &lag.site, &config.name)
-        })
-    });
+    let mut are_replaced = true;
+    for lag in &site.standbys {
+        let is_covered = |meta: &_| protection::is_covered(meta, cx.account, &lag.site, &config.name);
+        are_replaced &= site.messages == 0
+            && lag.stream == config.name
+            && lag.connected
+            && cx.jetstream.nodes.meta().read(is_covered)?;
+    }
     if info.state.consumer_count == 0 && are_replaced && site.role == Role::Origin {
         let nodes = &cx.jetstream.nodes;
         return nodes.meta().read(|meta| {

@@ -149,14 +149,14 @@ fn offline_nodes(
 /// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
 pub(super) fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
     let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
-    let home = homes::current(&cx.jetstream.server, cx.account);
+    let home = || homes::current(&cx.jetstream.server, cx.account);
     match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
         Some(site) if !cx.jetstream.server.links().may_promote_by_update() => {
             Err(ApiError::replication_refused(format_args!(
                 "the stream is a standby of site {site}, and `levee.links.promote_by_update` forbids an update that ends this role; update the stream in site {site}, or run `levee site promote`"
             )))
         }
-        Some(site) if home.is_some_and(|home| home.state != HomeState::Anywhere && home.names(&site)) => {
+        Some(site) if home()?.is_some_and(|home| home.state != HomeState::Anywhere && home.names(&site)) => {
             Err(ApiError::replication_refused(format_args!(
                 "the stream is a standby of site {site}, and no update ends this role once the account's clients were moved; update the stream in site {site}, or run `levee site promote`"
             )))

@@ -1,11 +1,12 @@
 //! The problems of links between sites, and of mirrors, sources and standbys. A restore fills a standby too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use levee_broker_core::meta::protection;
 use levee_copies::replication::{self, Finding, RoleTasks};
 use levee_protocol::api::StreamInfo;
+use levee_protocol::api::site::records::RecordKind;
 use levee_protocol::api::site::{InfoRequest, Lag, Unprotected};
 use levee_protocol::ids::AccountName;
 use levee_replica::stream::LeaderHandle;
@@ -35,6 +36,22 @@ pub(super) fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
             let affected = Affected { account, site, remote_stream, ..Affected::default() };
             found.push(kinds::REPLICATION_LAGGING.of(affected, cause));
         }
+    }
+    add_unreadable_records(jetstream, found);
+}
+
+/// The records about one site make one problem, because they would have the same labels.
+fn add_unreadable_records(jetstream: &JetStream, found: &mut Vec<Problem>) {
+    let mut causes = BTreeMap::<_, Vec<String>>::new();
+    for record in jetstream.nodes.meta().read(|meta| meta.unreadable_site_records().collect::<Vec<_>>()) {
+        let site = (record.kind != RecordKind::Home).then(|| record.name.clone());
+        causes.entry((record.account.to_string(), site)).or_default().push(record.to_string());
+    }
+    for ((account, site), causes) in causes {
+        let kind = if site.is_some() { kinds::STREAM_UNPROTECTED } else { kinds::CLIENTS_MISDIRECTED };
+        found.push(
+            kind.of(Affected { account: Some(account), site, ..Affected::default() }, causes.join("; ")),
+        );
     }
 }
 
@@ -115,7 +132,11 @@ fn add_missing_standbys(
     if jetstream.server.clock().now().since(assignment.created).to_std() < STANDBY_DELAY_MAX {
         return;
     }
-    for site in jetstream.nodes.meta().read(|meta| protection::standby_sites(meta, &assignment)) {
+    // `add_unreadable_records` reports the error once, instead of for each stream.
+    let Ok(sites) = jetstream.nodes.meta().read(|meta| protection::standby_sites(meta, &assignment)) else {
+        return;
+    };
+    for site in sites {
         let is_registered =
             led.replica.read(|machine, _| machine.standbys().iter().any(|one| one.site == site));
         let is_connected = is_registered.then(|| led.leader.ingest.standbys.is_reachable(&site));

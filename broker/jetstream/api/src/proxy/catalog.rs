@@ -1,7 +1,7 @@
 //! Keeps a proxy's stream directory current: the proxy sends the versions it has, and a JetStream node
 //! responds with the difference to its meta state. Versions only grow, so a lagging node reverts no update.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +48,9 @@ struct Difference {
     /// Where the accounts' clients belong.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     homes: BTreeMap<AccountName, Home>,
+    /// The accounts whose stored home does not parse.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unreadable_homes: BTreeSet<AccountName>,
 }
 
 impl Catalog {
@@ -63,10 +66,12 @@ impl Catalog {
         loop {
             let request = Json(known.iter().map(|(group, version)| (*group, *version)).collect());
             let response = peers.call(node, CatalogRpc, request, CALL_TIMEOUT).await;
-            let Ok(Some(Json(Difference { changed, removed, domain, homes }))) = response else {
+            let Ok(Some(Json(Difference { changed, removed, domain, homes, unreadable_homes }))) = response
+            else {
                 return None;
             };
             homes.iter().for_each(|(account, home)| known_homes.learn(&domain, account, home));
+            known_homes.set_unreadable(unreadable_homes);
             for group in removed {
                 known.remove(&group);
                 apply(group, None);
@@ -96,6 +101,7 @@ async fn answer(server: Arc<Server>, Json(known): Json<Vec<(GroupId, Version)>>)
     Some(Json(Difference {
         domain: server.nodes.domain().to_owned(),
         homes: server.router().homes().all(),
+        unreadable_homes: server.router().homes().unreadable(),
         ..difference
     }))
 }
@@ -119,6 +125,7 @@ fn difference(
         removed: known.keys().copied().filter(is_removed).collect(),
         domain: String::new(),
         homes: BTreeMap::new(),
+        unreadable_homes: BTreeSet::new(),
     }
 }
 

@@ -1,16 +1,17 @@
 //! Makes protection last: tells other sites which of their accounts this one protects, and gives later accounts their rules.
+//! What depends on a record that does not parse waits until the operator has replaced it. `levee status` shows such a record.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_broker_core::meta::MetaMachine;
-use levee_broker_core::meta::protection::{self, LATER_ACCOUNTS, STOPPED};
+use levee_broker_core::meta::{MetaMachine, protection};
 use levee_meta::remote_request::call_at;
 use levee_meta::server::Server;
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::site::protection::{Notice, Policy};
+use levee_protocol::api::site::records::{Stopped, UnreadableRecord};
 use levee_protocol::api::{ApiError, call};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
@@ -50,7 +51,7 @@ pub async fn notify(server: &Server, account: &AccountName, site: &str) -> Resul
     let notice = server
         .nodes
         .meta()
-        .read(|meta| notice(server, meta, (account, site), protection::has_rule(meta, account, site)));
+        .read(|meta| notice(server, meta, (account, site), protection::has_rule(meta, account, site)))?;
     call_at(server, (site, account), call::site_notice(&notice)).await
 }
 
@@ -59,12 +60,12 @@ fn notice(
     meta: &MetaMachine,
     (account, site): (&AccountName, &str),
     protects: bool,
-) -> Notice {
-    Notice {
+) -> Result<Notice, UnreadableRecord> {
+    Ok(Notice {
         site: server.nodes.domain().to_owned(),
         protects,
-        exclude: protection::exclusions(meta, account, site),
-    }
+        exclude: protection::exclusions(meta, account, site)?,
+    })
 }
 
 /// Whether the next tick would get the same result.
@@ -74,11 +75,15 @@ fn is_final(result: &Result<(), ApiError>) -> bool {
 
 async fn send_notices(server: &Server, sent: &mut BTreeMap<Key, Notice>) {
     let all: BTreeMap<Key, Notice> = server.nodes.meta().read(|meta| {
-        let stopped = meta.site_records::<bool>(STOPPED).map(|(account, site, _)| (account, site, false));
+        let stopped = meta.site_records::<Stopped>().filter(|(.., mark)| mark.is_ok());
+        let stopped = stopped.map(|(account, site, _)| (account, site, false));
         let rules = meta.protect_rules().map(|(account, rule)| (account, rule.from.as_str(), true));
         let mut all = BTreeMap::new();
         for (account, site, protects) in stopped.chain(rules) {
-            all.insert((account.clone(), site.to_owned()), notice(server, meta, (account, site), protects));
+            // Otherwise the other site keeps the last notice.
+            if let Ok(notice) = notice(server, meta, (account, site), protects) {
+                all.insert((account.clone(), site.to_owned()), notice);
+            }
         }
         all
     });
@@ -98,14 +103,14 @@ async fn send_notices(server: &Server, sent: &mut BTreeMap<Key, Notice>) {
 async fn cover_new_accounts(replicator: &Replicator, tried: &mut Vec<Key>) {
     let (server, meta) = (&replicator.host.server, replicator.host.nodes.meta());
     let policies: Vec<Policy> =
-        meta.read(|meta| meta.site_records(LATER_ACCOUNTS).map(|(_, _, policy)| policy).collect());
+        meta.read(|meta| meta.site_records().filter_map(|(.., policy)| policy.ok()).collect());
     for policy in policies {
         let accounts: Vec<AccountName> =
             server.accounts().with_streams().map(|(account, _)| account).collect();
         for account in accounts {
             let key = (account, policy.rule.from.clone());
             if server.links().sites_of(&key.0).contains(&key.1)
-                && meta.read(|meta| protection::is_new_account(meta, &key.0, &policy))
+                && meta.read(|meta| protection::is_new_account(meta, &key.0, &policy)) == Ok(true)
                 && !tried.contains(&key)
                 && is_final(&cover(replicator, &key.0, policy.clone()).await)
             {

@@ -103,7 +103,7 @@ async fn protect_site(
     skipped: &mut BTreeMap<String, Skipped>,
 ) {
     let site = &rule.from;
-    // `levee site status` shows a site that can not be reached. What is known of its streams stays.
+    // `levee site status` shows an unreachable site, and exclusions that do not parse. What is known of the streams stays.
     let Ok(missing) = missing(&replicator.host.server, account, site).await else { return };
     skipped.retain(|name, _| missing.contains_key(name));
     let is_due = |(name, namesake): &(String, Namesake)| {
@@ -155,7 +155,7 @@ async fn missing(
             break;
         }
     }
-    Ok(server.nodes.meta().read(|meta| {
+    server.nodes.meta().read(|meta| {
         let standbys = meta
             .streams(account)
             .map(|stream| &stream.config)
@@ -165,13 +165,13 @@ async fn missing(
             let namesake = meta.stream(account, &StreamName::parse(&name).ok()?);
             Some((name, namesake.map(|stream| (stream.group, stream.revision))))
         };
-        let excluded = protection::exclusions(meta, account, site);
+        let excluded = protection::exclusions(meta, account, site)?;
         // The rule may have been stopped meanwhile, and its exclusions with it.
         let has_rule = protection::has_rule(meta, account, site);
         let is_missing =
             |name: &String| has_rule && !followed.contains(name.as_str()) && !excluded.contains(name);
-        names.into_iter().filter(is_missing).filter_map(with_namesake).collect()
-    }))
+        Ok(names.into_iter().filter(is_missing).filter_map(with_namesake).collect())
+    })
 }
 
 /// False if the stream is not one that gets a standby.

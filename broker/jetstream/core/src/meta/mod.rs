@@ -16,6 +16,7 @@
 //! | `protected` | who may write to a name, also after its stream is gone |
 //! | `protection` | which streams are meant to have a standby |
 //! | `resources` | the documents of the event gateway |
+//! | `document_rows` | the rows of resources, protected names and site records |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
 //! | [`voters`] | the choice of the nodes that vote in this group |
@@ -25,6 +26,7 @@
 //! | `offline` | the offline nodes that get a replica when too few are online |
 
 pub mod backups;
+mod document_rows;
 mod level;
 mod moves;
 mod nodes;
@@ -86,7 +88,7 @@ pub enum MetaReply {
     LevelRaised,
     /// The rule for a site is as requested.
     RuleSet,
-    /// The resource was written or deleted.
+    /// The resource or record was written or deleted.
     ResourceChanged,
     /// A new stream.
     Created(Box<StreamAssignment>),
@@ -186,13 +188,20 @@ impl MetaMachine {
                 self.advance_clock(*now);
                 self.change_partition_roles((account, limits), config, steps, alive)
             }
-            MetaCommand::ChangeResource(change) => match &change.path[..] {
-                [name] if self.keeps_names() => self.protected.change(log_index, name, change),
-                path if self.level >= FeatureLevel::V6 && site_records::is_path(path) => {
-                    self.site_records.write(log_index, change)
-                }
-                _ => self.resources.change(log_index, change),
-            },
+            MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
+            MetaCommand::ChangeProtectedName(change) if self.keeps_names() => {
+                self.protected.change(log_index, change)
+            }
+            MetaCommand::ChangeSiteRecord(change) if self.level >= FeatureLevel::V6 => {
+                self.site_records.change(log_index, change)
+            }
+            // Below those levels, a replica may be of a release that decodes these commands as changes of resources.
+            MetaCommand::ChangeProtectedName(change) => {
+                self.resources.change(log_index, &change.to_resource_change())
+            }
+            MetaCommand::ChangeSiteRecord(change) => {
+                self.resources.change(log_index, &change.to_resource_change())
+            }
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders } => {
                 let now = self.advance_clock(*now);

@@ -1,23 +1,21 @@
 //! What a site remembers of a protected name, also after its stream was replaced or deleted (broker/design/sites.md).
 //! Feature level 5.
-//!
-//! A record is written and stored as a [`Resource`] whose path is just the name. No frontend has such a path, and none sees these.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{IMPORT_SITE, Replication, Role};
 use levee_protocol::command::Undecodable;
-use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::codec::meta::DocumentKey;
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::command::meta_entry::{MetaCommand, ProtectedNameChange};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
-use super::state::to_value;
-use super::{MetaMachine, MetaReply, Resource};
-use crate::rows::{RowKind, StateRow};
+use super::{MetaMachine, MetaReply, document_rows};
+use crate::rows::StateRow;
 
 /// The limit on the records of an account. Those of deleted streams pile up while another site is unreachable.
 const NAMES_MAX: usize = if cfg!(test) { 2 } else { 200_000 };
@@ -163,45 +161,46 @@ impl ProtectedNames {
     }
 
     fn command(&self, account: &AccountName, name: &str, record: Option<&ProtectedName>) -> MetaCommand {
-        let (path, revision, body) =
-            (vec![name.to_owned()], self.revision(account, name), record.map(to_body));
-        MetaCommand::ChangeResource(ResourceChange { account: account.clone(), path, revision, body })
+        let (revision, document) = (self.revision(account, name), record.map(to_document));
+        let (account, name) = (account.clone(), name.to_owned());
+        MetaCommand::ChangeProtectedName(ProtectedNameChange { account, name, revision, document })
     }
 
     pub(super) fn change(
         &mut self,
         log_index: u64,
-        name: &str,
-        change: &ResourceChange,
+        change: &ProtectedNameChange,
     ) -> Result<MetaReply, ApiError> {
-        let ResourceChange { account, revision, body, .. } = change;
+        let ProtectedNameChange { account, name, revision, document } = change;
         if self.revision(account, name) != *revision {
             return Err(ApiError::resource_changed());
         }
         let names = self.all.entry(account.clone()).or_default();
-        match body {
+        match document {
             Some(_) if *revision == 0 && names.len() >= NAMES_MAX => {
                 return Err(ApiError::replication_refused(format_args!(
                     "the account has {NAMES_MAX} protected names"
                 )));
             }
-            Some(body) => {
-                let record = serde_json::from_str(body).map_err(|_| ApiError::bad_request())?;
-                names.insert(name.to_owned(), (log_index, record));
+            Some(document) => {
+                let record = serde_json::from_str(document).map_err(|_| ApiError::bad_request())?;
+                names.insert(name.clone(), (log_index, record));
             }
             None => drop(names.remove(name)),
         }
-        self.dirty.insert((account.clone(), name.to_owned()));
+        self.dirty.insert((account.clone(), name.clone()));
         Ok(MetaReply::ResourceChanged)
     }
 
     pub(super) fn load(
         &mut self,
-        Resource { account, path, revision, body }: Resource,
+        (account, name): (AccountName, String),
+        revision: u64,
+        document: &str,
     ) -> Result<(), Undecodable> {
-        let record =
-            serde_json::from_str(&body).map_err(|error| Undecodable(format!("protected name: {error}")))?;
-        self.all.entry(account).or_default().insert(path.concat(), (revision, record));
+        let record = serde_json::from_str(document)
+            .map_err(|error| Undecodable(format!("protected name: {error}")))?;
+        self.all.entry(account).or_default().insert(name, (revision, record));
         Ok(())
     }
 
@@ -216,19 +215,12 @@ impl ProtectedNames {
     }
 
     fn row(&self, account: &AccountName, name: &str) -> StateRow {
-        let value = self.get(account, name).map(|(revision, record)| {
-            let (account, path) = (account.clone(), vec![name.to_owned()]);
-            to_value(&Resource { account, path, revision: *revision, body: to_body(record) })
-        });
-        StateRow {
-            kind: RowKind::MetaResource,
-            key: format!("{}\0{name}", account.as_str()).into_bytes(),
-            value,
-        }
+        let document = self.get(account, name).map(|(revision, record)| (*revision, to_document(record)));
+        document_rows::encode(account, DocumentKey::ProtectedName(name.to_owned()), document)
     }
 }
 
-fn to_body(record: &ProtectedName) -> String {
+fn to_document(record: &ProtectedName) -> String {
     serde_json::to_string(record).expect("a record is plain JSON")
 }
 

@@ -2,24 +2,19 @@
 
 use levee_protocol::api::site::may_protect;
 use levee_protocol::api::site::protection::{Exclusions, Notice, Policy, Protection};
+use levee_protocol::api::site::records::{Stopped, UnreadableRecord};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 
 use super::MetaMachine;
 
-/// The kind of record with a rule's [`Exclusions`].
-pub const EXCLUDED: &str = "excluded";
-/// The kind of record that tells a rule that the operator has stopped from one that was never set, or was lost.
-pub const STOPPED: &str = "stopped";
-/// The kind of record with another site's last [`Notice`].
-pub const PROTECTED_BY: &str = "protected_by";
-/// The kind of record with the [`Policy`] for later accounts. It belongs to [`AccountName::system`].
-pub const LATER_ACCOUNTS: &str = "later_accounts";
-
 /// The streams of `site` that get no standby here.
-#[must_use]
-pub fn exclusions(meta: &MetaMachine, account: &AccountName, site: &str) -> Exclusions {
-    meta.site_record(account, EXCLUDED, site).unwrap_or_default()
+pub fn exclusions(
+    meta: &MetaMachine,
+    account: &AccountName,
+    site: &str,
+) -> Result<Exclusions, UnreadableRecord> {
+    meta.site_record(account, site).map(Option::unwrap_or_default)
 }
 
 /// Whether the new streams of `site` get standbys here.
@@ -28,45 +23,60 @@ pub fn has_rule(meta: &MetaMachine, account: &AccountName, site: &str) -> bool {
     meta.protect_rules().any(|(owner, rule)| owner == account && rule.from == site)
 }
 
-/// How an account is protected.
+/// How an account is protected. It lists the records that do not parse instead of failing, because a promotion reads it too.
 #[must_use]
 pub fn of_account(meta: &MetaMachine, account: &AccountName) -> Protection {
-    let excluded = meta.site_records_of::<Exclusions>(account, EXCLUDED);
-    let notices = meta.site_records_of::<Notice>(account, PROTECTED_BY).filter(|(_, notice)| notice.protects);
-    Protection {
-        excluded: excluded.map(|(site, all)| (site.to_owned(), all)).collect(),
-        protected_by: notices.map(|(_, notice)| (notice.site, notice.exclude)).collect(),
-        later_accounts: meta.site_records(LATER_ACCOUNTS).map(|(_, _, policy)| policy).collect(),
+    let excluded = meta.site_records_of::<Exclusions>(account);
+    let notices = meta.site_records_of::<Notice>(account).filter_map(|(_, notice)| notice.ok());
+    let mut protection = Protection {
+        excluded: excluded.filter_map(|(site, all)| Some((site.to_owned(), all.ok()?))).collect(),
+        protected_by: notices
+            .filter(|notice| notice.protects)
+            .map(|notice| (notice.site, notice.exclude))
+            .collect(),
+        later_accounts: Vec::new(),
+        unreadable: meta.unreadable_site_records_of(account).collect(),
+    };
+    for (owner, _, policy) in meta.site_records::<Policy>() {
+        match policy {
+            Ok(policy) => protection.later_accounts.push(policy),
+            Err(record) if owner != account => protection.unreadable.push(record),
+            Err(_) => {}
+        }
     }
+    protection
 }
 
 /// Whether `site` has said that it creates standbys for this stream.
-#[must_use]
-pub fn is_covered(meta: &MetaMachine, account: &AccountName, site: &str, stream: &str) -> bool {
-    let notice = meta.site_record::<Notice>(account, PROTECTED_BY, site);
-    notice.is_some_and(|notice| notice.protects && !notice.exclude.contains(stream))
+pub fn is_covered(
+    meta: &MetaMachine,
+    account: &AccountName,
+    site: &str,
+    stream: &str,
+) -> Result<bool, UnreadableRecord> {
+    let notice = meta.site_record::<Notice>(account, site)?;
+    Ok(notice.is_some_and(|notice| notice.protects && !notice.exclude.contains(stream)))
 }
 
 /// The sites in which a stream is meant to have a standby.
-#[must_use]
-pub fn standby_sites(meta: &MetaMachine, stream: &StreamAssignment) -> Vec<String> {
+pub fn standby_sites(meta: &MetaMachine, stream: &StreamAssignment) -> Result<Vec<String>, UnreadableRecord> {
     let (account, config) = (&stream.account, &stream.config);
     let mut notices: Vec<Notice> =
-        meta.site_records_of(account, PROTECTED_BY).map(|(_, notice)| notice).collect();
+        meta.site_records_of(account).map(|(_, notice)| notice).collect::<Result<_, _>>()?;
     // A site that was lost sends no notice before it rejoins, so until then this site's rule holds in reverse.
     for site in former_sites(meta, stream) {
         if has_rule(meta, account, site) && notices.iter().all(|notice| notice.site != *site) {
             notices.push(Notice {
                 site: site.clone(),
                 protects: true,
-                exclude: exclusions(meta, account, site),
+                exclude: exclusions(meta, account, site)?,
             });
         }
     }
     let applies = |notice: &Notice| {
         notice.protects && !notice.exclude.contains(&config.name) && may_protect(config, &notice.site).is_ok()
     };
-    notices.into_iter().filter(applies).map(|notice| notice.site).collect()
+    Ok(notices.into_iter().filter(applies).map(|notice| notice.site).collect())
 }
 
 /// What a stream lacks in such a site. `is_connected` is `None` if no standby is registered there. A link that is down is reported
@@ -81,12 +91,15 @@ pub fn shortfall(site: &str, is_connected: Option<bool>, is_link_down: bool) -> 
 }
 
 /// Whether an account has yet to get the [`Policy`] for later accounts: neither site has a rule for it, or has stopped one.
-#[must_use]
-pub fn is_new_account(meta: &MetaMachine, account: &AccountName, policy: &Policy) -> bool {
+pub fn is_new_account(
+    meta: &MetaMachine,
+    account: &AccountName,
+    policy: &Policy,
+) -> Result<bool, UnreadableRecord> {
     let site = &policy.rule.from;
-    meta.site_record::<bool>(account, STOPPED, site).is_none()
-        && meta.site_record::<Notice>(account, PROTECTED_BY, site).is_none()
-        && !has_rule(meta, account, site)
+    Ok(meta.site_record::<Stopped>(account, site)?.is_none()
+        && meta.site_record::<Notice>(account, site)?.is_none()
+        && !has_rule(meta, account, site))
 }
 
 /// Whether all streams that this site has protected for `site` have failed over to it.

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::ApiError;
+use levee_protocol::command::codec::meta::DocumentKey;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
-use super::state::to_value;
-use super::{MetaMachine, MetaReply};
-use crate::rows::{RowKind, StateRow};
+use super::{MetaMachine, MetaReply, document_rows};
+use crate::rows::StateRow;
 
 /// The limit on the resources of an account.
 const COUNT_MAX: usize = 10_000;
@@ -34,7 +34,7 @@ pub struct Resource {
 
 #[derive(Debug, Default)]
 pub(super) struct Resources {
-    pub(super) all: BTreeMap<Key, Resource>,
+    all: BTreeMap<Key, Resource>,
     dirty: BTreeSet<Key>,
 }
 
@@ -60,7 +60,7 @@ impl MetaMachine {
 
 impl Resources {
     pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
-        let ResourceChange { account, path, .. } = change;
+        let ResourceChange { account, path, revision, body } = change;
         let parent = path
             .len()
             .checked_sub(2)
@@ -69,12 +69,6 @@ impl Resources {
         if parent.is_some_and(|parent| !self.all.contains_key(&parent)) {
             return Err(ApiError::resource_changed());
         }
-        self.write(log_index, change)
-    }
-
-    /// Like [`Self::change`], for a document that has no parent.
-    pub(super) fn write(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
-        let ResourceChange { account, path, revision, body } = change;
         let key = (account.clone(), path.clone());
         if self.all.get(&key).map_or(0, |resource| resource.revision) != *revision {
             return Err(ApiError::resource_changed());
@@ -89,11 +83,7 @@ impl Resources {
         };
         let account_key = (account.clone(), Vec::new());
         let others = self.within(&account_key).filter(|(other, _)| **other != key);
-        let (count, bytes) =
-            others.fold((1, body.len()), |(count, bytes), (_, other)| (count + 1, bytes + other.body.len()));
-        if count > COUNT_MAX || bytes > BYTES_MAX {
-            return Err(ApiError::resource_limit_reached(COUNT_MAX, BYTES_MAX >> 20));
-        }
+        check_capacity(others.map(|(_, other)| &other.body).chain([body]))?;
         self.load(Resource {
             account: account.clone(),
             path: path.clone(),
@@ -124,13 +114,18 @@ impl Resources {
     }
 
     fn row(&self, key: &Key) -> StateRow {
-        // Names contain no control characters.
-        let row_key = format!("{}\0{}", key.0.as_str(), key.1.join("\0"));
-        match self.all.get(key) {
-            Some(resource) => StateRow::put(RowKind::MetaResource, row_key.as_bytes(), to_value(resource)),
-            None => StateRow::delete(RowKind::MetaResource, row_key.as_bytes()),
-        }
+        let document = self.all.get(key).map(|resource| (resource.revision, resource.body.clone()));
+        document_rows::encode(&key.0, DocumentKey::Resource(key.1.clone()), document)
     }
+}
+
+/// Fails if an account may not have all these documents. Its resources and its site records count separately.
+pub(super) fn check_capacity<'a>(documents: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
+    let (count, bytes) = documents.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.len()));
+    if count > COUNT_MAX || bytes > BYTES_MAX {
+        return Err(ApiError::resource_limit_reached(COUNT_MAX, BYTES_MAX >> 20));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Meta decisions about other sites: a stream's change of role, and which sites' new streams get standbys.
 
+use levee_protocol::api::site::records::UnreadableRecord;
 use levee_protocol::api::site::{IMPORT_SITE, ProtectRule};
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, Seed, StreamAssignment};
@@ -19,9 +20,13 @@ impl MetaMachine {
 
     /// Whether the rule for `site` leaves a stream out.
     #[doc(hidden)]
-    #[must_use]
-    pub fn is_excluded(&self, account: &AccountName, site: &str, stream: &str) -> bool {
-        super::protection::exclusions(self, account, site).contains(stream)
+    pub fn is_excluded(
+        &self,
+        account: &AccountName,
+        site: &str,
+        stream: &str,
+    ) -> Result<bool, UnreadableRecord> {
+        Ok(super::protection::exclusions(self, account, site)?.contains(stream))
     }
 
     pub(super) fn set_protect_rule(&mut self, account: &AccountName, rule: &ProtectRule) -> MetaReply {

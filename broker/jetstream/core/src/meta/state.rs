@@ -11,11 +11,12 @@ use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::document_rows;
 use super::partitions::Records;
 use super::placement::Load;
 use super::protected::ProtectedNames;
-use super::resources::{Resource, Resources};
-use super::site_records;
+use super::resources::Resources;
+use super::site_records::SiteRecords;
 use super::usage::Totals;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
@@ -41,7 +42,7 @@ pub struct MetaMachine {
     /// Including those of removed nodes.
     pub(super) node_numbers: BTreeMap<NodeId, u32>,
     pub(super) resources: Resources,
-    pub(super) site_records: Resources,
+    pub(super) site_records: SiteRecords,
     pub(super) protected: ProtectedNames,
     pub(super) partitioned: Records,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
@@ -107,7 +108,7 @@ impl MetaMachine {
             protect_rules: Vec::new(),
             node_numbers: BTreeMap::new(),
             resources: Resources::default(),
-            site_records: Resources::default(),
+            site_records: SiteRecords::default(),
             protected: ProtectedNames::default(),
             partitioned: Records::default(),
             streams: BTreeMap::new(),
@@ -374,11 +375,7 @@ impl MetaMachine {
                     let node: NodeRegistration = from_value(row.kind, &value)?;
                     machine.nodes.insert(node.id, node);
                 }
-                RowKind::MetaResource => match from_value::<Resource>(row.kind, &value)? {
-                    record if record.path.len() == 1 => machine.protected.load(record)?,
-                    record if site_records::is_path(&record.path) => machine.site_records.load(record),
-                    resource => machine.resources.load(resource),
-                },
+                RowKind::MetaResource => document_rows::load(&mut machine, &value)?,
                 RowKind::MetaPartitioned => machine.partitioned.insert(from_value(row.kind, &value)?),
                 RowKind::State
                 | RowKind::Subject
@@ -474,7 +471,7 @@ pub(super) fn to_value(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-fn from_value<'a, T: Deserialize<'a>>(kind: RowKind, bytes: &'a [u8]) -> Result<T, Undecodable> {
+pub(super) fn from_value<'a, T: Deserialize<'a>>(kind: RowKind, bytes: &'a [u8]) -> Result<T, Undecodable> {
     match bytes.split_first() {
         Some((&VERSION, json)) => {
             serde_json::from_slice(json).map_err(|error| Undecodable(format!("{kind:?} row: {error}")))

@@ -10,7 +10,7 @@ use levee_protocol::api::site::clients::{
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::require_link;
-use crate::homes;
+use crate::homes::{self, IfUnreadable};
 
 pub(super) async fn status(cx: &Context<'_>, ClientsQuery { clients }: ClientsQuery) -> ApiResult {
     let server = &cx.jetstream.server;
@@ -18,13 +18,15 @@ pub(super) async fn status(cx: &Context<'_>, ClientsQuery { clients }: ClientsQu
         Detail::Home => Census::default(),
         Detail::Census => homes::call_servers(server, cx.account, None).await,
     };
-    Ok(cx.request.endpoint.success(&ClientsStatus { home: homes::current(server, cx.account), census }))
+    Ok(cx.request.endpoint.success(&ClientsStatus { home: homes::current(server, cx.account)?, census }))
 }
 
 pub(super) async fn move_clients(cx: &Context<'_>, request: MoveRequest) -> ApiResult {
     let server = &cx.jetstream.server;
     homes::require_level(server)?;
-    let before = homes::current(server, cx.account);
+    // A move replaces a stored home that does not parse.
+    let before =
+        homes::current(server, cx.account).unwrap_or_else(|_| server.router().homes().of(cx.account));
     let other = other_site(cx, &request, before.as_ref())?;
     let mut others: BTreeSet<String> = before.iter().flat_map(Home::sites).map(str::to_owned).collect();
     others.insert(request.from.clone());
@@ -44,12 +46,12 @@ pub(super) async fn move_clients(cx: &Context<'_>, request: MoveRequest) -> ApiR
             "the clients have left {OTHERS_MAX} sites already"
         )));
     }
-    homes::store(server, cx.account, &home).await?;
+    homes::store(server, cx.account, &home, IfUnreadable::Replace).await?;
     let confirmation = async {
         if request.confirm { homes::exchange(server, other, cx.account, Some(&home)).await } else { Ok(()) }
     };
     let (_, confirmed) = join(homes::call_servers(server, cx.account, Some(&home)), confirmation).await;
-    if homes::current(server, cx.account) != Some(home) {
+    if homes::current(server, cx.account)? != Some(home) {
         // The other site had a later version. The request is retried, and then outbids it.
         return Err(ApiError::not_available());
     }

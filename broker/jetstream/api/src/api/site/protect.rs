@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
-use levee_broker_core::meta::MetaMachine;
-use levee_broker_core::meta::protection::{self, EXCLUDED, LATER_ACCOUNTS, PROTECTED_BY, STOPPED};
+use levee_broker_core::meta::{MetaMachine, protection};
 use levee_copies::replication::policies;
 use levee_meta::resources;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::site::protection::{Exclusions, LaterAccountsRequest, Notice, Policy};
+use levee_protocol::api::site::records::{SiteRecord, Stopped};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
@@ -25,14 +23,15 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let rule: ProtectRule = body(cx)?;
-    let exclude = cx.jetstream.nodes.meta().read(|meta| protection::exclusions(meta, cx.account, &rule.from));
+    let kept = || cx.jetstream.nodes.meta().read(|meta| protection::exclusions(meta, cx.account, &rule.from));
+    let exclude = if rule.remove { Exclusions::default() } else { kept()? };
     set_policy(cx, Policy { rule, exclude }).await
 }
 
 pub(super) async fn notice(cx: &Context<'_>, notice: Notice) -> ApiResult {
     require_link(cx, &notice.site)?;
     notice.exclude.check()?;
-    record(cx, (cx.account, PROTECTED_BY, &notice.site), Some(&notice)).await?;
+    record(cx, (cx.account, &notice.site), Some(&notice)).await?;
     Ok(cx.request.endpoint.success(&notice))
 }
 
@@ -42,19 +41,20 @@ pub(super) async fn set_policy(cx: &Context<'_>, policy: Policy) -> ApiResult {
     let Policy { rule, exclude } = policy;
     let (site, has_records) = (rule.from.as_str(), meta.read(MetaMachine::level) >= FeatureLevel::V6);
     let had_rule = meta.read(|meta| protection::has_rule(meta, cx.account, site));
+    let is_unreadable = meta.read(|meta| meta.site_record::<Stopped>(cx.account, site).is_err());
     // The exclusions enclose the rule's life, so that no excluded stream is copied in between.
     if !rule.remove {
-        record(cx, (cx.account, EXCLUDED, site), (!exclude.0.is_empty()).then_some(&exclude)).await?;
-    } else if has_records && (had_rule || require_link(cx, site).is_ok()) {
-        record(cx, (cx.account, STOPPED, site), Some(&true)).await?;
+        record(cx, (cx.account, site), (!exclude.0.is_empty()).then_some(&exclude)).await?;
+    } else if has_records && (had_rule || is_unreadable || require_link(cx, site).is_ok()) {
+        record(cx, (cx.account, site), Some(&Stopped::MARK)).await?;
     }
     let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
     meta.propose_command(&command).await.map_err(|error| cx.failed(&error))?;
     if has_records {
         if rule.remove {
-            record(cx, (cx.account, EXCLUDED, site), None::<&Exclusions>).await?;
+            record(cx, (cx.account, site), None::<&Exclusions>).await?;
             // The other site may be lost for good. If it still protects this one, it says so again.
-            record(cx, (cx.account, PROTECTED_BY, site), None::<&Notice>).await?;
+            record(cx, (cx.account, site), None::<&Notice>).await?;
         }
         let _ =
             tokio::time::timeout(NOTICE_TIMEOUT, policies::notify(&cx.jetstream.server, cx.account, site))
@@ -69,7 +69,7 @@ pub(super) async fn set_for_later_accounts(cx: &Context<'_>, request: LaterAccou
     check(cx, &policy)?;
     let kept = (!policy.rule.remove).then_some(&policy);
     resources::catch_up(&cx.jetstream.nodes).await?;
-    record(cx, (&AccountName::system(), LATER_ACCOUNTS, &policy.rule.from), kept).await?;
+    record(cx, (&AccountName::system(), &policy.rule.from), kept).await?;
     Ok(cx.request.endpoint.success(&policy))
 }
 
@@ -89,17 +89,14 @@ fn check(cx: &Context<'_>, Policy { rule, exclude }: &Policy) -> Result<(), ApiE
 }
 
 /// Writes or deletes a record, unless it is as wanted.
-async fn record<T: DeserializeOwned + PartialEq + Serialize + Sync>(
+async fn record<T: SiteRecord + Sync>(
     cx: &Context<'_>,
-    (account, kind, site): (&AccountName, &str, &str),
+    (account, site): (&AccountName, &str),
     wanted: Option<&T>,
 ) -> Result<(), ApiError> {
-    let command = cx.jetstream.nodes.meta().read(|meta| {
-        let differs = meta.site_record::<T>(account, kind, site).as_ref() != wanted;
-        differs.then(|| meta.set_site_record(account, kind, site, wanted))
-    });
-    let Some(MetaCommand::ChangeResource(change)) = command.transpose()? else { return Ok(()) };
-    match resources::change(&cx.jetstream.nodes, change).await {
+    let change = cx.jetstream.nodes.meta().read(|meta| meta.set_site_record(account, site, wanted))?;
+    let Some(change) = change else { return Ok(()) };
+    match resources::change_site_record(&cx.jetstream.nodes, &change).await {
         // The request is retried.
         Err(error) if error == ApiError::resource_changed() => Err(ApiError::not_available()),
         changed => changed,

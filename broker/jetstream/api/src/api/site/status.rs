@@ -97,7 +97,9 @@ fn without_standby(meta: &MetaMachine, account: &AccountName, status: &SiteStatu
     let mut found = Vec::new();
     for state in status.streams.iter().filter(|state| state.error.is_empty() && state.role != Role::Fenced) {
         let stream = StreamName::parse(&state.stream).ok().and_then(|name| meta.stream(account, &name));
-        for site in stream.into_iter().flat_map(|stream| protection::standby_sites(meta, stream)) {
+        // The same response lists the records that do not parse.
+        let Some(Ok(sites)) = stream.map(|stream| protection::standby_sites(meta, stream)) else { continue };
+        for site in sites {
             let standbys = state.standbys.iter().filter(|lag| lag.site == site && !lag.is_rival());
             let is_down = status.links.iter().any(|link| link.site == site && !link.connected);
             if let Some(reason) =
