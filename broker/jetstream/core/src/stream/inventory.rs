@@ -6,7 +6,7 @@ use levee_protocol::api::site::inventory::{Inventory, RANGES_MAX, RangeDigest};
 use levee_protocol::ids::Seq;
 use siphasher::sip::SipHasher13;
 
-use super::{MessageView, StreamMachine};
+use super::{MessageView, StreamMachine, gap};
 use crate::feed::standby::time_of;
 
 impl StreamMachine {
@@ -18,12 +18,11 @@ impl StreamMachine {
         let last_seq = self.messages.last;
         if ends.is_empty() {
             let before = self.messages.first.saturating_sub(1).min(last_seq);
-            let width = (last_seq - before - self.wide_gap_seqs()).div_ceil(RANGES_MAX as u64);
+            let width = (last_seq - before - gap::wide_seqs(&self.messages)).div_ceil(RANGES_MAX as u64);
             let beyond_gaps = |seq| {
-                self.wide_gaps().fold(
-                    seq,
-                    |seq: u64, (first, last)| if seq + 1 >= first { seq + last - first + 1 } else { seq },
-                )
+                gap::wide_runs(&self.messages).fold(seq, |seq: u64, (first, last)| {
+                    if seq + 1 >= first { seq + last - first + 1 } else { seq }
+                })
             };
             ends.extend(
                 (1..=RANGES_MAX as u64).map(|index| last_seq.min(beyond_gaps(before + index * width))),

@@ -17,6 +17,7 @@
 //! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
+//! | `gap` | the sequences that a new history skips |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
 //! | [`topic`] | idempotent producers, record times and compaction |
 //! | `transactions` | open transactions, their end, and the last stable sequence |
@@ -58,6 +59,7 @@ use crate::stream::retention::purge;
 mod consumers;
 mod earlier_positions;
 mod footprint;
+mod gap;
 pub(crate) mod index;
 pub(crate) mod invariants;
 mod inventory;

@@ -11,10 +11,10 @@ use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::Timestamp;
 
-use super::StreamMachine;
 use super::reads::Reads;
 use super::subject_spans::{Sought, Stretch};
 use super::view::{MessageView, ReadFailed};
+use super::{StreamMachine, gap};
 use crate::consumer::{Ledger, PendingScan};
 use crate::stream::index::seq_set::SeqSet;
 use crate::stream::index::subjects::SubjectEntry;
@@ -73,7 +73,7 @@ impl StreamMachine {
                 0
             } else {
                 // Some clients have only 32 bits for it.
-                messages.last + 1 - messages.first - messages.count - self.wide_gap_seqs()
+                messages.last + 1 - messages.first - messages.count - gap::wide_seqs(messages)
             },
             consumer_count: self.consumers.count_listed() as u64,
             ..StreamState::default()
@@ -145,6 +145,12 @@ impl StreamMachine {
             .deleted
             .runs(self.messages.first, self.messages.last)
             .map(|(first, last)| (Seq(first), Seq(last)))
+    }
+
+    /// The runs of [`deleted`](Self::deleted) that `num_deleted` counts.
+    #[doc(hidden)]
+    pub fn deleted_outside_gaps(&self) -> impl Iterator<Item = (Seq, Seq)> {
+        self.deleted().filter(|(first, last)| !gap::is_wide(first.0, last.0))
     }
 
     /// The total number of matching subjects, and a sorted page of up to `len` of them from `offset`, with

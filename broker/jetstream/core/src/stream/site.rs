@@ -24,7 +24,7 @@
 //! | `size_limits` | the lower limits that a standby takes only after the removals that made room for them |
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
-//! | `gap` | the sequences that a promotion skips |
+//! | `promotion_gap` | which promotions leave a gap |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `terms` | which leader assigned which sequences |
 //! | `leases` | when an origin stored the messages since its last contact with a standby |
@@ -42,7 +42,6 @@ mod consumers;
 mod cut;
 mod erasures;
 mod follow;
-mod gap;
 mod invariants;
 pub(crate) mod journal;
 mod late;
@@ -50,6 +49,7 @@ mod leases;
 mod older_levels;
 mod pauses;
 mod point;
+mod promotion_gap;
 mod role;
 mod rows;
 mod size_limits;
@@ -78,7 +78,7 @@ use self::leases::Lease;
 use self::pauses::Pauses;
 use self::role::{FencedBy, RoleState};
 use super::state::Settings;
-use super::{MessageView, StreamMachine};
+use super::{MessageView, StreamMachine, gap};
 
 /// Everything that a stream keeps because of other sites.
 #[derive(Debug, Default)]
@@ -189,9 +189,10 @@ impl StreamMachine {
     pub fn has_replaced(&self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
         // A cut-off origin also stores messages after the promotion.
         let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0;
-        stored_at.0 >= self.born()
-            && self.recorded_lineage().is_some_and(|lineage| lineage.promotions.iter().any(may_have_lost))
-            && (self.has_skipped(seq)
+        let Some(lineage) = self.recorded_lineage() else { return false };
+        stored_at.0 >= lineage.born
+            && lineage.promotions.iter().any(may_have_lost)
+            && (gap::contains(&self.messages, lineage, seq)
                 || matches!(view.record(seq), Ok(Some(record)) if record.timestamp != stored_at))
     }
 

@@ -2,11 +2,12 @@
 
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{RetentionPolicy, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
-use crate::stream::StreamMachine;
+use crate::stream::{StreamMachine, gap};
 
 /// A reader that falls behind retention gets no error for up to two intervals, so they must not be as long as Kafka's week.
 const STEP_INTERVAL_MAX: Nanos = Nanos::from_secs(1800);
@@ -89,7 +90,12 @@ impl StreamMachine {
                     && config.max_msgs_per_subject <= 0
                     && !(config.is_compacted() || config.allow_rollup_hdrs || config.allow_msg_ttl)
             });
-        Seq(if follows_first { self.first_with_gaps() } else { self.messages.log_start.exact }.max(1))
+        let start = match self.recorded_lineage() {
+            _ if !follows_first => self.messages.log_start.exact,
+            Some(lineage) if self.level >= FeatureLevel::V6 => gap::first_with_gaps(&self.messages, lineage),
+            Some(_) | None => self.messages.first,
+        };
+        Seq(start.max(1))
     }
 
     /// At a retention limit, [`log_start`](Self::log_start) moves with every message. A reader that was given it would be out
