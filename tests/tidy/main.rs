@@ -7,6 +7,7 @@ mod endpoints;
 mod frontends;
 mod frozen;
 mod manual;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

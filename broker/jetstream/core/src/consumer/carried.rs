@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::consumer::dead_letter;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::settle::InheritedIds;
-use crate::stream::StreamMachine;
 
 /// The document of one consumer. Field names are persisted.
 #[derive(Deserialize, Serialize)]
@@ -74,9 +73,8 @@ impl Identity {
         }
     }
 
-    /// Gives the identity to a consumer that was restored in this stream.
-    pub(crate) fn restore(self, ledger: &mut Ledger, stream: &StreamMachine) {
-        let (last, level) = (stream.last_seq(), stream.level());
+    /// Gives the identity to a consumer that was restored in a stream that ends at `last`.
+    pub(crate) fn restore(self, ledger: &mut Ledger, last: Seq, level: FeatureLevel) {
         ledger.created = Timestamp(self.created);
         let marks = &mut ledger.ack_state;
         let through = self.through.map_or(last, |through| through.min(last));

@@ -54,7 +54,7 @@ impl ChangeTracker {
         position: &StandbyPosition,
     ) -> Result<Self, ApiError> {
         super::standby::check_position(machine, position)?;
-        let journal = machine.journal();
+        let journal = machine.site().journal();
         let has_lineage = position.lineage == Some(machine.lineage());
         Ok(Self {
             standby,
@@ -85,7 +85,7 @@ impl ChangeTracker {
         update: &mut Update,
         now: Timestamp,
     ) -> Result<(), ApiError> {
-        let journal = machine.journal();
+        let journal = machine.site().journal();
         if journal.generation != self.generation {
             return Err(ApiError::origin_unreachable("the origin has restarted its feeds"));
         }
@@ -122,14 +122,14 @@ impl ChangeTracker {
         // Before the messages of that history, and with each state, at which the standby may forget it.
         let is_unsent =
             |position: &SourcePosition| changes.origin.is_some() || position.history != self.mirrored;
-        if let Some(position) = machine.mirror_position().filter(is_unsent) {
+        if let Some(position) = machine.site().mirror_position().filter(is_unsent) {
             self.mirrored.clone_from(&position.history);
             changes.sources.push(position);
         }
         // Likewise before the messages of a term.
-        let term = machine.terms().as_slice().last().copied();
+        let term = machine.site().terms().as_slice().last().copied();
         if std::mem::replace(&mut self.term, term) != term || changes.origin.is_some() {
-            changes.sources.extend(machine.terms().to_position());
+            changes.sources.extend(machine.site().terms().to_position());
         }
         update.changes = (changes != Changes::default()).then_some(changes);
         Ok(())
@@ -158,12 +158,12 @@ impl ChangeTracker {
     ) -> Result<(), ApiError> {
         let drained_seq = is_drained.then_some(machine.last_seq().0);
         self.maybe_drained_seq = drained_seq;
-        let state = Some((machine.journal().state_version, drained_seq));
+        let state = Some((machine.site().journal().state_version, drained_seq));
         if std::mem::replace(&mut self.state, state) != state {
             let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
             changes.origin = Some(OriginState {
                 drained_seq,
-                home: machine.home_for_standby(),
+                home: machine.site().home_for_standby(),
                 // A standby passes its origin's configuration on, but delays no acknowledgement.
                 is_zero_loss: machine.role() != Role::Standby
                     && config.sync_site() == Some(&self.standby.site),
@@ -180,19 +180,19 @@ impl ChangeTracker {
     /// A consumer must arrive before the messages that follow its creation. Otherwise a promotion could keep a confirmed
     /// message and lose the subscription that it was stored for.
     fn lacks_definitions(&self, machine: &StreamMachine) -> bool {
-        self.version.is_none_or(|version| machine.journal().definitions_version > version)
+        self.version.is_none_or(|version| machine.site().journal().definitions_version > version)
     }
 
     fn consumers(&mut self, machine: &StreamMachine, definitions_bytes_max: usize, changes: &mut Changes) {
-        let (journal, has_definitions) = (machine.journal(), self.lacks_definitions(machine));
+        let (journal, has_definitions) = (machine.site().journal(), self.lacks_definitions(machine));
         // Not before the last round is sent, so that busy consumers do not starve the others.
         if self.unsent.is_empty() || has_definitions {
             match self.version {
                 Some(version) => self.unsent.extend(journal.consumers_since(version).cloned()),
-                None => self.unsent.extend(machine.replicated_consumers().cloned()),
+                None => self.unsent.extend(machine.site().replicated_consumers().cloned()),
             }
             if self.version.is_none_or(|version| journal.names_version > version) {
-                let names = machine.replicated_consumers().map(|name| name.as_str().to_owned());
+                let names = machine.site().replicated_consumers().map(|name| name.as_str().to_owned());
                 changes.consumer_names = Some(ConsumerNames { names: names.collect() });
             }
             self.version = Some(journal.version);
@@ -202,7 +202,7 @@ impl ChangeTracker {
         while bytes < bytes_max
             && let Some(name) = self.unsent.pop_first()
         {
-            if let Some(state) = machine.replicated_consumer(&name) {
+            if let Some(state) = machine.site().replicated_consumer(&name) {
                 bytes += state.document.len();
                 changes.consumers.push(state);
             }

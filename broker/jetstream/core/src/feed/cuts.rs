@@ -85,8 +85,8 @@ impl SentTransactions {
             return None;
         }
         let since = std::mem::replace(&mut self.through, machine.last_seq().0);
-        self.table = machine.transaction_table(self.through);
-        machine.transaction_table(since)
+        self.table = machine.site().transaction_table(self.through);
+        machine.site().transaction_table(since)
     }
 }
 
@@ -136,7 +136,7 @@ impl Cuts {
                 "the origin has transactions, for which the standby's site needs feature level 4",
             ));
         }
-        Ok(machine.transactions_known_through().is_none() || self.ahead().is_some())
+        Ok(machine.site().transactions_known_through().is_none() || self.ahead().is_some())
     }
 
     /// Decides whether the messages from `next_seq` on wait for a backlog of removals. If they overtook those that made room
@@ -144,7 +144,7 @@ impl Cuts {
     pub(super) fn hold_messages(&mut self, machine: &StreamMachine, next_seq: u64) -> bool {
         self.holds_messages = matches!(self.mode, Mode::Deferred { .. })
             && self.ahead().is_none()
-            && machine.evicts_by_size()
+            && machine.site().evicts_by_size()
             && self.removals.exceed_update(machine, next_seq);
         self.holds_messages
     }
@@ -210,7 +210,8 @@ impl Cuts {
                 if ahead.is_none() {
                     removals = self.removals.removed(machine, from);
                     changes.erasures = machine
-                        .erasures_since(std::mem::replace(erasures, machine.erasure_count()))
+                        .site()
+                        .erasures_since(std::mem::replace(erasures, machine.site().erasure_count()))
                         .map(Box::new);
                     if self.holds_messages || self.removals.has_removed(machine) {
                         seq = Cut::OPEN;
@@ -253,7 +254,7 @@ impl Cuts {
             Some((retained, _)) => Target::Ahead(retained),
             None => {
                 let retained = Arc::new(Retained::new(through + 1, seq, Arc::clone(&self.budget)));
-                machine.journal().retain_for(&retained);
+                machine.site().journal().retain_for(&retained);
                 Target::Ahead(retained)
             }
         };

@@ -31,7 +31,7 @@ impl LeaseTracker {
 
     /// The last sequence that may be sent, if later ones wait for a renewal.
     pub(super) fn limit(&self, machine: &StreamMachine) -> Option<u64> {
-        let limit = machine.lease_end(&self.standby)?.max(self.waived_seq);
+        let limit = machine.site().lease_end(&self.standby)?.max(self.waived_seq);
         (limit < machine.last_seq().0 && self.is_registered(machine)).then_some(limit)
     }
 
@@ -55,7 +55,7 @@ impl LeaseTracker {
     }
 
     pub(super) fn renewal(&self, machine: &StreamMachine) -> Option<Registration> {
-        (machine.is_lease_due(&self.standby, self.contact_seq) && self.is_registered(machine))
+        (machine.site().is_lease_due(&self.standby, self.contact_seq) && self.is_registered(machine))
             .then(|| Registration { standby: self.standby.clone(), contact_seq: self.contact_seq })
     }
 

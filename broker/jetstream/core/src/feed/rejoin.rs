@@ -83,6 +83,6 @@ pub fn witnesses_around(machine: &StreamMachine, view: &dyn MessageView, seq: u6
     Witnesses {
         at_or_before: machine.live_through(seq).and_then(stamp),
         at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
-        latest: machine.inherited_time(seq),
+        latest: machine.site().inherited_time(seq),
     }
 }

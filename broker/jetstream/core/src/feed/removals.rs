@@ -23,7 +23,7 @@ pub(super) struct RemovalTracker {
 impl RemovalTracker {
     pub(super) fn new(machine: &StreamMachine, position: &StandbyPosition) -> Self {
         let common = machine.messages() - machine.messages_from(Seq(position.last_seq + 1));
-        let journal = machine.journal();
+        let journal = machine.site().journal();
         Self {
             first_seq: 0,
             acked_position: journal.acked.end(),
@@ -35,14 +35,14 @@ impl RemovalTracker {
 
     /// The next messages that consumers have settled.
     pub(super) fn acked(&mut self, machine: &StreamMachine, next_seq: u64) -> Runs {
-        let runs = take(&machine.journal().acked, &mut self.acked_position, (0, next_seq));
+        let runs = take(&machine.site().journal().acked, &mut self.acked_position, (0, next_seq));
         Runs::from_iter(self.or_rescan(runs, next_seq))
     }
 
     /// The next of the other removals.
     pub(super) fn removed(&mut self, machine: &StreamMachine, next_seq: u64) -> Option<Removals> {
         let below = machine.first_seq().0;
-        let runs = take(&machine.journal().removed, &mut self.removed_position, (below, next_seq));
+        let runs = take(&machine.site().journal().removed, &mut self.removed_position, (below, next_seq));
         let mut runs = self.or_rescan(runs, next_seq);
         if let Some((first, last)) = self.rescan {
             let found: Vec<_> = machine.removed_runs(first, last).take(RUNS_MAX).collect();
@@ -56,19 +56,19 @@ impl RemovalTracker {
 
     /// Whether [`acked`](Self::acked) has more.
     pub(super) fn has_acked(&self, machine: &StreamMachine) -> bool {
-        self.acked_position < machine.journal().acked.end()
+        self.acked_position < machine.site().journal().acked.end()
     }
 
     /// Whether [`removed`](Self::removed) has more.
     pub(super) fn has_removed(&self, machine: &StreamMachine) -> bool {
         self.rescan.is_some()
-            || self.removed_position < machine.journal().removed.end()
+            || self.removed_position < machine.site().journal().removed.end()
             || self.first_seq != machine.first_seq().0
     }
 
     /// Whether they may need more than one update.
     pub(super) fn exceed_update(&self, machine: &StreamMachine, next_seq: u64) -> bool {
-        let journal = machine.journal();
+        let journal = machine.site().journal();
         exceeds_update(&journal.acked, self.acked_position, (0, next_seq))
             || exceeds_update(&journal.removed, self.removed_position, (machine.first_seq().0, next_seq))
             || self

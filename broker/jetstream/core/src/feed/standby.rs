@@ -28,9 +28,9 @@ pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
         messages,
         seeded,
         confirmed_seq: confirmed_seq(machine).filter(|_| machine.level() >= FeatureLevel::V3),
-        erasures: machine.erasure_count(),
+        erasures: machine.site().erasure_count(),
         newest: None,
-        origin_removed: machine.origin_removed(),
+        origin_removed: machine.site().origin_removed(),
         takes_state: machine.level() >= FeatureLevel::V4,
         promotion_seq: Some(machine.promotion_point()),
         committed_at: machine.last_commit().0,
@@ -72,7 +72,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
         }
         // Timestamps ascend, so in the same history no message before it is later.
         origin.first_since(Timestamp(at.saturating_add(1)), view).is_ok_and(|later| later.0 < seq)
-            || origin.never_stored(MessageStamp { seq, at })
+            || origin.site().never_stored(MessageStamp { seq, at })
     };
     origin.role() == Role::Origin
         && is_valid
@@ -86,7 +86,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
 #[doc(hidden)]
 #[must_use]
 pub fn last_term(machine: &StreamMachine) -> i64 {
-    machine.terms().of(machine.last_seq().0).map_or(0, |term| term.at)
+    machine.site().terms().of(machine.last_seq().0).map_or(0, |term| term.at)
 }
 
 /// Whether a standby that this origin would accept has its last sequence from [another term](last_term). Unlike
@@ -94,11 +94,11 @@ pub fn last_term(machine: &StreamMachine) -> i64 {
 #[doc(hidden)]
 #[must_use]
 pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
-    let differs = match origin.terms().of(standby.last_seq) {
+    let differs = match origin.site().terms().of(standby.last_seq) {
         Some(term) => term.at != last_term,
         None => {
             origin.role() == Role::Origin
-                && origin.terms().never_had(standby.last_seq)
+                && origin.site().terms().never_had(standby.last_seq)
                 && standby.lineage == Some(origin.lineage())
         }
     };
@@ -119,7 +119,7 @@ pub fn doubt(
     if last_term == 0 || check_position(origin, standby).is_err() {
         return None;
     }
-    if origin.terms().has_forgotten(standby.last_seq)
+    if origin.site().terms().has_forgotten(standby.last_seq)
         && standby.newest.is_some_and(|newest| !origin.is_live(Seq(newest.seq)))
     {
         return Some("has changed its leader too often since to tell");
@@ -141,8 +141,8 @@ pub fn contradicts_lease(
         |MessageStamp { seq, at }| origin.is_live(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at));
     let own_newest = origin.live_through(last_seq);
     let lacked = own_newest.filter(|own| newest.is_none_or(|newest| newest.seq < own.0));
-    newest.is_some_and(|newest| origin.never_sent(name, newest) && !is_shared(newest))
-        || lacked.is_some_and(|seq| origin.is_since_contact(name, seq.0))
+    newest.is_some_and(|newest| origin.site().never_sent(name, newest) && !is_shared(newest))
+        || lacked.is_some_and(|seq| origin.site().is_since_contact(name, seq.0))
 }
 
 /// The last sequence that an origin which [is rolled back](is_rolled_back) certainly shares with that standby: its last message
@@ -235,7 +235,7 @@ fn predates_restore(origin: &StreamMachine, lineage: &Lineage, standby: &Standby
 /// never acknowledges a message of the new history.
 #[must_use]
 pub fn confirmed_seq(machine: &StreamMachine) -> Option<u64> {
-    (machine.role() == Role::Standby).then(|| machine.confirmed_seq())
+    (machine.role() == Role::Standby).then(|| machine.site().confirmed_seq())
 }
 
 /// What to propose before the blocks of an update, if anything.

@@ -119,7 +119,7 @@ pub fn respond(origin: &StreamMachine, request: &FetchRequest, raft_term: u64) -
     if are_pending(origin) {
         return Some(FetchAnswer { elsewhere: true, ..FetchAnswer::default() });
     }
-    let block = serde_json::to_vec(&origin.term_report(raft_term)).ok()?.into();
+    let block = serde_json::to_vec(&origin.site().term_report(raft_term)).ok()?.into();
     Some(FetchAnswer {
         block,
         through: request.from.saturating_sub(1),

@@ -32,9 +32,9 @@ impl StreamMachine {
         Ok(self.consumers.get(request.name).is_none_or(|existing| *existing.config() != config))
     }
 
-    /// Its default options for consumers. Below level 6 their keys are ordinary metadata.
+    /// Its default options for consumers.
     pub(crate) fn consumer_defaults(&self) -> Option<&Arc<ConsumerDefaults>> {
-        self.settings.as_ref()?.consumer_defaults.as_ref().filter(|_| self.level >= FeatureLevel::V6)
+        self.settings.as_ref()?.consumer_defaults_at(self.level)
     }
 
     /// The configuration by which a consumer delivers in this stream.
@@ -111,7 +111,7 @@ impl StreamMachine {
             Creation::Created(ledger) => {
                 created = true;
                 self.consumers.insert(name.clone(), *ledger);
-                self.give_up_stranded(settings, &name, &reads, &mut removals)?;
+                self.site_mut().give_up_stranded(settings, &name, &reads, &mut removals)?;
             }
             Creation::Updated(config) => {
                 if let Some(before) = self.consumers.update(&name, *config) {
@@ -146,7 +146,7 @@ impl StreamMachine {
     ) -> Result<Outcome, ReadFailed> {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
-        if incarnation.is_none() && self.give_up_stranded(settings, name, &reads, &mut removals)? {
+        if incarnation.is_none() && self.site_mut().give_up_stranded(settings, name, &reads, &mut removals)? {
             let config =
                 Box::new(ConsumerConfig { durable_name: name.to_string(), ..ConsumerConfig::default() });
             let mut outcome = Outcome::removed(removals, Reply::ConsumerDeleted);

@@ -25,6 +25,14 @@ pub(super) fn source_of(key: &str) -> &str {
     key.strip_prefix(' ').and_then(|rest| rest.split_once(' ')).map_or(key, |(_, source)| source)
 }
 
+/// Whether a key is that of an earlier position of one of the sources, or of its recorded terms.
+pub(super) fn is_earlier_position(key: &str, level: FeatureLevel, is_source: impl Fn(&str) -> bool) -> bool {
+    let source = source_of(key);
+    level >= FeatureLevel::V5
+        && is_source(source)
+        && keys(source).chain(terms::keys(source)).any(|earlier| earlier == key)
+}
+
 impl Sources {
     /// The earlier positions of a source, the latest first.
     pub(super) fn earlier(&self, source: &str) -> Vec<Origin> {
@@ -37,6 +45,14 @@ impl Sources {
         for (key, position) in keys(source).zip(positions) {
             self.put(key, position);
         }
+    }
+
+    /// A source's key, and those under which it has earlier positions or recorded terms.
+    pub(super) fn position_keys(&self, source: String) -> Vec<String> {
+        let mut known: Vec<String> =
+            keys(&source).chain(terms::keys(&source)).filter(|key| self.get(key).is_some()).collect();
+        known.insert(0, source);
+        known
     }
 }
 
@@ -51,21 +67,5 @@ impl StreamMachine {
         let is_given_up = |has: &&Origin| self.level >= FeatureLevel::V5 && claim.after < has.seq;
         let Some(left) = self.sources.get(&claim.source).filter(is_given_up).cloned() else { return };
         self.sources.add_earlier(&claim.source, vec![left]);
-    }
-
-    /// Whether a key is that of an earlier position of one of the sources, or of its recorded terms.
-    pub(super) fn is_earlier_position(&self, key: &str, is_source: impl Fn(&str) -> bool) -> bool {
-        let source = source_of(key);
-        self.level >= FeatureLevel::V5
-            && is_source(source)
-            && keys(source).chain(terms::keys(source)).any(|earlier| earlier == key)
-    }
-
-    /// A source's key, and those under which it has earlier positions or recorded terms.
-    pub(super) fn position_keys(&self, source: String) -> Vec<String> {
-        let mut known: Vec<String> =
-            keys(&source).chain(terms::keys(&source)).filter(|key| self.sources.get(key).is_some()).collect();
-        known.insert(0, source);
-        known
     }
 }

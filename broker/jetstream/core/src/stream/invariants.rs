@@ -20,9 +20,9 @@ impl StreamMachine {
         }
         messages.transactions.check(messages.last)?;
         self.window.check(self.last_seq(), self.clock)?;
-        self.check_role()?;
-        self.check_terms()?;
-        self.check_leases()?;
+        self.site().check_role()?;
+        self.site().check_terms()?;
+        self.site().check_leases()?;
         if may_scan(self.consumers.len()) {
             self.consumers.check()?;
             self.consumers.values().try_for_each(|ledger| self.check_deliveries(ledger))?;

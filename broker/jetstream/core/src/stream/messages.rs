@@ -172,6 +172,23 @@ impl Messages {
         (self.count > 0).then(|| self.deleted.previous_outside(self.last))
     }
 
+    /// The last live message below `seq`.
+    pub(crate) fn live_before(&self, seq: Seq) -> Option<Seq> {
+        let before = self.deleted.previous_outside(seq.0.checked_sub(1)?);
+        self.is_live(before).then_some(Seq(before))
+    }
+
+    /// The last live message up to `seq`, which may be beyond the stream's end.
+    pub(crate) fn live_through(&self, seq: u64) -> Option<Seq> {
+        self.live_before(Seq(seq.min(self.last) + 1))
+    }
+
+    /// The runs of live messages within `first..=last`, in order.
+    pub(crate) fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+        let last = if self.count == 0 { 0 } else { last.min(self.last) };
+        self.deleted.gaps(first.max(self.first).max(1), last)
+    }
+
     /// How many live messages have a sequence of at least `from`.
     pub(crate) fn count_from(&self, from: u64) -> u64 {
         if self.count == 0 || from > self.last {

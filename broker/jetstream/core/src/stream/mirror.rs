@@ -12,18 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use levee_protocol::api::stream_source::sourced;
-use levee_protocol::api::{ApiError, PublishIntent, StreamSource, Ttl};
+use levee_protocol::api::{ApiError, PublishIntent, StreamConfig, StreamSource, Ttl};
 use levee_protocol::command::{OriginClaim, Undecodable};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Lineage, SourcePosition};
+use levee_protocol::feed::{Lineage, RemovedId, SourcePosition};
 use levee_protocol::history::{FORKS_MAX, History};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags, RecordRef};
+use levee_protocol::time::Timestamp;
+use levee_protocol::topic::RunClaim;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::StreamMachine;
 use super::earlier_positions::source_of;
-use super::messages::Removals;
+use super::messages::{Messages, Removals};
 use super::outcome::{Event, Outcome, PublishReply, Reply};
 use super::publish::Admitted;
 use super::reads::Reads;
@@ -92,6 +94,30 @@ pub struct Occupancy {
 impl Sources {
     pub(super) fn get(&self, key: &str) -> Option<&Origin> {
         self.origins.get(key)
+    }
+
+    /// The position in a source of the stream that has this configuration, lineage and messages.
+    pub(super) fn position(
+        &self,
+        key: &str,
+        config: Option<&StreamConfig>,
+        lineage: Option<&Lineage>,
+        messages: &Messages,
+    ) -> Origin {
+        let mut origin = self.origins.get(key).cloned().unwrap_or_default();
+        if key.is_empty() && config.is_some_and(|config| config.mirror.is_some()) {
+            origin.seq = messages.last;
+            // As a standby, it has recorded the mirror that it followed, and was not sent that one's origin.
+            if lineage.is_some_and(|own| own.identity == origin.identity) {
+                origin = Origin { seq: origin.seq, ..Origin::default() };
+            }
+            // The row has none until the mirror has copied a message itself, and a restore does not know the time of a last
+            // message that was removed.
+            if messages.is_live(messages.last) {
+                origin.witness = origin.witness.max(messages.last_time.0);
+            }
+        }
+        origin
     }
 
     pub(super) fn put(&mut self, key: String, position: Origin) {
@@ -330,36 +356,13 @@ impl StreamMachine {
     /// The position in a source or, for an empty key, in the origin that is or was mirrored.
     #[must_use]
     pub fn source(&self, key: &str) -> Origin {
-        let mut origin = self.sources.origins.get(key).cloned().unwrap_or_default();
-        if key.is_empty() && self.config().is_some_and(|config| config.mirror.is_some()) {
-            origin.seq = self.messages.last;
-            // As a standby, it has recorded the mirror that it followed, and was not sent that one's origin.
-            if self.recorded_lineage().is_some_and(|own| own.identity == origin.identity) {
-                origin = Origin { seq: origin.seq, ..Origin::default() };
-            }
-            // The row has none until the mirror has copied a message itself, and a restore does not know the time of a last
-            // message that was removed.
-            if self.is_live(self.last_seq()) {
-                origin.witness = origin.witness.max(self.last_time().0);
-            }
-        }
-        origin
+        self.site().source(key)
     }
 
     /// The position in a source, as a standby or a backup gets it.
     #[must_use]
     pub fn source_position(&self, key: String) -> SourcePosition {
-        let origin = self.source(&key);
-        // A mirror's position is not sent with each message, and an outdated witness would stop the mirror without cause.
-        let witness = if key.is_empty() { 0 } else { origin.witness };
-        SourcePosition { key, seq: origin.seq, history: origin.ancestry.history(&origin.identity), witness }
-    }
-
-    /// Of a mirror or its standby: the position in the mirrored origin, if its history is known. A mirror never goes back, so
-    /// that history also holds for each of its earlier states.
-    pub(crate) fn mirror_position(&self) -> Option<SourcePosition> {
-        self.origin_config()?.mirror.as_ref()?;
-        Some(self.source_position(String::new())).filter(|position| position.history.is_some())
+        self.site().source_position(key)
     }
 
     /// Checks a copied message against the size limits, regardless of free capacity.
@@ -479,7 +482,7 @@ impl StreamMachine {
             let outdated = vec![PublishReply::Outdated; block.count() as usize];
             return Ok(Outcome::reply(Reply::Publish(outdated)));
         };
-        let (before, open_batch) = (self.messages.last, self.open_batch());
+        let (before, open_batch) = (self.messages.last, self.site().open_batch(&self.producers));
         if settings.config.mirror.is_some() {
             self.messages.skip_to(claim.skipped_to);
         }
@@ -510,8 +513,12 @@ impl StreamMachine {
             self.sources.set_mirror_origin(&claim);
         }
         if settings.is_frozen {
-            self.follow_cut(claim.cut.as_ref(), before, &reads, &mut removals)?;
-            self.remove_replaced(block, first_seq, open_batch, &reads, &mut removals)?;
+            let effects = self.site_mut().follow_cut(claim.cut.as_ref(), before, &reads, &mut removals)?;
+            self.carry_out(effects);
+            if let Some(point) = self.site().point_in(block, first_seq, open_batch, &self.producers) {
+                self.site_mut().advance_point(point);
+            }
+            self.site_mut().remove_replaced(block, first_seq, &reads, &mut removals)?;
         }
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
@@ -525,6 +532,20 @@ impl StreamMachine {
             outcome.events.insert(0, skipped);
         }
         Ok(outcome)
+    }
+
+    /// Takes the removed messages below `seq` off the front of `ids`, into the duplicate window and the producers' batches.
+    fn remember_removed(&mut self, settings: &Settings, ids: &mut &[RemovedId], seq: u64) {
+        while let Some((id, rest)) = ids.split_first().filter(|(id, _)| id.seq < seq) {
+            let batch = id.batch.filter(|_| self.level >= FeatureLevel::V4);
+            if let Some(RunClaim { count, producer: Some(producer), .. }) = batch {
+                self.follow_batch(producer, count, id.seq);
+            }
+            if batch.is_none() || (id.hash_high, id.hash_low) != (0, 0) {
+                self.record_msg_id_at(settings, MsgId::from(id), Seq(id.seq), Timestamp(id.at));
+            }
+            *ids = rest;
+        }
     }
 
     /// Whether the claim continues exactly from the stream's position in the origin.

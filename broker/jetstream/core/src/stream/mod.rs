@@ -17,6 +17,8 @@
 //! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
+//! | `site_commands`, `site_queries` | how the state machine calls those rules |
+//! | `carried` | how a standby and a backup get each part of the state |
 //! | `gap` | the sequences that a new history skips |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
 //! | [`topic`] | idempotent producers, record times and compaction |
@@ -48,7 +50,7 @@ use self::reads::Reads;
 use self::retention::expiry::Expiries;
 use self::retention::markers::PendingMarkers;
 use self::retention::purge::Purge;
-use self::site::Site;
+use self::site::SiteState;
 use self::state::Settings;
 use self::topic::Producers;
 use self::transactions::Hold;
@@ -56,6 +58,7 @@ use crate::consumer::rows::ProgressContext;
 use crate::consumer::{Consumers, CreateRequest};
 use crate::stream::retention::purge;
 
+mod carried;
 mod consumers;
 mod earlier_positions;
 mod footprint;
@@ -74,6 +77,8 @@ pub mod restore;
 pub(crate) mod retention;
 mod returns;
 pub(crate) mod site;
+mod site_commands;
+mod site_queries;
 mod state;
 mod subject_spans;
 pub mod tier;
@@ -94,6 +99,8 @@ pub use publish::compose::{Composition, Republished};
 pub use reads::tallied::WantedTally;
 pub(crate) use retention::purge::SEQ_MAX;
 pub use site::LateArrivals;
+#[doc(hidden)]
+pub use site::Site;
 pub use state::Loading;
 pub(crate) use subject_spans::{Sought, Stretch};
 pub use subject_spans::{SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
@@ -148,7 +155,7 @@ pub struct StreamMachine {
     producers: Producers,
     /// The stream's position in each source.
     sources: Sources,
-    site: Site,
+    site: SiteState,
     /// By republish destination, the first acknowledged message whose copy it has not confirmed.
     unconfirmed_copies: BTreeMap<GroupId, Seq>,
     /// Message id of the last message, or empty.
@@ -184,11 +191,11 @@ impl StreamMachine {
         let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
         let outcome = self.apply_command(index, command, view)?;
         if self.messages.last > after_seq {
-            self.note_write((after_seq, last_time), command, raft_term);
-            self.record_in_leases(after_seq, command, &outcome.changes);
-            self.record_term(after_seq, raft_term);
+            self.site_mut().note_write((after_seq, last_time), command, raft_term);
+            self.site_mut().record_in_leases(after_seq, command, &outcome.changes);
+            self.site_mut().record_term(after_seq, raft_term);
         }
-        self.renew_lease(command);
+        self.site_mut().renew_lease(command);
         debug_assert_eq!(self.check_invariants(&outcome.changes), Ok(()), "after entry {index}");
         Ok(outcome)
     }
@@ -200,21 +207,21 @@ impl StreamMachine {
         command: &StreamCommand,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let (last, history) = (self.messages.last, self.history_id());
+        let (last, history) = (self.messages.last, self.site().history_id());
         let stable = self.stable_seq();
         let mut outcome = self.apply_rules(log_index, command, view)?;
-        if self.history_id() != history {
-            self.on_new_history(log_index, &mut outcome);
+        if self.site().history_id() != history {
+            self.site_mut().on_new_history(log_index, &mut outcome);
         }
         if stable.0 < last && self.stable_seq() > stable {
             outcome.events.push(Event::Released);
         }
-        self.settle_size_limits(&mut outcome);
+        self.site_mut().settle_size_limits(&mut outcome);
         self.note_overfull();
         self.losses.drop_deleted(&outcome.events);
-        self.note_erasures(command, &mut outcome);
+        self.site_mut().note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
-        self.record_in_journal(command, &outcome, view);
+        self.site_mut().record_in_journal(command, &outcome, view);
         debug_assert!(
             self.messages.last >= last || matches!(command, StreamCommand::RestoreBegin { .. }),
             "a sequence is never assigned twice"
@@ -243,7 +250,7 @@ impl StreamMachine {
                 if self.level < FeatureLevel::V5 && *level >= FeatureLevel::V5 {
                     self.messages.log_start.align_steps(self.clock);
                     self.messages.transactions.holds.is_enabled = true;
-                    self.grant_leases();
+                    self.site_mut().grant_leases();
                 }
                 if *level >= FeatureLevel::V6 {
                     self.messages.enable_sweeps();
@@ -265,10 +272,12 @@ impl StreamMachine {
             }
             (StreamCommand::Configure { created, revision, config, .. }, _) => {
                 if self.missed_recovery(*revision) {
-                    self.begin_rollback(self.messages.last);
+                    let last = self.messages.last;
+                    self.site_mut().begin_rollback(last);
                 }
                 self.revision = *revision;
-                let deleted = self.change_role(config);
+                let (effects, deleted) = self.site_mut().change_role(config);
+                self.carry_out(effects);
                 let mut outcome = self.configure(log_index, *created, config, view)?;
                 outcome.events.extend(deleted);
                 return Ok(outcome);
@@ -287,8 +296,14 @@ impl StreamMachine {
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
             StreamCommand::Site { command, .. } => self.apply_site(log_index, command, view),
-            StreamCommand::RequestGap { .. } => Ok(self.request_gap()),
-            StreamCommand::RenewLease { registration, .. } => Ok(self.add_standby(&registration.standby)),
+            StreamCommand::RequestGap { .. } => {
+                self.site_mut().request_gap();
+                Ok(Outcome::reply(Reply::None))
+            }
+            StreamCommand::RenewLease { registration, .. } => {
+                self.site_mut().add_standby(&registration.standby);
+                Ok(Outcome::reply(Reply::None))
+            }
             StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
             | StreamCommand::EraseMessage { .. }
@@ -297,12 +312,12 @@ impl StreamMachine {
             | StreamCommand::EndTransaction { .. }
                 if settings.is_frozen =>
             {
-                Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
+                Ok(Outcome::reply(Reply::Rejected(self.site().frozen_error())))
             }
             StreamCommand::CreateConsumer { name, .. }
-                if settings.is_frozen && !self.may_consume_frozen(name) =>
+                if settings.is_frozen && !self.site().may_consume_frozen(name) =>
             {
-                Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
+                Ok(Outcome::reply(Reply::Rejected(self.site().frozen_error())))
             }
             StreamCommand::Configure { .. }
             | StreamCommand::RaiseLevel { .. }
@@ -423,8 +438,8 @@ impl StreamMachine {
         config: &StreamConfig,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let unreached = self.adopt_role(config);
-        let settings = Arc::new(self.settings_for(config));
+        let unreached = self.site_mut().adopt_role(config);
+        let settings = Arc::new(self.site().settings_for(config));
         let before = self.settings.replace(Arc::clone(&settings));
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
@@ -447,14 +462,17 @@ impl StreamMachine {
             self.messages.subjects.drop_history();
         }
         let thaws = before.is_frozen && !settings.is_frozen;
+        let mut events = Vec::new();
         if thaws {
             self.hold_after_promotion();
+            let (effects, late) = self.site_mut().return_to_point(unreached.as_ref(), view, &mut removals)?;
+            self.carry_out(effects);
+            events.extend(late);
+            events.extend(self.unpark_consumers(&settings, log_index, view)?);
         }
-        let late =
-            if thaws { self.return_to_point(unreached.as_ref(), view, &mut removals)? } else { Vec::new() };
-        let consumers = if thaws { self.unpark_consumers(&settings, log_index, view)? } else { Vec::new() };
         if let Some(unreached) = unreached {
-            self.abandon_cut(unreached, &settings, &reads, &mut removals)?;
+            self.carry_out(unreached.forget_unconfirmed());
+            self.site_mut().abandon_cut(unreached, &settings, &reads, &mut removals)?;
         }
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
         if interest(&settings) && !interest(&before) && !settings.is_frozen {
@@ -472,14 +490,19 @@ impl StreamMachine {
             self.rebuild_duplicate_window(&settings, view)?;
         }
         // A standby's own configuration has no sources.
-        if !self.has_cut_state() {
+        if !self.site().has_cut_state() {
             self.sources.prune(&settings);
         }
         let mut outcome = Outcome::configured(removals);
-        outcome.events.extend(late);
-        outcome.events.extend(consumers);
+        outcome.events.extend(events);
         outcome.events.extend(self.defaults_changed(&before, &settings));
         Ok(outcome)
+    }
+
+    /// Puts the present configuration in force again, in the present role.
+    fn reconfigure(&mut self, log_index: u64, view: &dyn MessageView) -> Result<Outcome, ReadFailed> {
+        let config = self.config().cloned().unwrap_or_default();
+        self.configure(log_index, self.created, &config, view)
     }
 
     /// Adds the ids of recent messages to the duplicate window, which was not in use when they were stored.
@@ -603,8 +626,11 @@ impl StreamMachine {
         }
         self.messages.resolve_bounds(&reads)?;
         // A fence has parked the consumers without these acks, so the leader must not confirm them.
-        let reply =
-            if self.fenced_by().is_some() { Reply::Rejected(self.frozen_error()) } else { Reply::None };
+        let reply = if self.fenced_by().is_some() {
+            Reply::Rejected(self.site().frozen_error())
+        } else {
+            Reply::None
+        };
         Ok(Outcome::removed(removals, reply))
     }
 }

@@ -6,6 +6,7 @@
 use std::ops::{ControlFlow, Range};
 
 use levee_protocol::api::{ApiError, RetentionPolicy, StreamConfig, StreamState};
+use levee_protocol::feed::RemovedId;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters};
@@ -16,6 +17,7 @@ use super::subject_spans::{Sought, Stretch};
 use super::view::{MessageView, ReadFailed};
 use super::{StreamMachine, gap};
 use crate::consumer::{Ledger, PendingScan};
+use crate::meta::recovery::REVISION_GAP;
 use crate::stream::index::seq_set::SeqSet;
 use crate::stream::index::subjects::SubjectEntry;
 use crate::stream::index::tallies::AT_ONCE_MAX;
@@ -36,7 +38,7 @@ impl StreamMachine {
     /// Why the stream refuses writes, if it is a standby or fenced.
     #[must_use]
     pub fn role_error(&self) -> Option<ApiError> {
-        self.is_frozen().then(|| self.frozen_error())
+        self.is_frozen().then(|| self.site().frozen_error())
     }
 
     /// The meta group's revision of the active configuration.
@@ -151,6 +153,46 @@ impl StreamMachine {
     #[doc(hidden)]
     pub fn deleted_outside_gaps(&self) -> impl Iterator<Item = (Seq, Seq)> {
         self.deleted().filter(|(first, last)| !gap::is_wide(first.0, last.0))
+    }
+
+    /// The runs of live messages within `first..=last`, in order.
+    pub fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.messages.live_runs(first, last)
+    }
+
+    /// The last live message below `seq`.
+    pub(crate) fn live_before(&self, seq: Seq) -> Option<Seq> {
+        self.messages.live_before(seq)
+    }
+
+    /// The last live message up to `seq`, which may be beyond the stream's end.
+    pub(crate) fn live_through(&self, seq: u64) -> Option<Seq> {
+        self.messages.live_through(seq)
+    }
+
+    /// How many of the stream's sequences have no message. Within a history, this only grows.
+    pub(crate) fn removed(&self) -> u64 {
+        self.messages.last - self.messages.count
+    }
+
+    pub(crate) fn last_live_seq(&self) -> Option<Seq> {
+        self.messages.last_live().map(Seq)
+    }
+
+    /// The runs of removed messages within `first..=last` that lie behind the first message, in order.
+    pub(crate) fn removed_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.messages.deleted.runs(first.max(self.messages.first), last.min(self.messages.last))
+    }
+
+    /// The entries of the duplicate window from a sequence on, in order.
+    pub(crate) fn ids_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
+        self.window.entries_from(seq)
+    }
+
+    /// Whether this revision comes from a `levee recover` that the stream has not recorded yet.
+    #[must_use]
+    pub fn missed_recovery(&self, revision: u64) -> bool {
+        self.settings.is_some() && revision / REVISION_GAP > self.revision / REVISION_GAP
     }
 
     /// The total number of matching subjects, and a sorted page of up to `len` of them from `offset`, with

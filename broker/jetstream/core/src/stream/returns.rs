@@ -31,7 +31,7 @@ impl StreamMachine {
             return Err(ApiError::not_available());
         }
         if self.is_frozen() {
-            return Err(self.frozen_error());
+            return Err(self.site().frozen_error());
         }
         let (seq, ledger) = (record.seq, self.consumer(name).ok_or_else(ApiError::consumer_not_found)?);
         if !ledger.wants(&record.subject) {
@@ -92,7 +92,7 @@ impl StreamMachine {
     fn needs_return(&self, ledger: &Ledger, seq: Seq) -> Result<bool, ApiError> {
         let marks = &ledger.ack_state;
         if self.is_frozen() {
-            Err(self.frozen_error())
+            Err(self.site().frozen_error())
         } else if !self.is_kept(seq) {
             Err(ApiError::no_message_found())
         } else if ledger.config.ack_policy != AckPolicy::Explicit {

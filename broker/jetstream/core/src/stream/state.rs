@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::StreamMachine;
 use super::mirror::Sources;
-use super::site::Site;
+use super::site::SiteState;
 use super::topic::{LogStart, Producers, StoredSteps};
 use crate::consumer::rows::{StoredProgress, ledger_row, name_of_key};
 use crate::consumer::{Consumers, Ledger};
@@ -85,6 +85,11 @@ impl Settings {
     /// Whether TTLs and schedules are suspended.
     pub(crate) fn ignores_time(&self) -> bool {
         self.config.sealed || self.is_frozen
+    }
+
+    /// The default options for consumers. Below level 6 their keys are ordinary metadata.
+    pub(crate) fn consumer_defaults_at(&self, level: FeatureLevel) -> Option<&Arc<ConsumerDefaults>> {
+        self.consumer_defaults.as_ref().filter(|_| level >= FeatureLevel::V6)
     }
 
     /// Whether a subject gets a delete marker when its last message expires.
@@ -281,8 +286,8 @@ impl StreamMachine {
         self.restored_to = state.restored_to;
         self.unconfirmed_copies =
             state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
-        self.load_role(&config);
-        let settings = self.settings_for(&config);
+        self.site_mut().load_role(&config);
+        let settings = self.site().settings_for(&config);
         let messages = &mut self.messages;
         messages.first = state.first;
         messages.last = state.last;
@@ -452,7 +457,7 @@ impl Loading {
             None if is_empty => return Ok(machine),
             None => return Err(Undecodable("stream state has rows but no state row".into())),
         }
-        machine.note_stranded();
+        machine.site_mut().note_stranded();
         machine.check_counts()?;
         Ok(machine)
     }
@@ -475,7 +480,7 @@ impl Default for StreamMachine {
             window: DuplicateWindow::default(),
             producers: Producers::default(),
             sources: Sources::default(),
-            site: Site::default(),
+            site: SiteState::default(),
             unconfirmed_copies: BTreeMap::new(),
             last_msg_id: String::new(),
             has_foreign_subjects: false,

@@ -16,7 +16,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::subject::Filter;
-use levee_protocol::time::Nanos;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{FREE_RUN, RunClaim};
 use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
 use prost::Message as _;
@@ -60,7 +60,7 @@ impl StreamMachine {
 
     #[inline]
     fn known_before(&self, open: Option<u64>) -> Seq {
-        let last = self.transactions_known_through().unwrap_or(self.messages.last);
+        let last = self.site().transactions_known_through().unwrap_or(self.messages.last);
         Seq(open.map_or(last, |first| last.min(first.saturating_sub(1))))
     }
 
@@ -104,6 +104,17 @@ impl StreamMachine {
         self.messages.transactions.open()
     }
 
+    /// Counts the transactions that have opened and ended. 0 if the stream has never had one.
+    #[must_use]
+    pub const fn transactions_version(&self) -> u64 {
+        self.messages.transactions.version
+    }
+
+    /// When the last transaction was committed, or 0. Each commit raises it.
+    pub(crate) const fn last_commit(&self) -> Timestamp {
+        self.messages.transactions.committed_at
+    }
+
     /// The transaction, if it is open.
     #[must_use]
     pub fn open_transaction(&self, id: TransactionId) -> Option<&OpenTransaction> {
@@ -133,7 +144,7 @@ impl StreamMachine {
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
         let refuses =
             || transaction::check(config).is_err() && !self.is_frozen() && config.standby_of().is_none();
-        let awaits_transactions = self.has_unstable() && (refuses() || self.becomes_mirror(config));
+        let awaits_transactions = self.has_unstable() && (refuses() || self.site().becomes_mirror(config));
         (awaits_transactions || self.sweeps_before(config)) && !self.missed_recovery(revision)
     }
 

@@ -462,11 +462,10 @@ impl<H: Host> Consumers<H> {
     /// A fence removes all consumers. But a durable one only moves to another site, and an ordered one is created again by its
     /// client, so their readers must not stop.
     fn reason_for_removal(&self, name: &ConsumerName, config: &ConsumerConfig) -> Ended {
-        let continues = self
-            .cx
-            .host
-            .replica()
-            .is_some_and(|replica| replica.read(|machine, _| machine.outlives_removal(name, config)));
+        let continues =
+            self.cx.host.replica().is_some_and(|replica| {
+                replica.read(|machine, _| machine.site().outlives_removal(name, config))
+            });
         if continues { Ended::Interrupted } else { Ended::Deleted }
     }
 

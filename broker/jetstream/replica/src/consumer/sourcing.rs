@@ -60,9 +60,9 @@ pub fn show_terms(config: &mut ConsumerConfig, machine: &StreamMachine, raft_ter
         return;
     }
     let report = (!terms::are_pending(machine)).then(|| TermReport {
-        terms: terms::page(machine.terms(), end),
+        terms: terms::page(machine.site().terms(), end),
         lineage: None,
-        ..machine.term_report(raft_term)
+        ..machine.site().term_report(raft_term)
     });
     config.metadata.insert(TERMS_KEY.to_owned(), serde_json::to_string(&report).expect("it has no maps"));
 }

@@ -16,7 +16,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let LeaseRequest { lease_of, is_successor, last_seq, witnesses } = cx.decode()?;
     let is_in_doubt = replica.read_messages(|machine, view| {
         if is_successor {
-            return machine.may_have_unsent(&lease_of, last_seq, witnesses.latest);
+            return machine.site().may_have_unsent(&lease_of, last_seq, witnesses.latest);
         }
         let newest = witnesses.at_or_before.map(|(seq, at)| MessageStamp { seq, at });
         standby::contradicts_lease(machine, view, (newest, last_seq), &lease_of)

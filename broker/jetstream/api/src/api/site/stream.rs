@@ -25,7 +25,7 @@ pub(super) fn info(cx: &Context<'_>) -> ApiResult {
 pub(super) fn terms(cx: &Context<'_>) -> ApiResult {
     let replica = cx.local_leader()?.replica;
     let raft_term = replica.group().leadership().borrow().raft_term;
-    Ok(cx.request.endpoint.success(&replica.read(|machine, _| machine.term_report(raft_term))))
+    Ok(cx.request.endpoint.success(&replica.read(|machine, _| machine.site().term_report(raft_term))))
 }
 
 pub(super) fn witnesses(cx: &Context<'_>) -> ApiResult {

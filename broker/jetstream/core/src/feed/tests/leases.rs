@@ -155,7 +155,7 @@ fn a_new_standby_gets_no_message_before_its_first_report() {
     write(&mut origin, 0..3);
     commit(&mut origin, &Registration { standby: STANDBY, contact_seq: 0 });
     let mut sender = follow(&origin, &mut copy);
-    assert!(origin.machine.never_sent(&STANDBY, MessageStamp { seq: 1, at: NOW.0 }));
+    assert!(origin.machine.site().never_sent(&STANDBY, MessageStamp { seq: 1, at: NOW.0 }));
     sender.on_progress(&Progress::default());
     assert_eq!(sender.renewal(&origin.machine), None);
 
@@ -254,14 +254,14 @@ fn a_lease_begins_with_feature_level_5() {
     register(&mut origin, &STANDBY);
     write(&mut origin, each_second(0, 300));
     assert_eq!(
-        (origin.machine.lease_end(&STANDBY), origin.machine.is_lease_due(&STANDBY, 300)),
+        (origin.machine.site().lease_end(&STANDBY), origin.machine.site().is_lease_due(&STANDBY, 300)),
         (None, false)
     );
 
     origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
     write(&mut origin, each_second(300_000, 1100));
 
-    assert_eq!(origin.loaded().lease_end(&STANDBY), Some(1300));
+    assert_eq!(origin.loaded().site().lease_end(&STANDBY), Some(1300));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn the_lease_of_a_mirrors_standby_has_the_time_of_each_copied_message() {
     for (seq, time) in (1..).zip(times).filter(|(_, time)| time.is_some()) {
         for at in 19..=31 {
             assert_eq!(
-                mirror.never_sent(&STANDBY, MessageStamp { seq, at }),
+                mirror.site().never_sent(&STANDBY, MessageStamp { seq, at }),
                 Some(at) != time,
                 "{seq} at {at}"
             );
@@ -284,7 +284,7 @@ fn the_lease_of_a_mirrors_standby_has_the_time_of_each_copied_message() {
 fn a_lease_ends_within_a_block_but_not_among_messages_of_one_time() {
     let mirror = mirror_of((3..3300).map(|number| Some(number / 3)));
 
-    assert_eq!(mirror.loaded().lease_end(&STANDBY), Some(3000));
+    assert_eq!(mirror.loaded().site().lease_end(&STANDBY), Some(3000));
 }
 
 #[test]
@@ -319,7 +319,7 @@ fn a_former_origin_trusts_a_successor_whose_last_message_has_one_of_its_own_time
         (3, None, true),
     ] {
         assert_eq!(
-            origin.machine.may_have_unsent(&STANDBY, last_seq, latest),
+            origin.machine.site().may_have_unsent(&STANDBY, last_seq, latest),
             expected,
             "{last_seq}, {latest:?}"
         );
@@ -336,8 +336,8 @@ fn a_renewal_concerns_only_one_standby_of_a_site() {
 
     register(&mut origin, &second);
 
-    assert!(origin.machine.never_sent(&first, lost));
-    assert!(!origin.machine.never_sent(&first, MessageStamp { at: NOW.0, ..lost }));
+    assert!(origin.machine.site().never_sent(&first, lost));
+    assert!(!origin.machine.site().never_sent(&first, MessageStamp { at: NOW.0, ..lost }));
 }
 
 #[test]
@@ -351,7 +351,7 @@ fn a_new_standby_ends_the_leases_of_those_that_have_left_its_site() {
         site(&mut origin, SiteCommand::RemoveStandby(standby.clone()));
     }
 
-    assert_eq!(standbys.map(|standby| origin.machine.is_lease_due(&standby, 0)), [false, true, false]);
+    assert_eq!(standbys.map(|standby| origin.machine.site().is_lease_due(&standby, 0)), [false, true, false]);
 }
 
 #[test]
@@ -368,6 +368,6 @@ fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor(
 
     let latest = rejoin::witnesses_around(&copy.machine, &copy.view, 3).latest;
 
-    let doubts = [former, resumed].map(|origin| origin.machine.may_have_unsent(&STANDBY, 3, latest));
+    let doubts = [former, resumed].map(|origin| origin.machine.site().may_have_unsent(&STANDBY, 3, latest));
     assert_eq!(doubts, [false, true]);
 }

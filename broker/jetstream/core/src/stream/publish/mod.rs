@@ -47,7 +47,7 @@ impl StreamMachine {
             return self.copy(settings, block, view);
         }
         if settings.is_frozen {
-            let refused = PublishReply::Rejected(self.frozen_error());
+            let refused = PublishReply::Rejected(self.site().frozen_error());
             return Ok(Outcome::reply(Reply::Publish(vec![refused; block.count() as usize])));
         }
         let first_seq = self.messages.last + 1;

@@ -10,8 +10,10 @@ use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
 use prost::Message;
 
+use super::Site;
+use crate::stream::carried::Carried;
 use crate::stream::index::deleted::DeletedSet;
-use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::stream::{MessageView, ReadFailed};
 
 /// A page is closed at this size.
 const PAGE_BYTES: usize = 256 << 10;
@@ -39,6 +41,9 @@ pub struct BackupDraft {
 /// The index and bounds of a range that has lost messages.
 type Shrunk = (u32, u64, u64);
 
+/// The last sequence of a base that a backup continues, and its ranges that have lost messages.
+type Continuation = (u64, Vec<Shrunk>);
+
 impl BackupDraft {
     /// The first sequence that the reader lacks.
     #[must_use]
@@ -61,35 +66,34 @@ impl BackupDraft {
     }
 }
 
-impl StreamMachine {
-    /// Describes the stream for a reader that has `base`.
-    #[must_use]
-    pub fn backup_cut(&self, base: Option<&Base>, view: &dyn MessageView) -> BackupCut {
-        self.backup_draft(base, view).unwrap_or_else(|_| self.draft_after(None)).finish()
-    }
-
-    /// The first half of [`Self::backup_cut`]. Fails if the message that identifies `base` cannot be read.
-    #[doc(hidden)]
-    pub fn backup_draft(
-        &self,
+impl Site<'_> {
+    /// How a backup continues `base`, if it can. Fails if the message that identifies `base` cannot be read.
+    pub(in crate::stream) fn continuation(
+        self,
         base: Option<&Base>,
         view: &dyn MessageView,
-    ) -> Result<BackupDraft, ReadFailed> {
-        let continued = match base.and_then(|base| Some((base, self.shrunk_ranges(base)?))) {
+    ) -> Result<Option<Continuation>, ReadFailed> {
+        Ok(match base.and_then(|base| Some((base, self.shrunk_ranges(base)?))) {
             Some((base, shrunk)) if self.ends_like(base, view)? => Some((base.through, shrunk)),
             Some(_) | None => None,
-        };
-        Ok(self.draft_after(continued))
+        })
     }
 
-    fn draft_after(&self, continued: Option<(u64, Vec<Shrunk>)>) -> BackupDraft {
-        let head =
-            Page { head: Some(self.cut_head()), continues_base: continued.is_some(), ..Page::default() };
+    pub(in crate::stream) fn draft_after(
+        self,
+        continued: Option<Continuation>,
+        carried: &Carried<'_>,
+    ) -> BackupDraft {
+        let head = Page {
+            head: Some(self.cut_head(carried)),
+            continues_base: continued.is_some(),
+            ..Page::default()
+        };
         let (through, shrunk) = continued.unwrap_or_default();
-        let (messages, mut consumer_pages) = (&self.messages, Vec::new());
+        let (messages, mut consumer_pages) = (self.messages, Vec::new());
         let consumers = self.replicated_consumers().filter_map(|name| self.replicated_consumer(name));
         add_pages(&mut consumer_pages, consumers, |page| &mut page.consumers);
-        let (is_live, with_batches) = (|seq| self.is_live(Seq(seq)), self.level >= FeatureLevel::V4);
+        let (is_live, with_batches) = (|seq| self.messages.is_live(seq), self.level >= FeatureLevel::V4);
         let removed_to = if messages.deleted.is_empty() { messages.first } else { u64::MAX };
         BackupDraft {
             cut: BackupCut { pages: vec![head.to_response()], from: Seq(through).next() },
@@ -97,15 +101,16 @@ impl StreamMachine {
             deleted: if shrunk.is_empty() { DeletedSet::default() } else { messages.deleted.clone() },
             shrunk,
             consumer_pages,
-            removed_ids: self.carried().removed_ids(0..=removed_to, is_live, with_batches),
+            removed_ids: carried.removed_ids(0..=removed_to, is_live, with_batches),
         }
     }
 
-    fn cut_head(&self) -> CutHead {
+    fn cut_head(self, carried: &Carried<'_>) -> CutHead {
         let (lineage, config) = (self.lineage(), self.origin_config());
         let origin_site = self.fenced_by().or_else(|| self.config().and_then(StreamConfig::standby_of));
         let keys = config.into_iter().flat_map(|config| &config.sources).map(StreamSource::key);
-        let keys = keys.flat_map(|source| self.position_keys(source)).chain(crate::mirror::terms::keys(""));
+        let keys =
+            keys.flat_map(|source| self.sources.position_keys(source)).chain(crate::mirror::terms::keys(""));
         // A standby's positions are those of its last cut. Without them, a restore finds later ones in the messages.
         let are_current = self.promotion_point() == self.messages.last;
         let positions =
@@ -116,13 +121,13 @@ impl StreamMachine {
             origin_site: origin_site.unwrap_or_default().to_owned(),
             last_seq: self.messages.last,
             messages: self.messages.count,
-            bytes: self.bytes(),
+            bytes: self.messages.bytes,
             sources: positions
                 .filter(|position| position.seq > 0)
                 .chain(self.terms().to_position())
                 .collect(),
-            schedules: self.schedule_mark(),
-            last_msg_id: Some(self.carried().last_msg_id.to_owned()),
+            schedules: carried.schedule_mark,
+            last_msg_id: Some(carried.last_msg_id.to_owned()),
             uncommitted: Some(self.uncommitted()).filter(|runs| !runs.is_empty()),
             transactions: self.transaction_summary(),
         }
@@ -132,7 +137,7 @@ impl StreamMachine {
     ///
     /// A stream can go back in time without a new history, as when its store is replaced by an older copy. It then ends too
     /// early, has more messages in a range, or fails [`Self::ends_like`].
-    fn shrunk_ranges(&self, base: &Base) -> Option<Vec<Shrunk>> {
+    fn shrunk_ranges(self, base: &Base) -> Option<Vec<Shrunk>> {
         // Equal counts mean equal messages only while the base's history lasts.
         let has_ended = self.lineage().locate(&base.lineage.position(u64::MAX)) != Verdict::Valid;
         if has_ended || base.through > self.messages.last {
@@ -155,9 +160,9 @@ impl StreamMachine {
 
     /// Whether the newest live message in the base's ranges can be one of the base. In a stream that went back it may be newer
     /// than all of those. If the base is of a copy that ran beside the stream, its last message has another time.
-    fn ends_like(&self, base: &Base, view: &dyn MessageView) -> Result<bool, ReadFailed> {
+    fn ends_like(self, base: &Base, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         let end = Seq(base.ranges.last().map_or(0, |range| range.last));
-        let Some((_, newest)) = self.live_within((Seq(1), end)) else { return Ok(true) };
+        let Some(newest) = self.messages.live_through(end.0) else { return Ok(true) };
         let mut is_known = false;
         view.outlines(newest, &mut |_, record| {
             is_known =

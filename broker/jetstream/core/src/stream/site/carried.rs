@@ -1,101 +1,13 @@
-//! How a standby and a backup get each part of a stream's state.
-//!
-//! [`StreamMachine::carried`] names every field, so a new one does not compile until it has its place there.
+//! How a standby and a backup get each part of the state that concerns sites. `stream/carried.rs` lists the rest.
 
-use std::ops::RangeInclusive;
+use super::{CommonState, SiteState};
 
-use levee_protocol::feed::RemovedId;
-
-use super::{Site, SiteState};
-use crate::stream::StreamMachine;
-use crate::stream::messages::Messages;
-use crate::stream::mirror::Sources;
-use crate::stream::publish::dedup::DuplicateWindow;
-use crate::stream::topic::Producers;
-
-/// The state that outlives its messages, and so can not be rebuilt from them. Feeds and backups both send it.
-pub(crate) struct Carried<'a> {
-    window: &'a DuplicateWindow,
-    producers: &'a Producers,
-    pub(crate) sources: &'a Sources,
-    pub(crate) last_msg_id: &'a str,
-}
-
-impl StreamMachine {
-    /// The state that a copy must be sent besides the configuration, the messages and the consumers.
-    pub(crate) fn carried(&self) -> Carried<'_> {
+impl SiteState {
+    /// Does nothing but name every field, so that a new one does not compile until it has its place here.
+    pub(in crate::stream) const fn list_carried(&self) {
         // Never add `..` to these patterns.
         let Self {
-            window,
-            producers,
-            sources,
-            last_msg_id,
-            messages,
-            site,
-            // Sent as the configuration and the lineage.
-            settings: _,
-            created: _,
-            // Durable consumers are sent as documents (`consumers.rs`).
-            consumers: _,
-            // Rebuilt at the promotion from the live messages, and for schedules from the origin's mark.
-            expiries: _,
-            schedules: _,
-            has_foreign_subjects: _,
-            // A standby keeps an expired message until its marker follows, so a promotion writes the marker itself. A backup
-            // that is taken between the two lacks that marker.
-            pending_markers: _,
-            // Not sent, because it names the Raft groups of this site. Zero-loss mode covers the copies instead.
-            unconfirmed_copies: _,
-            // Each copy has its own.
-            level: _,
-            revision: _,
-            clock: _,
-            ticked: _,
-            restoring: _,
-            restored_to: _,
-            // Not replicated.
-            losses: _,
-            left_some_due: _,
-            dirty: _,
-            dirty_level: _,
-        } = self;
-        let Messages {
-            // Sent as the live messages, the gaps between them, and removals.
-            first: _,
-            last: _,
-            deleted: _,
-            // The open ones are sent with each cut (`transactions.rs`). The ended ones only refuse this site's late batches.
-            transactions: _,
-            // Each step is sent as removals. A fence completes them, and a promotion enforces its configuration anew.
-            sweeps: _,
-            // Derived from the live messages.
-            count: _,
-            bytes: _,
-            first_time: _,
-            last_time: _,
-            log_start: _,
-            times: _,
-            subjects: _,
-            exempt: _,
-            aged: _,
-            aged_time: _,
-            // Derived from the configuration.
-            storage: _,
-            keep_history: _,
-            leaves_markers: _,
-            // Each copy has its own.
-            tier: _,
-            // Not replicated.
-            bloom_filters: _,
-            departures: _,
-            purged: _,
-            count_before: _,
-            bytes_before: _,
-            first_time_unknown: _,
-            last_unknown: _,
-        } = messages;
-        let Site {
-            state,
+            common,
             // Sent like the other consumers.
             parked: _,
             // Each copy has its own.
@@ -107,8 +19,8 @@ impl StreamMachine {
             pauses: _,
             is_dirty: _,
             dirty_parked: _,
-        } = site;
-        let SiteState {
+        } = self;
+        let CommonState {
             // Sent in `OriginState` and `CutHead`.
             lineage: _,
             // Sent among the positions of the sources.
@@ -126,33 +38,6 @@ impl StreamMachine {
             leases: _,
             wants_gap: _,
             late: _,
-        } = state;
-        Carried { window, producers, sources, last_msg_id }
-    }
-}
-
-impl Carried<'_> {
-    /// What a copy must know of the sequences in a range whose messages it does not get, in order. For the others, it reads the
-    /// headers. Below feature level 4 it must not be sent batches.
-    pub(crate) fn removed_ids(
-        &self,
-        range: RangeInclusive<u64>,
-        gets_message: impl Fn(u64) -> bool,
-        with_batches: bool,
-    ) -> Vec<RemovedId> {
-        let ids = self.window.entries_from(*range.start()).take_while(|id| range.contains(&id.seq));
-        let mut removed: Vec<RemovedId> = ids.filter(|id| !gets_message(id.seq)).collect();
-        if with_batches {
-            // A producer's records have no message ids, so no sequence is listed twice.
-            let batches =
-                self.producers.batches().filter(|(seq, _)| range.contains(seq) && !gets_message(*seq));
-            removed.extend(batches.map(|(seq, batch)| RemovedId {
-                seq,
-                batch: Some(batch),
-                ..RemovedId::default()
-            }));
-            removed.sort_by_key(|id| id.seq);
-        }
-        removed
+        } = common;
     }
 }

@@ -3,6 +3,8 @@
 //! From feature level 3 on, a promotion loses no consumer. One that it can not restore is *stranded*: it stays parked and counts
 //! as needing every message, until a client creates or deletes a consumer of its name.
 
+use std::sync::Arc;
+
 use levee_protocol::api::site::{DIVERGED_FROM_KEY, IMPORT_SITE, Role};
 use levee_protocol::api::{
     ConflictEffect, ConsumerConfig, ConsumerConflict, ConsumerCreateAction, ConsumerLimits, DeliverPolicy,
@@ -13,6 +15,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::ConsumerState;
 use levee_protocol::ids::{ConsumerName, Seq};
 
+use super::{Site, SiteMut};
 use crate::consumer::carried::{self, Identity};
 use crate::consumer::ledger::parse_filters;
 use crate::consumer::{Consumers, CreateRequest, Ledger, restored_ack_state, update};
@@ -20,7 +23,7 @@ use crate::mirror::readers;
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
-use crate::stream::{Event, MessageView, ReadFailed, StreamMachine, retention};
+use crate::stream::{Event, ReadFailed, retention};
 
 /// A consumer as a promotion creates it.
 struct Restored {
@@ -29,60 +32,58 @@ struct Restored {
     adaptation: Option<String>,
 }
 
-impl StreamMachine {
+impl<'a> Site<'a> {
     /// Whether a frozen stream may get this consumer. A standby may have readers of its own, as long as they remove nothing
     /// and a promotion would not replace them.
-    pub(in crate::stream) fn may_consume_frozen(&self, name: &ConsumerName) -> bool {
-        self.role() == Role::Standby && !self.acks_remove() && !self.site.parked.contains_key(name)
+    pub(in crate::stream) fn may_consume_frozen(self, name: &ConsumerName) -> bool {
+        let keeps_acked = self.config().is_none_or(|config| config.retention == RetentionPolicy::Limits);
+        self.role() == Role::Standby && keeps_acked && !self.state.parked.contains_key(name)
     }
 
     /// Whether a consumer of this name is in another site, and comes here with a promotion. A new standby does not know its
     /// origin's consumers yet.
-    #[doc(hidden)]
     #[must_use]
-    pub fn awaits_consumer(&self, name: &ConsumerName) -> bool {
+    pub fn awaits_consumer(self, name: &ConsumerName) -> bool {
         let is_new = self.level >= FeatureLevel::V4
-            && self.site.parked.is_empty()
-            && self.site.standby().is_some_and(|standby| !standby.has_caught_up);
+            && self.state.parked.is_empty()
+            && self.state.standby().is_some_and(|standby| !standby.has_caught_up);
         let is_imported = self.config().and_then(StreamConfig::standby_of) == Some(IMPORT_SITE);
-        self.is_frozen() && !is_imported && (is_new || self.site.parked.contains_key(name))
+        self.is_frozen() && !is_imported && (is_new || self.state.parked.contains_key(name))
     }
 
     /// Whether the readers of a consumer that has just been removed can go on, because only the stream's role has changed.
-    #[doc(hidden)]
     #[must_use]
-    pub fn outlives_removal(&self, name: &ConsumerName, config: &ConsumerConfig) -> bool {
+    pub fn outlives_removal(self, name: &ConsumerName, config: &ConsumerConfig) -> bool {
         if config.is_ordered() {
             return self.role() == Role::Fenced
                 || self.config().is_some_and(|own| own.metadata.contains_key(DIVERGED_FROM_KEY));
         }
-        self.is_frozen() && self.site.parked.contains_key(name)
+        self.is_frozen() && self.state.parked.contains_key(name)
     }
 
     /// The consumers that a standby of this stream gets.
-    pub(crate) fn replicated_consumers(&self) -> impl Iterator<Item = &ConsumerName> {
+    pub(crate) fn replicated_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
         let is_frozen = self.is_frozen();
         let own = self.consumers.iter().filter(move |(_, ledger)| !is_frozen && ledger.config().is_durable());
-        own.map(|(name, _)| name).chain(self.site.parked.keys())
+        own.map(|(name, _)| name).chain(self.state.parked.keys())
     }
 
     /// The state of one of them.
-    pub(crate) fn replicated_consumer(&self, name: &ConsumerName) -> Option<ConsumerState> {
+    pub(crate) fn replicated_consumer(self, name: &ConsumerName) -> Option<ConsumerState> {
         match self.consumers.get(name).filter(|ledger| !self.is_frozen() && ledger.config().is_durable()) {
             Some(ledger) => Some(self.document(ledger, Some(Identity::of(ledger)))),
-            None => self.site.parked.get(name).cloned(),
+            None => self.state.parked.get(name).cloned(),
         }
     }
 
     /// The consumers that a promotion could not restore.
-    pub fn stranded_consumers(&self) -> impl Iterator<Item = &ConsumerName> {
-        self.site.parked.keys().filter(|_| !self.is_frozen())
+    pub(in crate::stream) fn stranded_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
+        self.state.parked.keys().filter(move |_| !self.is_frozen())
     }
 
     /// The consumers that would not continue unchanged if this stream, or a standby of it, were promoted with this
     /// configuration. Reads the whole state of each consumer.
-    #[must_use]
-    pub fn consumer_conflicts(&self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
+    pub(in crate::stream) fn consumer_conflicts(self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
         let conflict = |name: &ConsumerName, effect, reason| ConsumerConflict {
             consumer: name.to_string(),
             effect,
@@ -102,7 +103,7 @@ impl StreamMachine {
         let rules = self.rules_for_restoring(promoted);
         for name in self.replicated_consumers() {
             let Some(state) = self.replicated_consumer(name) else { continue };
-            let is_stranded = !self.is_frozen() && self.site.parked.contains_key(name);
+            let is_stranded = !self.is_frozen() && self.state.parked.contains_key(name);
             match self.restored((name, &state), &others, &rules, 0) {
                 restored if is_stranded => {
                     let why = restored.err().map(|why| format!(" ({why})")).unwrap_or_default();
@@ -129,82 +130,11 @@ impl StreamMachine {
         conflicts
     }
 
-    /// Parks the consumers that a standby gets, and drops the others.
-    pub(super) fn park_consumers(&mut self) -> Vec<Event> {
-        let mut deleted = Vec::new();
-        let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
-        self.consumers.has_stranded = false;
-        for name in names {
-            if let Some(ledger) = self.consumers.get(&name).filter(|ledger| ledger.config().is_durable()) {
-                let state =
-                    self.document(ledger, (self.level >= FeatureLevel::V3).then(|| Identity::of(ledger)));
-                self.site.park(name.clone(), state);
-            }
-            deleted.extend(self.drop_consumer(&name));
-        }
-        deleted
-    }
-
-    /// Makes consumers of the parked ones, in place of local ones of the same names.
-    pub(in crate::stream) fn unpark_consumers(
-        &mut self,
-        settings: &Settings,
-        log_index: u64,
-        view: &dyn MessageView,
-    ) -> Result<Vec<Event>, ReadFailed> {
-        let local = self.consumers.keys().filter(|name| self.is_replaced(name, &settings.config));
-        let replaced: Vec<ConsumerName> = local.cloned().collect();
-        let mut events: Vec<Event> = replaced.iter().filter_map(|name| self.drop_consumer(name)).collect();
-        let rules = self.rules_for_restoring(&settings.config);
-        for (name, state) in self.site.take_parked() {
-            if self.level >= FeatureLevel::V3 {
-                match self.restored((&name, &state), &self.consumers, &rules, log_index) {
-                    Ok(Restored { ledger, .. }) => {
-                        self.consumers.insert(name.clone(), ledger);
-                    }
-                    // `consumer_conflicts` finds the reason again.
-                    Err(_) => self.site.park(name.clone(), state),
-                }
-            } else if let Ok(mut consumer) = serde_json::from_slice(&state.document) {
-                self.fit_to_messages(&mut consumer);
-                self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
-            }
-            if self.consumers.contains_key(&name) {
-                events.push(Event::ConsumerCreated { name });
-            }
-        }
-        self.note_stranded();
-        Ok(events)
-    }
-
-    /// Forgets a stranded consumer. False if there is none of this name.
-    pub(in crate::stream) fn give_up_stranded(
-        &mut self,
-        settings: &Settings,
-        name: &ConsumerName,
-        reads: &Reads<'_>,
-        removals: &mut Removals,
-    ) -> Result<bool, ReadFailed> {
-        if settings.is_frozen || self.site.parked.remove(name).is_none() {
-            return Ok(false);
-        }
-        self.site.dirty_parked.insert(name.clone());
-        self.note_stranded();
-        let store = (&mut self.messages, reads, removals);
-        retention::stranded_released((settings.config.retention, self.level), &self.consumers, store)?;
-        self.messages.resolve_bounds(reads)?;
-        Ok(true)
-    }
-
-    /// Tells retention whether there are stranded consumers.
-    pub(in crate::stream) fn note_stranded(&mut self) {
-        let has_stranded = self.stranded_consumers().next().is_some();
-        self.consumers.has_stranded = has_stranded;
-    }
-
-    fn document(&self, ledger: &Ledger, identity: Option<Identity>) -> ConsumerState {
-        let archived =
-            ArchivedConsumer { config: ledger.config().clone(), state: ledger.archived(self.last_seq()) };
+    fn document(self, ledger: &Ledger, identity: Option<Identity>) -> ConsumerState {
+        let archived = ArchivedConsumer {
+            config: ledger.config().clone(),
+            state: ledger.archived(Seq(self.messages.last)),
+        };
         ConsumerState {
             name: ledger.name().to_string(),
             document: carried::encode(archived, identity).into(),
@@ -212,14 +142,14 @@ impl StreamMachine {
     }
 
     /// Whether a promotion drops this consumer of the standby. In a work queue, any could overlap with one of the origin's.
-    pub(super) fn is_replaced(&self, name: &ConsumerName, promoted: &StreamConfig) -> bool {
-        let parked = &self.site.parked;
+    pub(super) fn is_replaced(self, name: &ConsumerName, promoted: &StreamConfig) -> bool {
+        let parked = &self.state.parked;
         parked.contains_key(name) || (promoted.retention != RetentionPolicy::Limits && !parked.is_empty())
     }
 
     /// The configuration that parked consumers are validated against. Limits and subjects bind a consumer only when it is
     /// created, and the origin's may have changed since.
-    fn rules_for_restoring(&self, promoted: &StreamConfig) -> StreamConfig {
+    fn rules_for_restoring(self, promoted: &StreamConfig) -> StreamConfig {
         if self.level < FeatureLevel::V3 {
             return promoted.clone();
         }
@@ -229,7 +159,7 @@ impl StreamMachine {
 
     /// The consumer that a promotion makes of a document, or why it can not. Below level 3 this only predicts the result.
     fn restored(
-        &self,
+        self,
         (name, state): (&ConsumerName, &ConsumerState),
         others: &Consumers,
         rules: &StreamConfig,
@@ -253,7 +183,8 @@ impl StreamMachine {
             }
             adaptation = None;
         }
-        let ack_state = restored_ack_state(&self.in_effect(&config), &state)?;
+        let defaults = self.settings.and_then(|settings| settings.consumer_defaults_at(self.level));
+        let ack_state = restored_ack_state(&config.in_effect(defaults.map(Arc::as_ref)), &state)?;
         let (action, now) = (ConsumerCreateAction::Create, self.clock);
         let request = CreateRequest { name, config: &config, action, default_max: -1, log_index, now };
         let checked = update::check(request, others, rules, self.level).map_err(|error| error.description)?;
@@ -270,15 +201,15 @@ impl StreamMachine {
             ledger.pause(until, now);
         }
         if let Some(identity) = identity {
-            identity.restore(&mut ledger, self);
+            identity.restore(&mut ledger, Seq(self.messages.last), self.level);
         }
         Ok(Restored { ledger, adaptation })
     }
 
     /// The origin's consumers may be ahead of what was replicated. New messages will get those sequences, and must not be
     /// taken for delivered.
-    fn fit_to_messages(&self, consumer: &mut ArchivedConsumer) {
-        let (state, last) = (&mut consumer.state, self.last_seq());
+    fn fit_to_messages(self, consumer: &mut ArchivedConsumer) {
+        let (state, last) = (&mut consumer.state, Seq(self.messages.last));
         let waits_for_its_start = state.delivered.consumer_seq == 0
             && consumer.config.deliver_policy == DeliverPolicy::ByStartSequence;
         let last = match waits_for_its_start {
@@ -290,10 +221,10 @@ impl StreamMachine {
         state.delivered.stream_seq = state.delivered.stream_seq.min(last);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(last);
         if let Some(redelivered) = &mut state.redelivered {
-            redelivered.retain(|seq, _| self.is_live(Seq(*seq)));
+            redelivered.retain(|seq, _| self.messages.is_live(*seq));
         }
         if let Some(pending) = &mut state.pending {
-            pending.retain(|seq, _| self.is_live(Seq(*seq)));
+            pending.retain(|seq, _| self.messages.is_live(*seq));
             if pending.is_empty() {
                 state.ack_floor = state.delivered;
             }
@@ -302,6 +233,80 @@ impl StreamMachine {
             chosen.seqs.retain(|seq| *seq <= last);
             chosen.resume = chosen.resume.min(last);
         }
+    }
+}
+
+impl SiteMut<'_> {
+    /// Parks the consumers that a standby gets, and drops the others.
+    pub(super) fn park_consumers(&mut self) -> Vec<Event> {
+        let mut deleted = Vec::new();
+        let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
+        self.consumers.has_stranded = false;
+        for name in names {
+            if let Some(ledger) = self.consumers.get(&name).filter(|ledger| ledger.config().is_durable()) {
+                let state = self
+                    .read()
+                    .document(ledger, (self.level >= FeatureLevel::V3).then(|| Identity::of(ledger)));
+                self.state.park(name.clone(), state);
+            }
+            deleted.extend(self.drop_consumer(&name));
+        }
+        deleted
+    }
+
+    /// Makes consumers of the parked ones, in place of local ones of the same names. Below level 3 it returns them instead, and
+    /// the stream restores them as from an archive.
+    pub(in crate::stream) fn unpark_consumers(
+        &mut self,
+        promoted: &StreamConfig,
+        log_index: u64,
+    ) -> (Vec<Event>, Vec<(ConsumerName, ArchivedConsumer)>) {
+        let local = self.consumers.keys().filter(|name| self.read().is_replaced(name, promoted));
+        let replaced: Vec<ConsumerName> = local.cloned().collect();
+        let mut events: Vec<Event> = replaced.iter().filter_map(|name| self.drop_consumer(name)).collect();
+        let (rules, mut archived) = (self.read().rules_for_restoring(promoted), Vec::new());
+        for (name, state) in self.state.take_parked() {
+            if self.level >= FeatureLevel::V3 {
+                match self.read().restored((&name, &state), self.consumers, &rules, log_index) {
+                    Ok(Restored { ledger, .. }) => {
+                        self.consumers.insert(name.clone(), ledger);
+                        events.push(Event::ConsumerCreated { name });
+                    }
+                    // `consumer_conflicts` finds the reason again.
+                    Err(_) => self.state.park(name, state),
+                }
+            } else if let Ok(mut consumer) = serde_json::from_slice(&state.document) {
+                self.read().fit_to_messages(&mut consumer);
+                archived.push((name, consumer));
+            }
+        }
+        self.note_stranded();
+        (events, archived)
+    }
+
+    /// Forgets a stranded consumer. False if there is none of this name.
+    pub(in crate::stream) fn give_up_stranded(
+        &mut self,
+        settings: &Settings,
+        name: &ConsumerName,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<bool, ReadFailed> {
+        if settings.is_frozen || self.state.parked.remove(name).is_none() {
+            return Ok(false);
+        }
+        self.state.dirty_parked.insert(name.clone());
+        self.note_stranded();
+        let store = (&mut *self.messages, reads, removals);
+        retention::stranded_released((settings.config.retention, self.level), self.consumers, store)?;
+        self.messages.resolve_bounds(reads)?;
+        Ok(true)
+    }
+
+    /// Tells retention whether there are stranded consumers.
+    pub(in crate::stream) fn note_stranded(&mut self) {
+        let has_stranded = self.read().stranded_consumers().next().is_some();
+        self.consumers.has_stranded = has_stranded;
     }
 
     /// Removes a consumer without releasing the messages that it holds.

@@ -6,7 +6,6 @@
 //! so that a promotion can return to that point.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
 use levee_protocol::feed::{Cut, CutState, TransactionTable};
@@ -15,8 +14,10 @@ use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::effects::{Effect, Effects};
 use super::point::Reach;
 use super::role::{Standby, UnreachedCut};
+use super::{Site, SiteMut};
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::messages::{Messages, Removals};
@@ -24,7 +25,7 @@ use crate::stream::reads::Reads;
 use crate::stream::retention::is_wanted;
 use crate::stream::retention::limits::Limits;
 use crate::stream::state::Settings;
-use crate::stream::{ReadFailed, SEQ_MAX, StreamMachine};
+use crate::stream::{ReadFailed, SEQ_MAX};
 
 /// Field names are persisted.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -90,62 +91,24 @@ impl Standby {
     }
 }
 
-impl StreamMachine {
+impl Site<'_> {
     /// Up to this sequence the stream has each message, or the one that replaced it, and a promotion keeps them.
-    pub(crate) fn confirmed_seq(&self) -> u64 {
-        self.site.cut().map_or(u64::MAX, |cut| cut.confirmed_seq).min(self.promotion_point())
+    pub(crate) fn confirmed_seq(self) -> u64 {
+        self.state.cut().map_or(u64::MAX, |cut| cut.confirmed_seq).min(self.promotion_point())
     }
 
     /// Whether this standby has its positions in the sources from its origin. Otherwise a promotion finds them in the messages.
-    pub(in crate::stream) fn has_cut_state(&self) -> bool {
-        self.site.standby().is_some_and(|standby| standby.has_cut_state)
+    pub(in crate::stream) fn has_cut_state(self) -> bool {
+        self.state.standby().is_some_and(|standby| standby.has_cut_state)
     }
 
-    /// Takes a new cut, if any, and applies the pending one if it is reached. The command has stored the messages after
-    /// `before`.
-    pub(in crate::stream) fn follow_cut(
-        &mut self,
-        new: Option<&Cut>,
-        before: u64,
-        reads: &Reads<'_>,
-        removals: &mut Removals,
-    ) -> Result<(), ReadFailed> {
-        let new = new.and_then(|new| self.known_of_cut(new));
-        let (new, last, point) = (new.as_deref(), self.messages.last, self.has_points().then_some(before));
-        if new.is_none() && self.site.cut().is_none() {
-            return Ok(());
-        }
-        let Some(standby) = self.site.edit_standby() else { return Ok(()) };
-        let mut cut = standby.next_cut(new, before, point);
-        let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
-        if last < cut.seq {
-            for (first, end) in runs.take_while(|(first, _)| *first <= last) {
-                if let Some(first) = self.messages.next_live(first).filter(|first| *first <= end) {
-                    standby.deferred.insert(first, end.min(last));
-                }
-            }
-            self.confirm_until_gap(&mut cut, before);
-            if let Some(new) = new {
-                self.remove_out_of_reach(&cut, new, reads, removals)?;
-            }
-            self.site.edit_standby().expect("removals do not change the role").cut = Some(cut);
-        } else {
-            let deferred = standby.deferred.take();
-            self.remove_all(cut.below, deferred.into_iter(), reads, removals)?;
-            self.remove_all(0, runs, reads, removals)?;
-            if self.has_points() {
-                self.take_cut_state(cut);
-            }
-        }
-        self.remove_all(0, new.into_iter().flat_map(|new| new.acked.iter()), reads, removals)
-    }
-
-    fn confirm_until_gap(&self, cut: &mut PendingCut, before: u64) {
+    fn confirm_until_gap(self, cut: &mut PendingCut, before: u64) {
         let last = self.messages.last;
         if cut.confirmed_seq != before || last == before {
             return;
         }
-        let first_run = self.live_runs(before + 1, last).next().filter(|(first, _)| *first == before + 1);
+        let first_run =
+            self.messages.live_runs(before + 1, last).next().filter(|(first, _)| *first == before + 1);
         let end = first_run.map_or(before, |(_, end)| end);
         let confirms = if cut.point.is_some() {
             self.reach().towards(cut) != Reach::LastCut
@@ -155,6 +118,50 @@ impl StreamMachine {
         if confirms {
             cut.confirmed_seq = end;
         }
+    }
+}
+
+impl SiteMut<'_> {
+    /// Takes a new cut, if any, and applies the pending one if it is reached. The command has stored the messages after
+    /// `before`.
+    pub(in crate::stream) fn follow_cut(
+        &mut self,
+        new: Option<&Cut>,
+        before: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<Effects, ReadFailed> {
+        let mut effects = Effects::default();
+        let new = new.and_then(|new| self.read().known_of_cut(new));
+        let (new, last, point) =
+            (new.as_deref(), self.messages.last, self.read().has_points().then_some(before));
+        if new.is_none() && self.state.cut().is_none() {
+            return Ok(effects);
+        }
+        let Some(standby) = self.state.edit_standby() else { return Ok(effects) };
+        let mut cut = standby.next_cut(new, before, point);
+        let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
+        if last < cut.seq {
+            for (first, end) in runs.take_while(|(first, _)| *first <= last) {
+                if let Some(first) = self.messages.next_live(first).filter(|first| *first <= end) {
+                    standby.deferred.insert(first, end.min(last));
+                }
+            }
+            self.read().confirm_until_gap(&mut cut, before);
+            if let Some(new) = new {
+                self.remove_out_of_reach(&cut, new, reads, removals)?;
+            }
+            self.state.edit_standby().expect("removals do not change the role").cut = Some(cut);
+        } else {
+            let deferred = standby.deferred.take();
+            self.remove_all(cut.below, deferred.into_iter(), reads, removals)?;
+            self.remove_all(0, runs, reads, removals)?;
+            if self.read().has_points() {
+                self.take_cut_state(cut, &mut effects);
+            }
+        }
+        self.remove_all(0, new.into_iter().flat_map(|new| new.acked.iter()), reads, removals)?;
+        Ok(effects)
     }
 
     /// Carries out the removals among the messages that the promotion point can not reach before the cut. No state needs
@@ -166,7 +173,7 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let Some(point) = cut.point.filter(|_| self.reach().towards(cut) != Reach::LastMessage) else {
+        let Some(point) = cut.point.filter(|_| self.read().reach().towards(cut) != Reach::LastMessage) else {
             return Ok(());
         };
         let from = point.max(cut.confirmed_seq) + 1;
@@ -176,46 +183,45 @@ impl StreamMachine {
         self.remove_all(0, runs, reads, removals)
     }
 
-    fn take_cut_state(&mut self, cut: PendingCut) {
-        if cut.transactions.is_some() || self.transactions_version() > 0 {
+    fn take_cut_state(&mut self, cut: PendingCut, effects: &mut Effects) {
+        if cut.transactions.is_some() || self.messages.transactions.version > 0 {
             self.take_transactions(&cut.transactions.unwrap_or_default());
         }
         let has_state = cut.state.is_some();
         match cut.state {
             Some(CutState { sources, last_msg_id }) => {
-                sources.iter().for_each(|position| self.sources.set_position(position, self.level));
+                effects.extend(sources.into_iter().map(Effect::SetSourcePosition));
                 // Plain appends may have followed the cut in the same block.
                 if cut.seq == self.messages.last {
-                    self.last_msg_id = last_msg_id;
+                    effects.push(Effect::SetLastMsgId(last_msg_id));
                 }
             }
             // The origin's new leader runs an earlier release, so the positions would become stale.
-            None if self.has_cut_state() => self.forget_source_positions(),
+            None if self.read().has_cut_state() => effects.push(Effect::ForgetSourcePositions),
             None => {}
         }
-        if let Some(standby) = self.site.edit_standby() {
+        if let Some(standby) = self.state.edit_standby() {
             (standby.has_caught_up, standby.has_cut_state) = (true, has_state);
         }
     }
 
-    /// Moves the promotion point now that a block is stored, and carries out the deferred removals that the origin's limits and
-    /// rollups explain up to there. The block's first message has the sequence `first_seq`.
+    /// Carries out the deferred removals that the origin's limits and rollups explain up to the promotion point, which has
+    /// [moved](Self::advance_point) into a block. The block's first message has the sequence `first_seq`.
     pub(in crate::stream) fn remove_replaced(
         &mut self,
         block: &Block,
         first_seq: u64,
-        open_batch: Option<Range<u64>>,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        self.advance_point(block, first_seq, open_batch);
-        let Some(Standby { cut: Some(cut), origin_config: Some(origin), deferred, .. }) = self.site.standby()
+        let Some(Standby { cut: Some(cut), origin_config: Some(origin), deferred, .. }) =
+            self.state.standby()
         else {
             return Ok(());
         };
-        let point = self.promotion_point();
-        let may_make_room = point == self.messages.last || self.reach() == Reach::LastMessage;
-        let (limits, messages, now) = (Limits::of(origin), &mut self.messages, self.clock);
+        let point = self.read().promotion_point();
+        let may_make_room = point == self.messages.last || self.read().reach() == Reach::LastMessage;
+        let (limits, messages, now) = (Limits::of(origin), &mut *self.messages, self.clock);
         let is_deferred = |seq: u64| seq < cut.below || deferred.0.contains(seq);
         let may_roll_up = origin.allow_rollup_hdrs && !origin.deny_purge;
         let is_keyed = may_roll_up || limits.per_subject.is_some();
@@ -266,19 +272,15 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        match cut.point {
-            None => self.abandon_without_point(&cut),
-            // The origin has evicted messages that never arrived. Keeping older ones would leave a hole that it never had.
-            Some(point) if cut.confirmed_seq + 1 < cut.below && cut.below <= point => {
-                self.messages.remove_below(cut.below, reads, removals)?;
-            }
-            Some(_) => {}
+        // The origin has evicted messages that never arrived. Keeping older ones would leave a hole that it never had.
+        if cut.point.is_some_and(|point| cut.confirmed_seq + 1 < cut.below && cut.below <= point) {
+            self.messages.remove_below(cut.below, reads, removals)?;
         }
-        let erased = self.pending_erasures();
+        let erased = self.read().pending_erasures();
         self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
         deferred.insert(0, (1, cut.below.saturating_sub(1).min(self.messages.last)));
         self.remove_settled(settings, &deferred, reads, removals)?;
-        remove_surplus(&mut self.messages, &settings.limits, &deferred, reads, removals)?;
+        remove_surplus(self.messages, &settings.limits, &deferred, reads, removals)?;
         self.messages.resolve_bounds(reads)
     }
 
@@ -293,7 +295,7 @@ impl StreamMachine {
         if settings.config.retention == RetentionPolicy::Limits {
             return Ok(());
         }
-        let consumers = &self.consumers;
+        let consumers = &*self.consumers;
         let mut is_settled = |seq, subject: &[u8]| {
             !is_wanted(consumers, Seq(seq), subject) && consumers.values().any(|ledger| ledger.wants(subject))
         };

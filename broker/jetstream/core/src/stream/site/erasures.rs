@@ -11,7 +11,8 @@ use levee_protocol::feed::Erasures;
 use levee_protocol::ids::Seq;
 use serde::{Deserialize, Serialize};
 
-use crate::stream::{Change, Outcome, Reply, StreamMachine};
+use super::{Site, SiteMut};
+use crate::stream::{Change, Outcome, Reply};
 
 /// Secure deletes whose sequences are kept.
 const RECENT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
@@ -42,15 +43,15 @@ impl ErasureLog {
     }
 }
 
-impl StreamMachine {
+impl Site<'_> {
     /// How many secure deletes the stream has recorded for its standbys, or has been sent by its origin.
-    pub(crate) fn erasure_count(&self) -> u64 {
-        self.site.state.erasures.count
+    pub(crate) fn erasure_count(self) -> u64 {
+        self.state.common.erasures.count
     }
 
     /// The secure deletes for a standby that knows `count` of them.
-    pub(crate) fn erasures_since(&self, count: u64) -> Option<Erasures> {
-        let log = &self.site.state.erasures;
+    pub(crate) fn erasures_since(self, count: u64) -> Option<Erasures> {
+        let log = &self.state.common.erasures;
         // The standby is ahead if the origin has lost some in a rollback.
         let new =
             log.count.checked_sub(count).and_then(|new| usize::try_from(new).ok()).unwrap_or(usize::MAX);
@@ -58,11 +59,18 @@ impl StreamMachine {
         (new > 0).then(|| Erasures { count: log.count, seqs: seqs.collect() })
     }
 
+    /// The messages that this standby still has and its origin has erased.
+    pub(super) fn pending_erasures(self) -> Vec<u64> {
+        self.state.common.erasures.pending.iter().copied().collect()
+    }
+}
+
+impl SiteMut<'_> {
     pub(super) fn follow_erasures(&mut self, Erasures { count, seqs }: &Erasures) {
         if self.level < FeatureLevel::V3 {
             return;
         }
-        let log = &mut self.site.edit().erasures;
+        let log = &mut self.state.edit().erasures;
         let known = count.saturating_sub(seqs.len() as u64);
         if known > log.count {
             log.missed_through = self.messages.last;
@@ -75,22 +83,17 @@ impl StreamMachine {
         log.pending.extend(seqs.iter().filter(|seq| self.messages.is_live(**seq)));
     }
 
-    /// The messages that this standby still has and its origin has erased.
-    pub(super) fn pending_erasures(&self) -> Vec<u64> {
-        self.site.state.erasures.pending.iter().copied().collect()
-    }
-
     /// Fills in which of a command's removals are secure deletes.
     #[inline]
     pub(in crate::stream) fn note_erasures(&mut self, command: &StreamCommand, outcome: &mut Outcome) {
-        let log = &self.site.state.erasures;
+        let log = &self.state.common.erasures;
         if !log.pending.is_empty() || log.missed_through > 0 {
             self.erase_followed(outcome);
         } else if let (StreamCommand::EraseMessage { seq, .. }, Reply::Deleted) = (command, &outcome.reply) {
             outcome.erased.push(*seq);
             // A promoted stream's former origin is about to become its standby.
-            if self.is_replicated() && self.level >= FeatureLevel::V3 {
-                let log = &mut self.site.edit().erasures;
+            if self.read().is_replicated() && self.level >= FeatureLevel::V3 {
+                let log = &mut self.state.edit().erasures;
                 log.count += 1;
                 log.push(seq.0);
             }
@@ -98,8 +101,8 @@ impl StreamMachine {
     }
 
     fn erase_followed(&mut self, outcome: &mut Outcome) {
-        let has_cut = self.site.cut().is_some();
-        let log = &mut self.site.edit().erasures;
+        let has_cut = self.state.cut().is_some();
+        let log = &mut self.state.edit().erasures;
         for change in &outcome.changes {
             if let Change::Removed { first, last } = change {
                 outcome.erased.extend((first.0..=last.0.min(log.missed_through)).map(Seq));

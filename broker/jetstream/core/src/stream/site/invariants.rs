@@ -3,11 +3,11 @@
 use levee_protocol::api::site::Role;
 use levee_protocol::feature_level::FeatureLevel;
 
+use super::Site;
 use crate::invariants::{Checked, require};
-use crate::stream::StreamMachine;
 
-impl StreamMachine {
-    pub(in crate::stream) fn check_role(&self) -> Checked {
+impl Site<'_> {
+    pub(in crate::stream) fn check_role(self) -> Checked {
         let role = self.role();
         let follows =
             self.level >= FeatureLevel::V2 && self.config().is_some_and(|it| it.standby_of().is_some());
@@ -28,7 +28,7 @@ impl StreamMachine {
             role == Role::Fenced || follows == (role == Role::Standby),
             "the role is the configured one",
         )?;
-        let Some(standby) = self.site.standby() else { return Ok(()) };
+        let Some(standby) = self.state.standby() else { return Ok(()) };
         let Some(cut) = &standby.cut else {
             return require(standby.deferred.0.is_empty(), "removals are deferred only until a cut");
         };
@@ -49,8 +49,8 @@ mod tests {
     use levee_protocol::feed::ConsumerState;
     use serde_json::json;
 
-    use super::*;
     use crate::invariants::assert_noticed;
+    use crate::stream::StreamMachine;
     use crate::stream::invariants::tests::{check, name, valid};
     use crate::stream::site::role::{FencedBy, RoleState, Standby};
 
@@ -60,8 +60,8 @@ mod tests {
 
     fn freeze(stream: &mut StreamMachine) {
         let config = standby_config(&StreamConfig::default(), "west", 1);
-        stream.adopt_role(&config);
-        stream.settings = Some(Arc::new(stream.settings_for(&config)));
+        stream.site_mut().adopt_role(&config);
+        stream.settings = Some(Arc::new(stream.site().settings_for(&config)));
     }
 
     fn await_cut(stream: &mut StreamMachine, [point, confirmed_seq, seq]: [u64; 3]) {
@@ -84,7 +84,7 @@ mod tests {
                 ("stranded", |it| it.consumers.has_stranded = true),
                 ("active and parked", |it| {
                     it.site.park(name(), ConsumerState::default());
-                    it.note_stranded();
+                    it.site_mut().note_stranded();
                 }),
                 ("configured one", |it| it.site.role = RoleState::Standby(Standby::default())),
                 ("deferred", |it| {

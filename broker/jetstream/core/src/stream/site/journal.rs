@@ -10,8 +10,9 @@ use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::Changes;
 use levee_protocol::ids::ConsumerName;
 
+use super::SiteMut;
 use crate::feed::retained::Retained;
-use crate::stream::{Change, Event, MessageView, Outcome, StreamMachine};
+use crate::stream::{Change, Event, MessageView, Outcome};
 
 /// Runs of removed messages that each log keeps: 2 MiB.
 const RUNS_MAX: usize = if cfg!(test) { 8 } else { 128 * 1024 };
@@ -82,7 +83,7 @@ impl RunLog {
     }
 }
 
-impl StreamMachine {
+impl SiteMut<'_> {
     /// Records what a command did, if the stream has standbys. `view` still has the messages that it removed.
     #[inline]
     pub(in crate::stream) fn record_in_journal(
@@ -92,17 +93,17 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) {
         // Late arrivals left the stream at the promotion, and no feed may retain them.
-        if !self.site.state.standbys.is_empty()
+        if !self.state.common.standbys.is_empty()
             && !matches!(command, StreamCommand::Site { command: SiteCommand::ReleaseLate(_), .. })
         {
-            self.site.journal.version += 1;
+            self.state.journal.version += 1;
             self.record_removals(command, outcome, view);
             self.record(command, outcome);
         }
     }
 
     fn record_removals(&mut self, command: &StreamCommand, outcome: &Outcome, view: &dyn MessageView) {
-        let Journal { acked, removed, retained, .. } = &mut self.site.journal;
+        let Journal { acked, removed, retained, .. } = &mut self.state.journal;
         let runs = outcome.changes.iter().filter_map(|change| match change {
             Change::Removed { first, last } => Some((first.0, last.0)),
             Change::Stored { .. } | Change::Tiered { .. } => None,
@@ -121,10 +122,10 @@ impl StreamMachine {
     fn record(&mut self, command: &StreamCommand, outcome: &Outcome) {
         for event in &outcome.events {
             match event {
-                Event::Configured => self.site.journal.state_version = self.site.journal.version,
+                Event::Configured => self.state.journal.state_version = self.state.journal.version,
                 Event::ConsumerCreated { name } | Event::ConsumerUpdated { name } => {
                     self.record_consumer(name);
-                    let journal = &mut self.site.journal;
+                    let journal = &mut self.state.journal;
                     if journal.consumers.contains_key(name) {
                         journal.definitions_version = journal.version;
                     }
@@ -137,7 +138,7 @@ impl StreamMachine {
                 | Event::Released => {}
             }
             if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
-                self.site.journal.names_version = self.site.journal.version;
+                self.state.journal.names_version = self.state.journal.version;
             }
         }
         match command {
@@ -181,7 +182,7 @@ impl StreamMachine {
         let names = changes.consumers.iter().filter_map(|state| ConsumerName::parse(&state.name).ok());
         names.for_each(|name| self.record_consumer(&name));
         if changes.consumer_names.is_some() {
-            let site = &mut self.site;
+            let site = &mut *self.state;
             site.journal.names_version = site.journal.version;
             site.journal.consumers.retain(|name, _| site.parked.contains_key(name));
         }
@@ -189,8 +190,8 @@ impl StreamMachine {
 
     fn record_consumer(&mut self, name: &ConsumerName) {
         let is_durable = self.consumers.get(name).is_some_and(|ledger| ledger.config().is_durable());
-        let journal = &mut self.site.journal;
-        if is_durable || self.site.parked.contains_key(name) {
+        let journal = &mut self.state.journal;
+        if is_durable || self.state.parked.contains_key(name) {
             journal.consumers.insert(name.clone(), journal.version);
         } else {
             journal.consumers.remove(name);

@@ -14,13 +14,15 @@ use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Nanos;
 use serde::{Deserialize, Serialize};
 
+use super::effects::{Effect, Effects};
 use super::role::UnreachedCut;
+use super::{Site, SiteMut};
 use crate::feed::seed::{finished, is_full, push};
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
-use crate::stream::{Change, Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::stream::{Change, Event, MessageView, Outcome, ReadFailed, Reply};
 
 /// The late arrivals of one promotion. Field names are persisted.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -71,54 +73,10 @@ impl Default for LateSeqs {
     }
 }
 
-impl StreamMachine {
-    /// Returns a stream that has just been promoted to its promotion point. The events report the late arrivals as removed.
-    pub(in crate::stream) fn return_to_point(
-        &mut self,
-        unreached: Option<&UnreachedCut>,
-        view: &dyn MessageView,
-        removals: &mut Removals,
-    ) -> Result<Vec<Event>, ReadFailed> {
-        let reads = &Reads::stored_only(view);
-        if !self.site.state.late.is_empty() {
-            self.site.edit().late.retain(|late| !late.is_released);
-        }
-        let Some(UnreachedCut { cut, .. }) = unreached else { return Ok(Vec::new()) };
-        let last = self.messages.last;
-        let Some(point) = cut.point.filter(|point| *point != last) else { return Ok(Vec::new()) };
-        // What the origin has securely deleted is not copied anywhere.
-        let erased = self.pending_erasures();
-        self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
-        // Nor is what it may yet abort.
-        let uncommitted = cut.late_uncommitted(last);
-        self.remove_all(0, uncommitted.iter(), reads, removals)?;
-        let mut late = Removals::default();
-        self.messages.remove_run((point + 1, last), &mut |_, _| true, reads, &mut late)?;
-        self.messages.resolve_bounds(reads)?;
-        // Their retries must be stored.
-        self.window.retain_from(point + 1, |_| false);
-        self.producers.forget_after(point);
-        self.last_msg_id = self.msg_id_of(Seq(point), view)?;
-        if late.count > 0 {
-            late.runs.iter().for_each(|(first, last)| self.site.late.0.insert_run(*first, *last));
-            let arrivals = LateArrivals {
-                promoted: self.config().map(|config| config.name.clone()).unwrap_or_default(),
-                epoch: self.lineage().epoch().saturating_sub(1),
-                after_seq: point,
-                last_seq: last,
-                messages: late.count,
-                bytes: late.bytes,
-                is_released: false,
-            };
-            self.site.edit().late.push(arrivals);
-        }
-        let removed = |(first, last)| Event::Removed { first: Seq(first), last: Seq(last) };
-        Ok(late.runs.into_iter().map(removed).collect())
-    }
-
+impl<'a> Site<'a> {
     /// Empty if the message is removed or tiered, so that a publish that expects its id is refused.
-    fn msg_id_of(&self, seq: Seq, view: &dyn MessageView) -> Result<String, ReadFailed> {
-        if !self.is_live(seq) || seq <= self.tier().last() {
+    fn msg_id_of(self, seq: Seq, view: &dyn MessageView) -> Result<String, ReadFailed> {
+        if !self.messages.is_live(seq.0) || seq <= self.messages.tier.last() {
             return Ok(String::new());
         }
         let record = view.record(seq)?.ok_or_else(|| ReadFailed::missing(seq))?;
@@ -127,44 +85,42 @@ impl StreamMachine {
     }
 
     /// The oldest late arrivals that no other stream has yet.
-    #[must_use]
-    pub fn late_arrivals(&self) -> Option<&LateArrivals> {
-        self.site.state.late.iter().find(|late| !late.is_released)
+    pub(in crate::stream) fn late_arrivals(self) -> Option<&'a LateArrivals> {
+        self.state.common.late.iter().find(|late| !late.is_released)
     }
 
     /// Those, or else the ones of the last promotion.
-    pub(super) fn set_aside_report(&self) -> Option<SetAside> {
-        let late = self.late_arrivals().or_else(|| self.site.state.late.last())?;
+    pub(super) fn set_aside_report(self) -> Option<SetAside> {
+        let late = self.late_arrivals().or_else(|| self.state.common.late.last())?;
         let (stream, messages, is_stored) = (late.target(), late.messages, late.is_released);
         Some(SetAside { stream, messages, is_stored, error: String::new() })
     }
 
     /// Whether the store holds a late arrival in an inclusive range.
-    pub(in crate::stream) fn has_late_within(&self, first: Seq, last: Seq) -> bool {
-        self.site.late.0.runs(first.0, last.0).next().is_some()
+    pub(in crate::stream) fn has_late_within(self, first: Seq, last: Seq) -> bool {
+        self.state.late.0.runs(first.0, last.0).next().is_some()
     }
 
     /// The first live message or late arrival from a sequence on.
-    #[must_use]
-    pub fn next_stored(&self, from: Seq) -> Option<Seq> {
-        let live = self.next_live(from);
-        if self.site.late.0.is_empty() {
+    pub(in crate::stream) fn next_stored(self, from: Seq) -> Option<Seq> {
+        let live = self.messages.next_live(from.0).map(Seq);
+        if self.state.late.0.is_empty() {
             return live;
         }
-        let late = self.site.late.0.runs(from.0, self.messages.last).next().map(|(first, _)| Seq(first));
+        let late = self.state.late.0.runs(from.0, self.messages.last).next().map(|(first, _)| Seq(first));
         live.into_iter().chain(late).min()
     }
 
     /// The next part of `late`, for a stream that has imported the sequences up to `after`.
-    pub fn read_late(
-        &self,
+    pub(in crate::stream) fn read_late(
+        self,
         late: &LateArrivals,
         after: u64,
         view: &dyn MessageView,
     ) -> Result<FetchAnswer, ReadFailed> {
         let mut answer = FetchAnswer { from: after + 1, through: late.last_seq, ..FetchAnswer::default() };
         let mut block = BlockBuilder::timed(0);
-        let runs = self.site.late.0.runs(after.max(late.after_seq) + 1, late.last_seq);
+        let runs = self.state.late.0.runs(after.max(late.after_seq) + 1, late.last_seq);
         let mut wanted = runs.flat_map(|(first, last)| first..=last).peekable();
         let Some(first) = wanted.peek().copied() else { return Ok(answer) };
         let scanned = view.scan(Seq(first), &mut |seq, record| {
@@ -184,20 +140,66 @@ impl StreamMachine {
         Ok(finished(answer, block, self.clock))
     }
 
-    pub(super) fn release_late(&mut self, through: u64) -> Outcome {
-        let mut outcome = Outcome::reply(Reply::None);
-        let removed = |(first, last)| Change::Removed { first: Seq(first), last: Seq(last) };
-        outcome.changes.extend(self.site.late.0.runs(0, through).map(removed));
-        self.site.late.0.remove_range(0, through.saturating_add(1));
-        self.site.edit().late.iter_mut().for_each(|late| late.is_released |= late.last_seq <= through);
-        outcome
-    }
-
     /// Whether this standby was created for another stream's late arrivals. It has no origin to take over from.
-    pub(super) fn takes_late_arrivals(&self, standby: &StreamConfig) -> bool {
+    pub(super) fn takes_late_arrivals(self, standby: &StreamConfig) -> bool {
         self.level >= FeatureLevel::V4
             && standby.standby_of() == Some(IMPORT_SITE)
             && standby.restoring_from().is_none()
             && standby.metadata.contains_key(DIVERGED_FROM_KEY)
+    }
+}
+
+impl SiteMut<'_> {
+    /// Returns a stream that has just been promoted to its promotion point. The events report the late arrivals as removed.
+    pub(in crate::stream) fn return_to_point(
+        &mut self,
+        unreached: Option<&UnreachedCut>,
+        view: &dyn MessageView,
+        removals: &mut Removals,
+    ) -> Result<(Effects, Vec<Event>), ReadFailed> {
+        let mut effects = Effects::default();
+        let reads = &Reads::stored_only(view);
+        if !self.state.common.late.is_empty() {
+            self.state.edit().late.retain(|late| !late.is_released);
+        }
+        let Some(UnreachedCut { cut, .. }) = unreached else { return Ok((effects, Vec::new())) };
+        let last = self.messages.last;
+        let Some(point) = cut.point.filter(|point| *point != last) else { return Ok((effects, Vec::new())) };
+        // What the origin has securely deleted is not copied anywhere.
+        let erased = self.read().pending_erasures();
+        self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
+        // Nor is what it may yet abort.
+        let uncommitted = cut.late_uncommitted(last);
+        self.remove_all(0, uncommitted.iter(), reads, removals)?;
+        let mut late = Removals::default();
+        self.messages.remove_run((point + 1, last), &mut |_, _| true, reads, &mut late)?;
+        self.messages.resolve_bounds(reads)?;
+        // Their retries must be stored.
+        effects.push(Effect::ForgetWrites { after: point });
+        effects.push(Effect::SetLastMsgId(self.read().msg_id_of(Seq(point), view)?));
+        if late.count > 0 {
+            late.runs.iter().for_each(|(first, last)| self.state.late.0.insert_run(*first, *last));
+            let arrivals = LateArrivals {
+                promoted: self.read().config().map(|config| config.name.clone()).unwrap_or_default(),
+                epoch: self.read().lineage().epoch().saturating_sub(1),
+                after_seq: point,
+                last_seq: last,
+                messages: late.count,
+                bytes: late.bytes,
+                is_released: false,
+            };
+            self.state.edit().late.push(arrivals);
+        }
+        let removed = |(first, last)| Event::Removed { first: Seq(first), last: Seq(last) };
+        Ok((effects, late.runs.into_iter().map(removed).collect()))
+    }
+
+    pub(in crate::stream) fn release_late(&mut self, through: u64) -> Outcome {
+        let mut outcome = Outcome::reply(Reply::None);
+        let removed = |(first, last)| Change::Removed { first: Seq(first), last: Seq(last) };
+        outcome.changes.extend(self.state.late.0.runs(0, through).map(removed));
+        self.state.late.0.remove_range(0, through.saturating_add(1));
+        self.state.edit().late.iter_mut().for_each(|late| late.is_released |= late.last_seq <= through);
+        outcome
     }
 }

@@ -14,9 +14,9 @@ use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::SiteState;
+use super::{CommonState, Site, SiteMut};
 use crate::invariants::{Checked, may_scan, require};
-use crate::stream::{Change, StreamMachine};
+use crate::stream::Change;
 
 /// A lease with so many spans records no more times. A feed never waits if its reports lag by fewer writes than fit.
 const SPANS_MAX: usize = 1000;
@@ -108,11 +108,72 @@ impl Lease {
     }
 }
 
-impl StreamMachine {
-    fn lease(&self, standby: &RemoteStream) -> Option<&Lease> {
-        self.site.state.leases.iter().find(|lease| lease.standby == *standby)
+impl<'a> Site<'a> {
+    fn lease(self, standby: &RemoteStream) -> Option<&'a Lease> {
+        self.state.common.leases.iter().find(|lease| lease.standby == *standby)
     }
 
+    /// Whether a contact at that sequence is worth a renewal.
+    pub(crate) fn is_lease_due(self, standby: &RemoteStream, contact_seq: u64) -> bool {
+        self.level >= FeatureLevel::V5
+            && self.lease(standby).is_none_or(|lease| {
+                lease.spans.get(RENEWED_MIN - 1).is_some_and(|span| span.last <= contact_seq)
+                    || lease.end().is_some_and(|end| end < contact_seq)
+            })
+    }
+
+    /// The last sequence that a standby's lease covers, unless it covers all.
+    pub(crate) fn lease_end(self, standby: &RemoteStream) -> Option<u64> {
+        self.lease(standby)?.end()
+    }
+
+    /// Whether a standby has this message from another copy of the store, as far as its lease shows.
+    pub(crate) fn never_sent(self, standby: &RemoteStream, stamp: MessageStamp) -> bool {
+        match self.lease(standby) {
+            Some(lease) => lease.excludes(stamp) || lease.end().is_some_and(|end| stamp.seq > end),
+            None => self.is_since_contact(standby, stamp.seq),
+        }
+    }
+
+    /// Whether this former origin may have a message up to `last_seq` that its promoted `standby` never had. `latest` is the time
+    /// of the last message that the successor received, if it knows that.
+    #[must_use]
+    pub fn may_have_unsent(self, standby: &RemoteStream, last_seq: u64, latest: Option<i64>) -> bool {
+        let Some(Seq(newest)) = self.messages.live_through(last_seq) else {
+            return false;
+        };
+        let mut spans = self.lease(standby).into_iter().flat_map(|lease| &lease.spans);
+        self.is_since_contact(standby, newest)
+            && !latest.is_some_and(|at| spans.any(|span| span.last >= newest && span.at == Some(at)))
+    }
+
+    /// Whether a sequence was assigned after the last recorded contact with a standby.
+    pub(crate) fn is_since_contact(self, standby: &RemoteStream, seq: u64) -> bool {
+        if let Some(lease) = self.lease(standby) {
+            return lease.spans.first().is_some_and(|span| seq >= span.first);
+        }
+        // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
+        let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
+        self.level >= FeatureLevel::V5
+            && self.state.standby().is_none()
+            && seq > fork.map_or(0, |fork| fork.after_seq)
+    }
+
+    pub(in crate::stream) fn check_leases(self) -> Checked {
+        let leases = &self.state.common.leases;
+        require(leases.is_empty() || self.level >= FeatureLevel::V5, "leases need feature level 5")?;
+        for (at, lease) in leases.iter().enumerate() {
+            require(
+                leases[..at].iter().all(|other| other.standby != lease.standby),
+                "a standby has one lease",
+            )?;
+            lease.check(self.messages.last)?;
+        }
+        Ok(())
+    }
+}
+
+impl SiteMut<'_> {
     /// Renews a lease if the command has registered its standby. Sequences after the contact stay in doubt, because a snapshot may
     /// have been taken since.
     pub(in crate::stream) fn renew_lease(&mut self, command: &StreamCommand) {
@@ -124,10 +185,10 @@ impl StreamMachine {
             StreamCommand::Site { command: SiteCommand::AddStandby(standby), .. } => (standby, u64::MAX),
             _ => return,
         };
-        if self.level < FeatureLevel::V5 || !self.standbys().contains(standby) {
+        if self.level < FeatureLevel::V5 || !self.read().standbys().contains(standby) {
             return;
         }
-        let SiteState { leases, standbys, .. } = self.site.edit();
+        let CommonState { leases, standbys, .. } = self.state.edit();
         if let Some(lease) = leases.iter_mut().find(|lease| lease.standby == *standby) {
             return lease.renew(contact_seq, self.messages.last);
         }
@@ -141,8 +202,8 @@ impl StreamMachine {
 
     /// Gives a lease to each standby that was registered below feature level 5.
     pub(in crate::stream) fn grant_leases(&mut self) {
-        for standby in self.standbys().clone() {
-            self.site.edit().leases.push(Lease { standby, spans: Vec::new() });
+        for standby in self.read().standbys().clone() {
+            self.state.edit().leases.push(Lease { standby, spans: Vec::new() });
         }
     }
 
@@ -153,11 +214,11 @@ impl StreamMachine {
         command: &StreamCommand,
         changes: &[Change],
     ) {
-        if self.site.standby().is_some() || !self.site.state.leases.iter().any(Lease::is_recording) {
+        if self.state.standby().is_some() || !self.state.common.leases.iter().any(Lease::is_recording) {
             return;
         }
-        self.site.is_dirty = true;
-        let (leases, mut first) = (&mut self.site.state.leases, after_seq + 1);
+        self.state.is_dirty = true;
+        let (leases, mut first) = (&mut self.state.common.leases, after_seq + 1);
         // A sequence without a message joins a neighbor's span.
         let mut record_through = |last: u64, Timestamp(at)| {
             if first <= last {
@@ -174,66 +235,6 @@ impl StreamMachine {
         } else {
             record_through(self.messages.last, command.now());
         }
-    }
-
-    /// Whether a contact at that sequence is worth a renewal.
-    pub(crate) fn is_lease_due(&self, standby: &RemoteStream, contact_seq: u64) -> bool {
-        self.level >= FeatureLevel::V5
-            && self.lease(standby).is_none_or(|lease| {
-                lease.spans.get(RENEWED_MIN - 1).is_some_and(|span| span.last <= contact_seq)
-                    || lease.end().is_some_and(|end| end < contact_seq)
-            })
-    }
-
-    /// The last sequence that a standby's lease covers, unless it covers all.
-    pub(crate) fn lease_end(&self, standby: &RemoteStream) -> Option<u64> {
-        self.lease(standby)?.end()
-    }
-
-    /// Whether a standby has this message from another copy of the store, as far as its lease shows.
-    pub(crate) fn never_sent(&self, standby: &RemoteStream, stamp: MessageStamp) -> bool {
-        match self.lease(standby) {
-            Some(lease) => lease.excludes(stamp) || lease.end().is_some_and(|end| stamp.seq > end),
-            None => self.is_since_contact(standby, stamp.seq),
-        }
-    }
-
-    /// Whether this former origin may have a message up to `last_seq` that its promoted `standby` never had. `latest` is the time
-    /// of the last message that the successor received, if it knows that.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn may_have_unsent(&self, standby: &RemoteStream, last_seq: u64, latest: Option<i64>) -> bool {
-        let Some(Seq(newest)) = self.live_through(last_seq) else {
-            return false;
-        };
-        let mut spans = self.lease(standby).into_iter().flat_map(|lease| &lease.spans);
-        self.is_since_contact(standby, newest)
-            && !latest.is_some_and(|at| spans.any(|span| span.last >= newest && span.at == Some(at)))
-    }
-
-    /// Whether a sequence was assigned after the last recorded contact with a standby.
-    pub(crate) fn is_since_contact(&self, standby: &RemoteStream, seq: u64) -> bool {
-        if let Some(lease) = self.lease(standby) {
-            return lease.spans.first().is_some_and(|span| seq >= span.first);
-        }
-        // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
-        let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
-        self.level >= FeatureLevel::V5
-            && self.site.standby().is_none()
-            && seq > fork.map_or(0, |fork| fork.after_seq)
-    }
-
-    pub(in crate::stream) fn check_leases(&self) -> Checked {
-        let leases = &self.site.state.leases;
-        require(leases.is_empty() || self.level >= FeatureLevel::V5, "leases need feature level 5")?;
-        for (at, lease) in leases.iter().enumerate() {
-            require(
-                leases[..at].iter().all(|other| other.standby != lease.standby),
-                "a standby has one lease",
-            )?;
-            lease.check(self.messages.last)?;
-        }
-        Ok(())
     }
 }
 
@@ -255,12 +256,13 @@ fn visit_stored(block: &Block, changes: &[Change], mut visit: impl FnMut(u64, Ti
 mod tests {
     use super::*;
     use crate::invariants::assert_noticed;
+    use crate::stream::StreamMachine;
     use crate::stream::invariants::tests::{check, valid};
 
     const WRITE: Span = Span { first: 1, last: 4, at: Some(1) };
 
     fn add_lease(stream: &mut StreamMachine) {
-        stream.site.state.leases.push(Lease { standby: RemoteStream::default(), spans: vec![WRITE] });
+        stream.site.common.leases.push(Lease { standby: RemoteStream::default(), spans: vec![WRITE] });
     }
 
     fn with_a_lease() -> StreamMachine {
@@ -278,9 +280,9 @@ mod tests {
             &[
                 ("leases need", |it| it.level = FeatureLevel::V4),
                 ("one lease", add_lease),
-                ("bounded", |it| it.site.state.leases[0].spans.resize(SPANS_MAX + 2, WRITE)),
-                ("assigned", |it| it.site.state.leases[0].spans[0].last = 5),
-                ("overlap", |it| it.site.state.leases[0].spans.push(WRITE)),
+                ("bounded", |it| it.site.common.leases[0].spans.resize(SPANS_MAX + 2, WRITE)),
+                ("assigned", |it| it.site.common.leases[0].spans[0].last = 5),
+                ("overlap", |it| it.site.common.leases[0].spans.push(WRITE)),
             ],
         );
     }

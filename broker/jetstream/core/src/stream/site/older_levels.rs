@@ -13,12 +13,13 @@ use std::borrow::Cow;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Cut, OriginState};
 
-use super::cut::PendingCut;
-use crate::stream::StreamMachine;
+use super::Site;
+use super::effects::{Effect, Effects};
+use super::role::UnreachedCut;
 
-impl StreamMachine {
+impl Site<'_> {
     /// An origin's state, as far as the stream's level knows it.
-    pub(super) fn known_of_origin(&self, mut origin: OriginState) -> OriginState {
+    pub(super) fn known_of_origin(self, mut origin: OriginState) -> OriginState {
         if self.level >= FeatureLevel::V4 {
             return origin;
         }
@@ -32,7 +33,7 @@ impl StreamMachine {
     }
 
     /// A cut, as far as the stream's level knows it.
-    pub(super) fn known_of_cut<'a>(&self, cut: &'a Cut) -> Option<Cow<'a, Cut>> {
+    pub(super) fn known_of_cut<'a>(self, cut: &'a Cut) -> Option<Cow<'a, Cut>> {
         if self.level >= FeatureLevel::V4 {
             return Some(Cow::Borrowed(cut));
         }
@@ -41,17 +42,24 @@ impl StreamMachine {
     }
 
     /// Whether a new cut gets a promotion point, and a reached one sets the standby's state.
-    pub(super) fn has_points(&self) -> bool {
+    pub(super) fn has_points(self) -> bool {
         self.level >= FeatureLevel::V4
     }
 
     /// Without a point, a block is confirmed only if its first run of messages, which ends at `run_end`, is all of it.
-    pub(super) fn confirms_without_point(&self, run_end: u64) -> bool {
+    pub(super) fn confirms_without_point(self, run_end: u64) -> bool {
         run_end == self.messages.last
     }
+}
 
-    /// The retry of a message must be stored if neither it nor its replacement has arrived.
-    pub(super) fn abandon_without_point(&mut self, cut: &PendingCut) {
-        self.window.retain_from(cut.confirmed_seq + 1, |seq| self.messages.is_live(seq));
+impl UnreachedCut {
+    /// Without a point, the retry of a message must be stored if neither it nor its replacement has arrived. These effects must
+    /// precede the removals that abandon the cut.
+    pub(in crate::stream) fn forget_unconfirmed(&self) -> Effects {
+        let mut effects = Effects::default();
+        if self.cut.point.is_none() {
+            effects.push(Effect::ForgetRemovedIds { from: self.cut.confirmed_seq + 1 });
+        }
+        effects
     }
 }

@@ -8,7 +8,7 @@ use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::time::Nanos;
 
-use crate::stream::StreamMachine;
+use super::{Site, SiteMut};
 
 /// A shorter pause is remembered only at a change of the leader.
 const PAUSE_MIN: Nanos = Nanos::from_secs(1);
@@ -54,7 +54,15 @@ impl Pauses {
     }
 }
 
-impl StreamMachine {
+impl Site<'_> {
+    /// Whether this origin certainly never stored that message, whatever it has removed since.
+    pub(crate) fn never_stored(self, stamp: MessageStamp) -> bool {
+        self.state.pauses.exclude(stamp.seq, stamp.at)
+            || self.state.common.leases.iter().any(|lease| lease.excludes(stamp))
+    }
+}
+
+impl SiteMut<'_> {
     /// Notes a command that has assigned sequences. `before` has the stream's last sequence and time until then.
     pub(in crate::stream) fn note_write(
         &mut self,
@@ -62,21 +70,15 @@ impl StreamMachine {
         command: &StreamCommand,
         raft_term: u64,
     ) {
-        if self.role() == Role::Origin
+        if self.read().role() == Role::Origin
             && matches!(command, StreamCommand::Publish(block) if !block.is_timed())
         {
             let (after_seq, from) = before;
-            self.site.pauses.on_write(Pause { after_seq, from, to: command.now().0 }, raft_term);
+            self.state.pauses.on_write(Pause { after_seq, from, to: command.now().0 }, raft_term);
         } else {
             // These messages have times of their own.
-            self.site.pauses.list.clear();
+            self.state.pauses.list.clear();
         }
-    }
-
-    /// Whether this origin certainly never stored that message, whatever it has removed since.
-    pub(crate) fn never_stored(&self, stamp: MessageStamp) -> bool {
-        self.site.pauses.exclude(stamp.seq, stamp.at)
-            || self.site.state.leases.iter().any(|lease| lease.excludes(stamp))
     }
 }
 

@@ -6,10 +6,13 @@
 use std::ops::Range;
 
 use levee_protocol::api::{PublishIntent, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::{Block, RecordRef};
+use levee_protocol::topic::ProducerBatch;
 
 use super::cut::PendingCut;
-use crate::stream::StreamMachine;
+use super::{Site, SiteMut};
+use crate::stream::topic::Producers;
 
 /// How far the point can move towards a cut.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -40,16 +43,23 @@ impl Reach {
     }
 }
 
-impl StreamMachine {
+/// Where the point moves.
+#[derive(Clone, Copy)]
+pub(in crate::stream) struct NextPoint {
+    seq: u64,
+    /// The standby confirms nothing beyond it.
+    ends_confirmed: bool,
+}
+
+impl Site<'_> {
     /// The last sequence that a promotion keeps in the stream.
-    #[must_use]
-    pub fn promotion_point(&self) -> u64 {
-        self.site.cut().and_then(|cut| cut.point).unwrap_or(self.messages.last)
+    pub(in crate::stream) fn promotion_point(self) -> u64 {
+        self.state.cut().and_then(|cut| cut.point).unwrap_or(self.messages.last)
     }
 
-    pub(super) fn reach(&self) -> Reach {
-        let reach = self.site.followed_config().map_or(Reach::LastCut, Reach::of);
-        let Some(cut) = self.site.cut() else { return reach };
+    pub(super) fn reach(self) -> Reach {
+        let reach = self.state.followed_config().map_or(Reach::LastCut, Reach::of);
+        let Some(cut) = self.state.cut() else { return reach };
         match reach.towards(cut) {
             Reach::LastMessage if cut.had_keys => Reach::FirstGap,
             reach => reach,
@@ -57,24 +67,26 @@ impl StreamMachine {
     }
 
     /// The sequences of the producer's batch of which this standby has only a part.
-    pub(in crate::stream) fn open_batch(&self) -> Option<Range<u64>> {
-        self.site.cut().and_then(|_| self.producers.unfinished_at(self.messages.last))
+    pub(in crate::stream) fn open_batch(self, producers: &Producers) -> Option<Range<u64>> {
+        self.state.cut().and_then(|_| producers.unfinished_at(self.messages.last))
     }
 
-    /// Moves the point into a block that was just stored, whose first message has the sequence `first_seq`. It never ends up
+    /// Where the point moves in a block that was just stored, whose first message has the sequence `first_seq`. It never ends up
     /// inside an atomic batch or a producer's batch. `open` is the [`Self::open_batch`] from before the block.
-    pub(super) fn advance_point(&mut self, block: &Block, first_seq: u64, open: Option<Range<u64>>) {
+    pub(in crate::stream) fn point_in(
+        self,
+        block: &Block,
+        first_seq: u64,
+        open: Option<Range<u64>>,
+        producers: &Producers,
+    ) -> Option<NextPoint> {
         let reach = self.reach();
-        let Some((cut, point)) = self.site.cut().and_then(|cut| Some((cut, cut.point?))) else {
-            return;
-        };
+        let cut = self.state.cut()?;
+        let point = cut.point?;
         let end = if reach == Reach::LastMessage { self.messages.last } else { cut.confirmed_seq };
         let records = (first_seq..=end).zip(1..block.count()).map(|(seq, at)| (seq, block.record(at)));
         // A gap may be part of a batch, so only a message can show where that ends.
-        let Some((seq, record)) = records.clone().filter(|(_, record)| !record.subject.is_empty()).last()
-        else {
-            return;
-        };
+        let (seq, record) = records.clone().filter(|(_, record)| !record.subject.is_empty()).last()?;
         let atomic = unfinished_batch(&record);
         let whole = match atomic {
             Some(stored) => seq.saturating_sub(stored),
@@ -84,15 +96,28 @@ impl StreamMachine {
                     self.batch_begun_by(&record).map(|(_, count)| first..first + u64::from(count))
                 });
                 let unfinished = begun.last().or(open).filter(|batch| seq + 1 < batch.end);
-                let unfinished = unfinished.or_else(|| self.producers.unfinished_at(seq));
+                let unfinished = unfinished.or_else(|| producers.unfinished_at(seq));
                 unfinished.map_or(seq, |batch| batch.start.saturating_sub(1))
             }
         };
-        let Some(cut) = self.site.edit_standby().and_then(|standby| standby.cut.as_mut()) else { return };
-        cut.point = Some(point.max(whole));
-        if atomic.is_some() && reach == Reach::FirstGap {
-            // The batch's rollups have not been carried out, and the next block would not repeat them.
-            cut.confirmed_seq = point.max(whole);
+        // The batch's rollups have not been carried out, and the next block would not repeat them.
+        let ends_confirmed = atomic.is_some() && reach == Reach::FirstGap;
+        Some(NextPoint { seq: point.max(whole), ends_confirmed })
+    }
+
+    /// The producer's batch that begins with a record of this standby's origin, and its number of records.
+    pub(in crate::stream) fn batch_begun_by(self, record: &RecordRef<'_>) -> Option<(ProducerBatch, u32)> {
+        let origin = self.recorded_lineage().filter(|_| self.level >= FeatureLevel::V3)?;
+        ProducerBatch::of_header(record.header, origin.born)
+    }
+}
+
+impl SiteMut<'_> {
+    pub(in crate::stream) fn advance_point(&mut self, NextPoint { seq, ends_confirmed }: NextPoint) {
+        let Some(cut) = self.state.edit_standby().and_then(|standby| standby.cut.as_mut()) else { return };
+        cut.point = Some(seq);
+        if ends_confirmed {
+            cut.confirmed_seq = seq;
         }
     }
 }

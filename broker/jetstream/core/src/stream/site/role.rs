@@ -3,7 +3,7 @@
 use levee_protocol::api::StreamConfig;
 use serde::{Deserialize, Serialize};
 
-use super::Site;
+use super::SiteState;
 use super::cut::{Deferred, PendingCut};
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl Standby {
     }
 }
 
-impl Site {
+impl SiteState {
     pub(super) const fn standby(&self) -> Option<&Standby> {
         match &self.role {
             RoleState::Standby(standby) => Some(standby),

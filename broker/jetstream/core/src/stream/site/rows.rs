@@ -14,9 +14,8 @@ use super::cut::{Deferred, PendingCut};
 use super::erasures::ErasureLog;
 use super::leases::Lease;
 use super::role::{FencedBy, RoleState, Standby};
-use super::{LateArrivals, Site, SiteState};
+use super::{CommonState, LateArrivals, SiteMut, SiteState};
 use crate::rows::{RowKind, StateRow};
-use crate::stream::StreamMachine;
 
 /// The row of kind `Site`, with the fields of all roles. Their names and their order are persisted.
 #[derive(Default, Deserialize, PartialEq, Serialize)]
@@ -64,7 +63,7 @@ struct SiteRow {
     interim_config: Option<Box<StreamConfig>>,
 }
 
-impl Site {
+impl SiteState {
     pub(in crate::stream) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
         if std::mem::take(&mut self.is_dirty) {
             rows.push(self.state_row().unwrap_or_else(|| StateRow::delete(RowKind::Site, &[])));
@@ -105,7 +104,7 @@ impl Site {
                 ..SiteRow::default()
             },
         };
-        let state = self.state.clone();
+        let state = self.common.clone();
         let row = SiteRow {
             lineage: state.lineage,
             unfenced: state.unfenced,
@@ -125,11 +124,11 @@ impl Site {
         (row != SiteRow::default()).then(|| StateRow::put(RowKind::Site, &[], json()))
     }
 
-    /// The row does not tell a standby from an origin. [`StreamMachine::load_role`] does, by the configuration.
+    /// The row does not tell a standby from an origin. [`SiteMut::load_role`] does, by the configuration.
     pub(in crate::stream) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let row: SiteRow =
             serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
-        self.state = SiteState {
+        self.common = CommonState {
             lineage: row.lineage,
             unfenced: row.unfenced,
             standbys: row.standbys,
@@ -184,10 +183,10 @@ impl Site {
     }
 }
 
-impl StreamMachine {
+impl SiteMut<'_> {
     /// Settles the role once all rows are loaded.
     pub(in crate::stream) fn load_role(&mut self, config: &StreamConfig) {
         self.adopt_role(config);
-        self.site.is_dirty = false;
+        self.state.is_dirty = false;
     }
 }

@@ -7,19 +7,20 @@ use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{DiscardPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 
+use super::{Site, SiteMut};
 use crate::stream::retention::limits::Limits;
-use crate::stream::{Event, Outcome, StreamMachine};
+use crate::stream::{Event, Outcome};
 
-impl StreamMachine {
+impl Site<'_> {
     /// Whether a promotion that lacks some removals could evict other messages. With one message per subject, the newest stays anyway.
-    pub(crate) fn evicts_by_size(&self) -> bool {
+    pub(crate) fn evicts_by_size(self) -> bool {
         self.origin_config()
             .map(Limits::of)
             .is_some_and(|limits| limits.evict_before(&limits.lifted()) || limits.per_subject > Some(1))
     }
 
     /// The origin's `new` configuration with the standby's present size limits, where those evict less. `None` if none does.
-    pub(super) fn interim_config(&self, new: &StreamConfig) -> Option<Box<StreamConfig>> {
+    pub(super) fn interim_config(self, new: &StreamConfig) -> Option<Box<StreamConfig>> {
         // The client of an import decides when that is complete, and with which configuration.
         if self.level < FeatureLevel::V6 || self.config()?.standby_of() == Some(IMPORT_SITE) {
             return None;
@@ -41,13 +42,15 @@ impl StreamMachine {
         }
         (interim != *new).then(|| Box::new(interim))
     }
+}
 
+impl SiteMut<'_> {
     /// Ends the interim configuration at a cut that is within the origin's limits, or when no further removal will come.
     #[inline]
     pub(in crate::stream) fn settle_size_limits(&mut self, outcome: &mut Outcome) {
-        let Some(standby) = self.site.standby() else { return };
+        let Some(standby) = self.state.standby() else { return };
         let (Some(interim), Some(origin)) = (&standby.interim_config, &standby.origin_config) else { return };
-        let (limits, messages) = (Limits::of(origin), &mut self.messages);
+        let (limits, messages) = (Limits::of(origin), &mut *self.messages);
         let lowered =
             limits.per_subject.filter(|_| interim.max_msgs_per_subject != origin.max_msgs_per_subject);
         let is_settled = standby.drained_seq == Some(messages.last)
@@ -56,7 +59,7 @@ impl StreamMachine {
                 && !lowered.is_some_and(|limit| {
                     limit < messages.history_max() && messages.subjects.any_exceeds(limit)
                 }));
-        if is_settled && let Some(standby) = self.site.edit_standby() {
+        if is_settled && let Some(standby) = self.state.edit_standby() {
             standby.interim_config = None;
             // The standby's own configuration follows, and so do its own standbys.
             outcome.events.push(Event::Configured);

@@ -9,7 +9,7 @@ use levee_protocol::api::{ConflictEffect, ConsumerConfig, ConsumerConflict};
 use levee_protocol::ids::ConsumerName;
 use serde::Deserialize;
 
-use crate::stream::StreamMachine;
+use super::Site;
 
 const ADOPTED: &str = "it was created on the standby and would move with the stream from then on, so a switchover back takes it \
     away from this site; to keep it here, create it on a mirror of the stream instead";
@@ -20,11 +20,10 @@ struct Parked {
     config: ConsumerConfig,
 }
 
-impl StreamMachine {
+impl Site<'_> {
     /// Reads the configuration of every consumer that a promotion brings along. `replicas_max`, if positive, limits
     /// the replicas of the promoted stream.
-    #[must_use]
-    pub fn survey_consumers(&self, replicas_max: i32) -> ConsumerSurvey {
+    pub(in crate::stream) fn survey_consumers(self, replicas_max: i32) -> ConsumerSurvey {
         let names = self.replicated_consumers().take(SURVEY_ITEMS_MAX).map(ToString::to_string).collect();
         let subjects: BTreeSet<String> =
             self.replicated_consumers().filter_map(|name| self.dead_letter_subject(name)).collect();
@@ -36,7 +35,7 @@ impl StreamMachine {
         ConsumerSurvey { names, dead_letters, conflicts: self.first_conflicts(replicas_max) }
     }
 
-    fn first_conflicts(&self, replicas_max: i32) -> Vec<Conflict> {
+    fn first_conflicts(self, replicas_max: i32) -> Vec<Conflict> {
         let Some((own, origin)) = self.config().zip(self.origin_config()) else { return Vec::new() };
         let mut promoted = promoted_config(own, origin, None);
         if replicas_max > 0 {
@@ -65,8 +64,8 @@ impl StreamMachine {
         conflicts.into_iter().map(reported).chain(adopted).take(SURVEY_ITEMS_MAX).collect()
     }
 
-    fn dead_letter_subject(&self, name: &ConsumerName) -> Option<String> {
-        let extensions = match self.site.parked.get(name) {
+    fn dead_letter_subject(self, name: &ConsumerName) -> Option<String> {
+        let extensions = match self.state.parked.get(name) {
             Some(parked) => serde_json::from_slice::<Parked>(&parked.document).ok()?.config.extensions(),
             None => self.consumers.get(name)?.config().extensions(),
         };

@@ -4,38 +4,25 @@ use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Changes;
 
+use super::{Site, SiteMut};
 use crate::invariants::{Checked, require};
-use crate::stream::StreamMachine;
 
-impl StreamMachine {
-    /// Begins a term if an entry is the first of its Raft term to assign a sequence. That covers every start of a server, because
-    /// none resumes its leadership without an election.
-    #[inline]
-    pub(in crate::stream) fn record_term(&mut self, after_seq: u64, raft_term: u64) {
-        if self.is_between_terms(raft_term) {
-            let state = self.site.edit();
-            state.terms.begin(Term { after_seq, at: self.clock.0 });
-            state.raft_term = Some(raft_term);
-        }
-    }
-
-    fn is_between_terms(&self, raft_term: u64) -> bool {
-        self.site.state.raft_term != Some(raft_term)
+impl<'a> Site<'a> {
+    fn is_between_terms(self, raft_term: u64) -> bool {
+        self.state.common.raft_term != Some(raft_term)
             && self.level >= FeatureLevel::V5
-            && self.site.standby().is_none()
+            && self.state.standby().is_none()
     }
 
     /// The stream's terms.
-    #[doc(hidden)]
     #[must_use]
-    pub const fn terms(&self) -> &Terms {
-        &self.site.state.terms
+    pub const fn terms(self) -> &'a Terms {
+        &self.state.common.terms
     }
 
     /// What the leader of this Raft term reports.
-    #[doc(hidden)]
     #[must_use]
-    pub fn term_report(&self, raft_term: u64) -> TermReport {
+    pub fn term_report(self, raft_term: u64) -> TermReport {
         TermReport {
             terms: self.terms().clone(),
             last_seq: self.messages.last,
@@ -44,15 +31,7 @@ impl StreamMachine {
         }
     }
 
-    /// An origin sends its terms with each state. If it records none, the known ones must go, or the last would seem to go on.
-    pub(super) fn follow_terms(&mut self, changes: &Changes) {
-        let terms = Terms::among(&changes.sources);
-        if self.level >= FeatureLevel::V5 && (changes.origin.is_some() || !terms.is_empty()) {
-            self.site.edit().terms = terms;
-        }
-    }
-
-    pub(in crate::stream) fn check_terms(&self) -> Checked {
+    pub(in crate::stream) fn check_terms(self) -> Checked {
         let terms = self.terms().as_slice();
         let Some(latest) = terms.last() else { return Ok(()) };
         require(self.level >= FeatureLevel::V5, "terms need feature level 5")?;
@@ -62,9 +41,30 @@ impl StreamMachine {
         )?;
         // A standby may not have reached its origin's last terms, and keeps them until its first write after a promotion.
         require(
-            self.site.state.raft_term.is_none() || latest.after_seq <= self.messages.last,
+            self.state.common.raft_term.is_none() || latest.after_seq <= self.messages.last,
             "a stream has reached the term that it began",
         )
+    }
+}
+
+impl SiteMut<'_> {
+    /// Begins a term if an entry is the first of its Raft term to assign a sequence. That covers every start of a server, because
+    /// none resumes its leadership without an election.
+    #[inline]
+    pub(in crate::stream) fn record_term(&mut self, after_seq: u64, raft_term: u64) {
+        if self.read().is_between_terms(raft_term) {
+            let state = self.state.edit();
+            state.terms.begin(Term { after_seq, at: self.clock.0 });
+            state.raft_term = Some(raft_term);
+        }
+    }
+
+    /// An origin sends its terms with each state. If it records none, the known ones must go, or the last would seem to go on.
+    pub(super) fn follow_terms(&mut self, changes: &Changes) {
+        let terms = Terms::among(&changes.sources);
+        if self.level >= FeatureLevel::V5 && (changes.origin.is_some() || !terms.is_empty()) {
+            self.state.edit().terms = terms;
+        }
     }
 }
 
@@ -72,12 +72,13 @@ impl StreamMachine {
 mod tests {
     use super::*;
     use crate::invariants::assert_noticed;
+    use crate::stream::StreamMachine;
     use crate::stream::invariants::tests::{check, valid};
 
     fn with_a_term() -> StreamMachine {
         let mut stream = valid();
         stream.level = FeatureLevel::V5;
-        stream.record_term(0, 1);
+        stream.site_mut().record_term(0, 1);
         stream
     }
 
@@ -89,8 +90,8 @@ mod tests {
             check,
             &[
                 ("terms need", |it| it.level = FeatureLevel::V4),
-                ("ascending", |it| it.site.state.terms = serde_json::from_str(DESCENDING).unwrap()),
-                ("has reached", |it| it.record_term(9, 2)),
+                ("ascending", |it| it.site.common.terms = serde_json::from_str(DESCENDING).unwrap()),
+                ("has reached", |it| it.site_mut().record_term(9, 2)),
             ],
         );
     }

@@ -12,46 +12,73 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::transaction::{OpenTransaction, SeqRange, TransactionId, Verdict};
 
 use super::cut::PendingCut;
-use crate::stream::StreamMachine;
+use super::{Site, SiteMut};
 
-impl StreamMachine {
-    /// Counts the transactions that have opened and ended. 0 if the stream has never had one.
-    #[must_use]
-    pub const fn transactions_version(&self) -> u64 {
-        self.messages.transactions.version
-    }
-
-    /// When the last transaction was committed, or 0. Each commit raises it.
-    pub(crate) const fn last_commit(&self) -> Timestamp {
-        self.messages.transactions.committed_at
-    }
-
+impl Site<'_> {
     /// The version that a standby confirms. Until its feed has led it to a cut, its own may be that of another history.
-    #[must_use]
-    pub const fn confirmed_transactions(&self) -> u64 {
-        match self.site.standby() {
+    pub(in crate::stream) const fn confirmed_transactions(self) -> u64 {
+        match self.state.standby() {
             Some(standby) if standby.has_caught_up => self.messages.transactions.version,
             Some(_) | None => 0,
         }
     }
 
     /// The table for a cut, without the ranges up to `since`. `None` if the stream has never had a transaction.
-    pub(crate) fn transaction_table(&self, since: u64) -> Option<TransactionTable> {
+    pub(crate) fn transaction_table(self, since: u64) -> Option<TransactionTable> {
         let later = |open: &OpenTransaction| {
             let ranges = &open.ranges[open.ranges.partition_point(|range| range.last <= since)..];
             let ranges = ranges.iter().map(|range| SeqRange { first: range.first.max(since + 1), ..*range });
             OpenTransaction { ranges: ranges.collect(), name: open.name.clone(), ..*open }
         };
-        let (version, committed_at) = (self.transactions_version(), self.last_commit().0);
-        let open = self.open_transactions().map(later).collect();
+        let (version, committed_at) =
+            (self.messages.transactions.version, self.messages.transactions.committed_at.0);
+        let open = self.messages.transactions.open().map(later).collect();
         (version > 0).then_some(TransactionTable { version, committed_at, since, open })
     }
 
+    /// Of a standby that is on its way to a cut with transactions: the last sequence that its own table covers.
+    pub(crate) fn transactions_known_through(self) -> Option<u64> {
+        self.state.cut().filter(|cut| cut.transactions.is_some())?.point
+    }
+
+    /// The live messages that no copy which is made now may show. Beyond its last cut, a standby may have only a part of a
+    /// committed transaction.
+    pub(in crate::stream) fn uncommitted(self) -> Runs {
+        let open = self
+            .messages
+            .transactions
+            .open()
+            .flat_map(|open| &open.ranges)
+            .map(|range| (range.first, range.last));
+        let unknown = self.transactions_known_through().map(|seq| (seq + 1, self.messages.last));
+        open.chain(unknown).flat_map(|(first, last)| self.messages.live_runs(first, last)).collect()
+    }
+
+    /// `None` if the stream has never had a transaction.
+    pub(super) fn transaction_summary(self) -> Option<TransactionSummary> {
+        (self.messages.transactions.version > 0).then(|| {
+            TransactionSummary::new(
+                self.messages.transactions.committed_at.0,
+                self.messages.transactions.open(),
+            )
+        })
+    }
+
+    /// Whether `config` makes this standby an ordinary mirror, which would never learn how its open transactions end.
+    pub(in crate::stream) fn becomes_mirror(self, config: &StreamConfig) -> bool {
+        let has_same_origin = |old: &StreamConfig| old.name == config.name && old.mirror == config.mirror;
+        self.role() == Role::Standby
+            && config.standby_of().is_none()
+            && self.config().is_some_and(has_same_origin)
+    }
+}
+
+impl SiteMut<'_> {
     /// Of a standby that has reached a cut.
     pub(super) fn take_transactions(&mut self, table: &TransactionTable) {
         let listed: BTreeSet<TransactionId> = table.open.iter().map(|open| open.id).collect();
         let ended: Vec<TransactionId> =
-            self.open_transactions().map(|open| open.id).filter(|id| !listed.contains(id)).collect();
+            self.messages.transactions.open().map(|open| open.id).filter(|id| !listed.contains(id)).collect();
         let transactions = &mut self.messages.transactions;
         for id in ended {
             transactions.remove(id);
@@ -76,42 +103,14 @@ impl StreamMachine {
         }
     }
 
-    /// Of a standby that is on its way to a cut with transactions: the last sequence that its own table covers.
-    pub(crate) fn transactions_known_through(&self) -> Option<u64> {
-        self.site.cut().filter(|cut| cut.transactions.is_some())?.point
-    }
-
-    /// The live messages that no copy which is made now may show. Beyond its last cut, a standby may have only a part of a
-    /// committed transaction.
-    #[must_use]
-    pub fn uncommitted(&self) -> Runs {
-        let open =
-            self.open_transactions().flat_map(|open| &open.ranges).map(|range| (range.first, range.last));
-        let unknown = self.transactions_known_through().map(|seq| (seq + 1, self.messages.last));
-        open.chain(unknown).flat_map(|(first, last)| self.live_runs(first, last)).collect()
-    }
-
-    /// `None` if the stream has never had a transaction.
-    pub(super) fn transaction_summary(&self) -> Option<TransactionSummary> {
-        (self.messages.transactions.version > 0).then(|| {
-            TransactionSummary::new(self.messages.transactions.committed_at.0, self.open_transactions())
-        })
-    }
-
-    /// Whether `config` makes this standby an ordinary mirror, which would never learn how its open transactions end.
-    pub(in crate::stream) fn becomes_mirror(&self, config: &StreamConfig) -> bool {
-        let has_same_origin = |old: &StreamConfig| old.name == config.name && old.mirror == config.mirror;
-        self.role() == Role::Standby
-            && config.standby_of().is_none()
-            && self.config().is_some_and(has_same_origin)
-    }
-
     /// Ends the open transactions of a stream that has begun a history, unless that has every acknowledged write.
     pub(super) fn settle_transactions(&mut self) {
-        let Some(summary) = self.transaction_summary().filter(|_| !self.is_frozen()) else { return };
-        let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
+        let Some(summary) = self.read().transaction_summary().filter(|_| !self.read().is_frozen()) else {
+            return;
+        };
+        let fork = self.read().recorded_lineage().and_then(|lineage| lineage.promotions.last());
         let is_lossless = fork.is_some_and(|fork| fork.is_lossless);
-        self.site.edit().aborted = (!is_lossless).then_some(summary);
+        self.state.edit().aborted = (!is_lossless).then_some(summary);
         if !is_lossless {
             self.abort_transactions();
         }
@@ -119,10 +118,10 @@ impl StreamMachine {
 
     /// Ticks then remove their records. Those of a standby's pending cut are included.
     pub(super) fn abort_transactions(&mut self) {
-        if let Some(table) = self.site.cut().and_then(|cut| cut.transactions.clone()) {
+        if let Some(table) = self.state.cut().and_then(|cut| cut.transactions.clone()) {
             self.continue_transactions(&table, self.messages.last);
         }
-        let open: Vec<TransactionId> = self.open_transactions().map(|open| open.id).collect();
+        let open: Vec<TransactionId> = self.messages.transactions.open().map(|open| open.id).collect();
         for id in open {
             self.messages.transactions.mark_ended(id, Verdict::Abort, self.clock);
             self.messages.transactions.abort(id);

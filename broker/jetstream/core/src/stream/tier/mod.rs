@@ -166,7 +166,7 @@ impl StreamMachine {
             let is_sparse = live * SPARSE_DIVISOR <= u64::from(messages)
                 && bytes >= SPARSE_BYTES_MIN
                 && first.0 > self.messages.first;
-            if live == 0 && !self.has_late_within(first, last) {
+            if live == 0 && !self.site().has_late_within(first, last) {
                 self.drop_object(last, outcome);
             } else if is_erasure || is_sparse {
                 self.messages.tier.mark_stale(last);

@@ -258,7 +258,7 @@ impl StreamMachine {
             // A transaction must not continue behind lost batches of its own.
             let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
             let allows_gaps = self.level >= FeatureLevel::V4 && !is_open;
-            let known = self.producers.check(&claim, self.recorded_lineage(), allows_gaps)?;
+            let known = self.producers.check(&claim, self.site().recorded_lineage(), allows_gaps)?;
             if let (None, Some(ticket)) = (known, &ticket) {
                 self.check_transaction_limits(settings, ticket.id, &claim, (block, position))?;
             }
@@ -303,15 +303,9 @@ impl StreamMachine {
 
     /// Takes note of a producer's batch that begins with the record that this standby has just stored.
     pub(in crate::stream) fn follow_producer(&mut self, record: &RecordRef<'_>) {
-        if let Some((batch, count)) = self.batch_begun_by(record) {
+        if let Some((batch, count)) = self.site().batch_begun_by(record) {
             self.follow_batch(batch, count, self.messages.last);
         }
-    }
-
-    /// The producer's batch that begins with a record of this standby's origin, and its number of records.
-    pub(in crate::stream) fn batch_begun_by(&self, record: &RecordRef<'_>) -> Option<(ProducerBatch, u32)> {
-        let origin = self.recorded_lineage().filter(|_| self.level >= FeatureLevel::V3)?;
-        ProducerBatch::of_header(record.header, origin.born)
     }
 
     /// Takes note of a batch of `count` records that this standby's origin has stored from `first_seq` on.

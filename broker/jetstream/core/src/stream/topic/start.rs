@@ -1,13 +1,11 @@
 //! The start of a log, and the steps in which readers see it move (broker/design/kafka.md).
 
-use levee_protocol::api::site::Role;
-use levee_protocol::api::{RetentionPolicy, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::StreamConfig;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
-use crate::stream::{StreamMachine, gap};
+use crate::stream::StreamMachine;
 
 /// A reader that falls behind retention gets no error for up to two intervals, so they must not be as long as Kafka's week.
 const STEP_INTERVAL_MAX: Nanos = Nanos::from_secs(1800);
@@ -83,19 +81,7 @@ impl StreamMachine {
     /// move when single messages are removed.
     #[must_use]
     pub fn log_start(&self) -> Seq {
-        // A standby does not learn why its origin removed a message.
-        let follows_first = self.role() == Role::Standby
-            && self.config().is_some_and(|config| {
-                config.retention == RetentionPolicy::Limits
-                    && config.max_msgs_per_subject <= 0
-                    && !(config.is_compacted() || config.allow_rollup_hdrs || config.allow_msg_ttl)
-            });
-        let start = match self.recorded_lineage() {
-            _ if !follows_first => self.messages.log_start.exact,
-            Some(lineage) if self.level >= FeatureLevel::V6 => gap::first_with_gaps(&self.messages, lineage),
-            Some(_) | None => self.messages.first,
-        };
-        Seq(start.max(1))
+        self.site().log_start()
     }
 
     /// At a retention limit, [`log_start`](Self::log_start) moves with every message. A reader that was given it would be out

@@ -21,8 +21,8 @@ impl Pulls {
         let Some(tracking) = pull.tracking.filter(|_| result == Err(PullEnd::Missing)) else { return result };
         let (account, request) = (&pull.account, pull.request());
         let led = self.host.upgrade().and_then(|host| host.local_leader(pull.group));
-        let has_moved =
-            led.is_some_and(|led| led.replica.read(|machine, _| machine.awaits_consumer(&pull.consumer)));
+        let has_moved = led
+            .is_some_and(|led| led.replica.read(|machine, _| machine.site().awaits_consumer(&pull.consumer)));
         if !has_moved && !self.is_set_aside(account, pull.group, request) {
             // A promotion may have restored it since the first attempt.
             return self.enqueue(pull);

@@ -14,7 +14,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use super::*;
 use crate::consumer::dead_letter;
 use crate::mirror::{Copied, Copier, server};
-use crate::stream::Reply;
+use crate::stream::{MessageView, Reply};
 use crate::testing::Bench;
 
 const START: Timestamp = Timestamp(1_000_000_000_000_000_000);
@@ -100,8 +100,11 @@ fn follow(standby: &mut Bench, changes: Changes) {
 fn standby_of(origin: &Bench, until: u64) -> Bench {
     let (machine, config) = (&origin.machine, origin.machine.config().unwrap());
     let mut standby = stream(standby_config(config, "east", 1), machine.level());
-    let consumers =
-        machine.replicated_consumers().filter_map(|name| machine.replicated_consumer(name)).collect();
+    let consumers = machine
+        .site()
+        .replicated_consumers()
+        .filter_map(|name| machine.site().replicated_consumer(name))
+        .collect();
     follow(
         &mut standby,
         Changes {
@@ -192,7 +195,7 @@ fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_
     worker.metadata.insert("levee.keep_options".into(), "true".into());
     create(&mut origin, "worker", worker);
     for standby in [&mut behind, &mut raised] {
-        let consumers = Vec::from_iter(origin.machine.replicated_consumer(&name("worker")));
+        let consumers = Vec::from_iter(origin.machine.site().replicated_consumer(&name("worker")));
         follow(standby, Changes { consumers, ..Changes::default() });
         assert_eq!(conflicts(standby), [("worker".to_owned(), ConflictEffect::Blocked)]);
     }
@@ -213,7 +216,7 @@ fn a_consumer_of_the_standby_that_a_promotion_replaces_is_reported() {
     create(&mut standby, "own", ConsumerConfig::default());
     create(&mut origin, "both", ConsumerConfig::default());
 
-    let consumers = Vec::from_iter(origin.machine.replicated_consumer(&name("both")));
+    let consumers = Vec::from_iter(origin.machine.site().replicated_consumer(&name("both")));
     follow(&mut standby, Changes { consumers, ..Changes::default() });
 
     assert_eq!(conflicts(&standby), [("both".to_owned(), ConflictEffect::Replaced)]);
@@ -243,7 +246,7 @@ fn an_unreadable_consumer_stays_parked_and_holds_messages_until_it_is_deleted_or
 
         assert_eq!(standby.machine.messages(), 2);
         assert_eq!(conflicts(&standby), [("new".to_owned(), ConflictEffect::Blocked)]);
-        assert_eq!(standby.machine.replicated_consumer(&name("new")), Some(unreadable));
+        assert_eq!(standby.machine.site().replicated_consumer(&name("new")), Some(unreadable));
 
         if is_deleted {
             standby.apply(&StreamCommand::DeleteConsumer {
