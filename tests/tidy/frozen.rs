@@ -4,6 +4,8 @@ use crate::{SourceFile, code, demand_none, holds_word, product_sources};
 
 /// Each frozen type, the modules that export it, and the other files that must name it to keep a released path or signature.
 const FROZEN: &[(&str, &[&str], &[&str])] = &[
+    // Released traits carry `ReadFailed`, so only the variant that stands for the newer kinds is kept out.
+    ("Other", &["ReadFailed"], &[]),
     ("StreamCommand", &["command", "stream", "released"], &["protocol/src/command/mod.rs"]),
     ("Endpoint", &["api", "endpoint", "released"], ENDPOINT_EXPORTS),
     ("Request", &["api", "endpoint", "released"], ENDPOINT_EXPORTS),

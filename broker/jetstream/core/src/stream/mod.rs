@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`view`], `reads` | read access to stored messages |
+//! | [`view`], `reads`, `read_error` | read access to stored messages |
 //! | [`outcome`] | changes, replies, events |
 //! | `state` | replicated state and its checkpoint rows |
 //! | `messages`, `messages/` | counters, live sequences and all removal paths |
@@ -72,6 +72,7 @@ pub mod mirror;
 pub mod outcome;
 pub mod publish;
 mod query;
+mod read_error;
 mod reads;
 pub mod restore;
 pub(crate) mod retention;
@@ -95,6 +96,8 @@ pub use losses::{Loss, Tally};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
+#[doc(hidden)]
+pub use read_error::ReadError;
 #[doc(hidden)]
 pub use reads::tallied::WantedTally;
 pub(crate) use retention::purge::SEQ_MAX;

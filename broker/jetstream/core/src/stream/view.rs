@@ -7,7 +7,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
-use crate::stream::{SubjectSpans, WantedTally};
+use crate::stream::{ReadError, SubjectSpans, WantedTally};
 
 /// Outlines per time slice: some milliseconds, if they are in memory.
 pub(crate) const SCAN_BUDGET: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
@@ -53,7 +53,7 @@ pub trait MessageView {
         SCAN_BUDGET
     }
 
-    /// Fails with [`ReadFailed::UNCACHED`] if the reader builds this tally, and then repeats the read. Otherwise the query
+    /// Fails with [`ReadError::Uncached`] if the reader builds this tally, and then repeats the read. Otherwise the query
     /// examines the subjects in one piece.
     #[doc(hidden)]
     fn miss_tally(&self, _wanted: WantedTally) -> Result<(), ReadFailed> {
@@ -98,20 +98,9 @@ pub enum ReadFailed {
 }
 
 impl ReadFailed {
-    /// The message is not in memory. The reader releases the stream's lock, loads it, and repeats the read.
-    #[doc(hidden)]
-    pub const UNCACHED: Self = Self::Other(String::new());
-
-    /// Whether this is [`Self::UNCACHED`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_uncached(&self) -> bool {
-        matches!(self, Self::Other(cause) if cause.is_empty())
-    }
-
     /// The error for a live message that is missing from the store.
     #[must_use]
     pub fn missing(seq: Seq) -> Self {
-        Self::Other(format!("message {seq} should be stored and is not"))
+        ReadError::Other(format!("message {seq} should be stored and is not")).into()
     }
 }

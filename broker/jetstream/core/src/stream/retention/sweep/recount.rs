@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use foldhash::HashMap;
 
+use crate::stream::ReadError;
 use crate::stream::index::subjects::IndexedMessage;
 use crate::stream::messages::{Messages, Removals, indexed_bytes};
 use crate::stream::reads::Reads;
@@ -74,10 +75,11 @@ impl Recount {
         let from = self.totals.through.max(last) + 1;
         self.totals.add(messages, (from, self.through), reads)?;
         if self.totals.count != self.count {
-            return Err(ReadFailed::Other(format!(
+            return Err(ReadError::Other(format!(
                 "messages between {from} and {} should be stored and are not",
                 self.through
-            )));
+            ))
+            .into());
         }
         if self.through < messages.last {
             return Ok(false);
