@@ -83,14 +83,14 @@ impl PointerChanges {
 }
 
 /// What was found in one range.
-pub(crate) struct Tally {
+pub(crate) struct RangeTally {
     pub(crate) accuracy: Accuracy,
     pub(crate) pointers: usize,
     /// Segments, each with the bytes that the range points to.
     pub(crate) live: Box<[(u64, u64)]>,
 }
 
-impl Tally {
+impl RangeTally {
     fn empty(accuracy: Accuracy) -> Self {
         Self { accuracy, pointers: 0, live: Box::default() }
     }
@@ -109,7 +109,7 @@ impl Tally {
 /// The tallies of adjacent ranges that cover all keys.
 pub(crate) struct Tallies {
     /// By the start of their range.
-    ranges: BTreeMap<Position, Tally>,
+    ranges: BTreeMap<Position, RangeTally>,
     /// Where the next pass continues with the tallies that are too high.
     turn: Position,
     /// The pointers that were written since the last pass.
@@ -119,7 +119,11 @@ pub(crate) struct Tallies {
 impl Default for Tallies {
     fn default() -> Self {
         let first = Position::default();
-        Self { ranges: BTreeMap::from([(first, Tally::empty(Accuracy::Unread))]), turn: first, written: 0 }
+        Self {
+            ranges: BTreeMap::from([(first, RangeTally::empty(Accuracy::Unread))]),
+            turn: first,
+            written: 0,
+        }
     }
 }
 
@@ -175,9 +179,9 @@ impl Tallies {
     }
 
     /// Replaces the tally of the range at `start`. If the count has stopped early at `rest`, the range is split there.
-    pub(crate) fn record(&mut self, start: Position, tally: Tally, rest: Option<Position>) {
+    pub(crate) fn record(&mut self, start: Position, tally: RangeTally, rest: Option<Position>) {
         let old = self.ranges.remove(&start).expect("a range starts here");
-        self.ranges.extend(rest.map(|rest| (rest, Tally::empty(old.accuracy.max(Accuracy::Outdated)))));
+        self.ranges.extend(rest.map(|rest| (rest, RangeTally::empty(old.accuracy.max(Accuracy::Outdated)))));
         match self.ranges.range_mut(..start).next_back() {
             Some((_, before))
                 if tally.pointers == 0 || before.pointers + tally.pointers <= RANGE_POINTERS =>
@@ -221,7 +225,7 @@ mod tests {
     #[test]
     fn too_many_changes_discard_all_tallies() {
         let (mut tallies, mut changes) = (Tallies::default(), PointerChanges::default());
-        tallies.record(Position::default(), Tally::empty(Accuracy::Exact), None);
+        tallies.record(Position::default(), RangeTally::empty(Accuracy::Exact), None);
         (0..CHANGES_MAX).for_each(|key| changes.deleted(&key.to_be_bytes()));
         changes.written(b"one too many");
 

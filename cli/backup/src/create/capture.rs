@@ -47,7 +47,7 @@ pub(super) struct Capture<'a> {
 
 /// What has happened since the capture began.
 #[derive(Default)]
-struct Tally {
+struct CaptureProgress {
     /// Messages that the progress display expects, and that are not stored yet.
     expected: u64,
     bytes_since_checkpoint: u64,
@@ -63,11 +63,11 @@ struct Cut<'a> {
 
 impl Capture<'_> {
     pub(super) async fn run(mut self) -> Result<StreamIndex, Error> {
-        let (api, mut tally, mut cuts) = (self.api, Tally::default(), 0);
+        let (api, mut captured, mut cuts) = (self.api, CaptureProgress::default(), 0);
         let (mut retries, mut id) = (api.retries(), u64::from_le_bytes(random()));
         let result = loop {
             let before = self.state.index.through;
-            let read = self.read_cut(id, &mut tally).await;
+            let read = self.read_cut(id, &mut captured).await;
             let is_behind = read.as_ref().is_err_and(Error::is_standby_behind);
             if !is_behind {
                 id = u64::from_le_bytes(random());
@@ -96,13 +96,13 @@ impl Capture<'_> {
             }
         };
         if !matches!(result, Err(Error::Store(_) | Error::StoreRefused(_))) {
-            self.save(&mut tally).await?;
+            self.save(&mut captured).await?;
         }
         result.map(|()| self.state.index)
     }
 
     /// False if the base and the cut do not add up to the stream.
-    async fn read_cut(&mut self, id: u64, tally: &mut Tally) -> Result<bool, Error> {
+    async fn read_cut(&mut self, id: u64, captured: &mut CaptureProgress) -> Result<bool, Error> {
         let (repository, group) =
             (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
         let request = ReadRequest {
@@ -128,9 +128,9 @@ impl Capture<'_> {
         self.state.index.segments.retain(|segment| segment.messages > 0);
         let page = described?;
         let lacking = self.state.index.head.messages.saturating_sub(self.state.index.messages());
-        self.progress.expect(lacking.saturating_sub(tally.expected));
-        tally.expected = tally.expected.max(lacking);
-        self.read_messages(cut, page, tally).await?;
+        self.progress.expect(lacking.saturating_sub(captured.expected));
+        captured.expected = captured.expected.max(lacking);
+        self.read_messages(cut, page, captured).await?;
         let index = &mut self.state.index;
         debug_assert!(
             index.segments.is_sorted_by(|a, b| a.last < b.first),
@@ -165,7 +165,12 @@ impl Capture<'_> {
         Ok(page)
     }
 
-    async fn read_messages(&mut self, cut: Cut<'_>, first: Page, tally: &mut Tally) -> Result<(), Error> {
+    async fn read_messages(
+        &mut self,
+        cut: Cut<'_>,
+        first: Page,
+        captured: &mut CaptureProgress,
+    ) -> Result<(), Error> {
         let repository = self.repository;
         let bytes_max =
             repository.throttle.bytes_per_second.map_or(SEGMENT_BYTES, |rate| rate.get().min(SEGMENT_BYTES));
@@ -185,21 +190,21 @@ impl Capture<'_> {
                 return Err(Error::malformed("the cut's messages are out of order"));
             }
             self.progress.advance(segment.messages);
-            tally.expected = tally.expected.saturating_sub(segment.messages);
-            tally.bytes_since_checkpoint += segment.data.bytes;
+            captured.expected = captured.expected.saturating_sub(segment.messages);
+            captured.bytes_since_checkpoint += segment.data.bytes;
             index.through = segment.last;
             index.segments.push(segment);
-            if tally.checkpoint_due.is_none_or(|due| Instant::now() >= due) {
-                self.save(tally).await?;
+            if captured.checkpoint_due.is_none_or(|due| Instant::now() >= due) {
+                self.save(captured).await?;
             }
         }
         Ok(())
     }
 
-    async fn save(&self, tally: &mut Tally) -> Result<(), Error> {
-        if tally.bytes_since_checkpoint >= CHECKPOINT_BYTES_MIN {
+    async fn save(&self, captured: &mut CaptureProgress) -> Result<(), Error> {
+        if captured.bytes_since_checkpoint >= CHECKPOINT_BYTES_MIN {
             self.repository.write(&self.checkpoint, &self.state).await?;
-            (tally.bytes_since_checkpoint, tally.checkpoint_due) =
+            (captured.bytes_since_checkpoint, captured.checkpoint_due) =
                 (0, Some(Instant::now() + CHECKPOINT_INTERVAL));
         }
         Ok(())

@@ -13,7 +13,7 @@ use super::database::{Database, disable_perf_counters};
 use super::{PointerVisitor, RocksEngine, decode_pointer};
 use crate::engine::Row;
 use crate::error::Error;
-use crate::values::tallies::{Accuracy, PointerRange, Position, RANGE_POINTERS, Tallies, Tally};
+use crate::values::tallies::{Accuracy, PointerRange, Position, RANGE_POINTERS, RangeTally, Tallies};
 use crate::values::{Census, ValuePointer};
 
 /// The ranges that one step of the first count reads.
@@ -138,7 +138,7 @@ impl<'a> PointerReader<'a> {
         &mut self,
         range: PointerRange,
         decode: &mut Decode<'_>,
-    ) -> Result<(Tally, Option<Position>), Error> {
+    ) -> Result<(RangeTally, Option<Position>), Error> {
         let (mut live, mut pointers, mut accuracy) = (BTreeMap::<u64, u64>::new(), 0, Accuracy::Exact);
         let (mut last, mut rest) = (range.start, None);
         self.skip_to(range.start);
@@ -156,7 +156,7 @@ impl<'a> PointerReader<'a> {
             pointers += 1;
             self.rows.next();
         }
-        Ok((Tally { accuracy, pointers, live: live.into_iter().collect() }, rest))
+        Ok((RangeTally { accuracy, pointers, live: live.into_iter().collect() }, rest))
     }
 
     /// Never seeks back, or each emptied range would step over the tombstones of all that follow it.

@@ -33,22 +33,22 @@ pub struct Loss {
     /// Which of the two it is.
     pub is_consumer: bool,
     /// A lower bound for the messages that `max_msgs`, `max_bytes` or `max_age` removed before they were sent to it.
-    pub unread: Tally,
+    pub unread: LossCount,
     /// The messages that became dead letters.
-    pub dead_letters: Tally,
+    pub dead_letters: LossCount,
 }
 
 /// A number of messages.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct LossCount {
     /// Their number.
     pub count: u64,
     /// When it last grew.
     pub last_at: Timestamp,
 }
 
-impl Tally {
+impl LossCount {
     /// Counts more messages.
     pub fn add(&mut self, count: u64, now: Timestamp) {
         if count > 0 {
@@ -77,10 +77,10 @@ pub(super) struct Losses {
 
 #[derive(Debug, Default)]
 struct ConsumerLosses {
-    unread: Tally,
+    unread: LossCount,
     /// Oldest first, and one for each [`BATCH_SPAN`] of the [`CONFIRMATION_DELAY`] at most.
     unconfirmed: VecDeque<Batch>,
-    dead_letters: Tally,
+    dead_letters: LossCount,
 }
 
 /// Evicted messages for which the ledger has no delivery.
@@ -117,7 +117,7 @@ impl ConsumerLosses {
         }
     }
 
-    fn confirmed(&self, now: Timestamp) -> Tally {
+    fn confirmed(&self, now: Timestamp) -> LossCount {
         let mut unread = self.unread;
         for batch in self.unconfirmed.iter().filter(|batch| batch.is_confirmed(now)) {
             unread.add(batch.count, batch.began);

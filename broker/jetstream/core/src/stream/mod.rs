@@ -92,7 +92,7 @@ pub mod view;
 mod tests;
 
 #[doc(hidden)]
-pub use losses::{Loss, Tally};
+pub use losses::{Loss, LossCount};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};

@@ -21,7 +21,7 @@ mod transactions;
 
 use std::sync::Arc;
 
-pub use levee_broker_core::stream::Tally;
+pub use levee_broker_core::stream::LossCount;
 pub use levee_broker_core::stream::topic::ProducerState;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use levee_kafka_groups::{CommittedOffset, GroupSummary, Topics as _};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_replica::log::Tally;
+use levee_replica::log::LossCount;
 use levee_reports::problemz::{Affected, Problem, readers};
 use levee_runtime::metric_scope::{Family, MetricScope};
 
@@ -30,7 +30,7 @@ pub(super) struct Losses {
 }
 
 struct Reader {
-    unread: Tally,
+    unread: LossCount,
     /// By partition, the sequence after the last loss.
     counted_to: BTreeMap<i32, u64>,
     metrics: Arc<MetricScope>,
@@ -77,7 +77,7 @@ impl Losses {
             let labels =
                 [("account", account.as_str()), ("group", group.id.as_str()), ("topic", topic.as_str())];
             let reader = self.readers.entry(key()).or_insert_with(|| Reader {
-                unread: Tally::default(),
+                unread: LossCount::default(),
                 counted_to: BTreeMap::new(),
                 metrics: MetricScope::of(&labels),
             });

@@ -8,7 +8,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::{Loss, Tally};
+use super::{Loss, LossCount};
 use crate::stream::StreamMachine;
 
 /// Further readers are not watched.
@@ -31,7 +31,7 @@ struct CopyLosses {
     evicted: u64,
     /// Without filters, the end of the evictions that a fetch has been compared with.
     counted_to: u64,
-    unread: Tally,
+    unread: LossCount,
 }
 
 impl Copies {
@@ -51,13 +51,17 @@ impl Copies {
     /// One for each stream, which may have several sources here.
     pub(super) fn losses(&self) -> Vec<Loss> {
         let readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut sums = BTreeMap::<String, Tally>::new();
+        let mut sums = BTreeMap::<String, LossCount>::new();
         for CopyLosses { name, unread, .. } in readers.values().filter(|copy| copy.unread.count > 0) {
             let sum = sums.entry(name.clone()).or_default();
             sum.add(unread.count, unread.last_at.max(sum.last_at));
         }
-        let loss =
-            |(reader, unread)| Loss { reader, is_consumer: false, unread, dead_letters: Tally::default() };
+        let loss = |(reader, unread)| Loss {
+            reader,
+            is_consumer: false,
+            unread,
+            dead_letters: LossCount::default(),
+        };
         sums.into_iter().map(loss).collect()
     }
 }
