@@ -1,4 +1,4 @@
-//! Released types that are frozen, because programs may match them completely. Levee itself uses copies that can grow
+//! Legacy types, which never change because programs may match them completely. Levee itself uses copies that can grow
 //! (broker/design/structure.md).
 
 use bytes::Bytes;

@@ -5,7 +5,7 @@
 
 mod endpoints;
 mod frontends;
-mod frozen;
+mod legacy;
 mod manual;
 mod sites;
 

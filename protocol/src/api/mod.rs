@@ -6,7 +6,7 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | `endpoints`, [`endpoint`] | the table of `$JS.API` subjects, and the codec of requests that share one; its frozen form, for other programs |
+//! | `endpoints`, [`endpoint`] | the table of `$JS.API` subjects, and the codec of requests that share one; its legacy form, for other programs |
 //! | [`error`] | the table of API errors |
 //! | [`call`] | typed requests for clients: subject, body and decoded response |
 //! | [`envelope`] | the JSON around every answer, and how requests are read |

@@ -1,4 +1,4 @@
-//! Released methods that take a frozen type. Levee itself calls the ones that they wrap.
+//! Released methods that take a legacy type. Levee itself calls the ones that they wrap.
 
 use levee_protocol::api::Request;
 use levee_protocol::ids::AccountName;

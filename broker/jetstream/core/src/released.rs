@@ -1,4 +1,4 @@
-//! Released functions that name the frozen [`StreamCommand`] or [`MetaCommand`]. Levee itself calls the ones that they wrap.
+//! Released functions that name the legacy [`StreamCommand`] or [`MetaCommand`]. Levee itself calls the ones that they wrap.
 //! Also the conversions between [`ReadFailed`] and its copy.
 
 use levee_protocol::command::{MetaCommand, StreamCommand};

@@ -1,4 +1,4 @@
-//! Released methods that take the whole subsystem, which this crate cannot name, or a frozen type. Levee itself calls the ones
+//! Released methods that take the whole subsystem, which this crate cannot name, or a legacy type. Levee itself calls the ones
 //! that they wrap.
 
 use std::sync::Arc;

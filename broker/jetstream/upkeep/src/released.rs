@@ -1,4 +1,4 @@
-//! Released functions that name the frozen [`MetaCommand`]. Levee itself calls the ones that they wrap.
+//! Released functions that name the legacy [`MetaCommand`]. Levee itself calls the ones that they wrap.
 
 use futures::future::BoxFuture;
 use levee_meta::server::Server;

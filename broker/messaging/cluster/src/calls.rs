@@ -1,6 +1,6 @@
 //! The kinds of calls (RPCs) between nodes. The numbers are part of the wire protocol: never renumber or reuse them.
 //!
-//! This module is internal, so the enum can grow. `released.rs` has the frozen copy that other programs see.
+//! This module is internal, so the enum can grow. `released.rs` has the legacy type that other programs see.
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -1,9 +1,9 @@
-//! Released types that are frozen, because programs may match them completely. Levee itself uses copies that can grow
+//! Legacy types, which never change because programs may match them completely. Levee itself uses copies that can grow
 //! (broker/design/structure.md).
 
 use crate::calls;
 
-/// Defines the frozen enum and both conversions.
+/// Defines the legacy enum and both conversions.
 macro_rules! released_calls {
     ($($name:ident = $number:literal,)*) => {
         /// The RPCs of feature levels 1 to 4, sent with [`Peers::call`](crate::Peers::call).

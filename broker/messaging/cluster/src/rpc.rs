@@ -27,7 +27,7 @@ pub const NO: &[u8] = b"no";
 pub trait Rpc: Send + 'static {
     /// The kind's number on the wire. An implementation must set it.
     const KIND: released::Call = released::Call::from_current(Self::CALL).expect("a later RPC has no KIND");
-    /// Levee's own RPCs set this in place of `KIND`, whose type is frozen.
+    /// Levee's own RPCs set this in place of `KIND`, which has the legacy type.
     #[doc(hidden)]
     const CALL: Call = Self::KIND.to_current();
     /// The response to a request that does not decode. The handler is not called then.

@@ -1,4 +1,4 @@
-//! The frozen table of endpoints, and the released methods that name it (broker/design/structure.md).
+//! The legacy table of endpoints, and the released methods that name it (broker/design/structure.md).
 
 use serde::Serialize;
 
@@ -7,7 +7,7 @@ use crate::api::call::Target;
 use crate::api::{ApiError, ConsumerCreateRequest, endpoints};
 use crate::ids::ConsumerName;
 
-macro_rules! frozen {
+macro_rules! legacy {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         /// One API endpoint.
         #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -39,7 +39,7 @@ macro_rules! frozen {
     };
 }
 
-frozen! {
+legacy! {
     /// Request messages from a pull consumer.
     ConsumerNext,
     /// Read messages from any replica.
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frozen_endpoint_is_found_by_its_target_and_its_subject() {
+    fn a_legacy_endpoint_is_found_by_its_target_and_its_subject() {
         for endpoint in Endpoint::ALL {
             let targets = [&[][..], &["S"], &["S", "C"]].map(|arguments| endpoint.target(arguments));
             let subjects = targets.each_ref().map(Target::subject);

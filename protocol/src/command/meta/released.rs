@@ -1,4 +1,4 @@
-//! The commands of the meta group as of release 0.6.0. The enum is frozen, because programs may match it completely. Levee itself
+//! The commands of the meta group as of release 0.6.0. The enum never changes, because programs may match it completely. Levee itself
 //! uses a copy that can grow (broker/design/structure.md).
 
 use std::collections::{BTreeMap, BTreeSet};

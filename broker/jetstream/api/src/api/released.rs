@@ -1,4 +1,4 @@
-//! The released interface for the handlers of frontends, which names the frozen `Endpoint`. `levee-broker` exports it in the place
+//! The released interface for the handlers of frontends, which names the legacy `Endpoint`. `levee-broker` exports it in the place
 //! of the items that it wraps.
 
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! A frozen type is for other programs, so only a `released.rs` may name it (broker/design/structure.md).
+//! A legacy type is for other programs, so only a `released.rs` may name it (broker/design/structure.md).
 
 use crate::{SourceFile, code, demand_none, holds_word, product_sources};
 
-/// Each frozen type, the modules that export it, and the other files that must name it to keep a released path or signature.
-const FROZEN: &[(&str, &[&str], &[&str])] = &[
+/// Each legacy type, the modules that export it, and the other files that must name it to keep a released path or signature.
+const LEGACY: &[(&str, &[&str], &[&str])] = &[
     // Released traits carry `ReadFailed`, so only the variant that stands for the newer kinds is kept out.
     ("Other", &["ReadFailed"], &[]),
     ("StreamCommand", &["command", "stream", "released"], &["protocol/src/command/mod.rs"]),
@@ -33,26 +33,28 @@ fn names(code: &str, module: &str, item: &str) -> bool {
         || imports.any(|import| import.split_whitespace().next() == Some(item))
 }
 
-fn frozen_types_in(file: &SourceFile) -> Vec<String> {
+fn legacy_types_in(file: &SourceFile) -> Vec<String> {
     if file.path.ends_with("/released.rs") {
         return Vec::new();
     }
     let code = code(&file.text).join("\n");
-    let named = FROZEN.iter().filter(|(item, modules, allowed)| {
+    let named = LEGACY.iter().filter(|(item, modules, allowed)| {
         !allowed.contains(&file.path.as_str()) && modules.iter().any(|module| names(&code, module, item))
     });
-    named.map(|(item, ..)| format!("{}: this `{item}` is frozen; use the internal one", file.path)).collect()
+    named
+        .map(|(item, ..)| format!("{}: this `{item}` is a legacy item; use the internal one", file.path))
+        .collect()
 }
 
 #[test]
-fn the_product_uses_no_frozen_type() {
-    demand_none(&product_sources().iter().flat_map(frozen_types_in).collect::<Vec<_>>());
+fn the_product_uses_no_legacy_type() {
+    demand_none(&product_sources().iter().flat_map(legacy_types_in).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_frozen_type_is_found_however_it_is_imported() {
+fn a_legacy_type_is_found_however_it_is_imported() {
     let found = |path: &str, text: &str| {
-        frozen_types_in(&SourceFile { path: path.to_owned(), text: text.to_owned() }).len()
+        legacy_types_in(&SourceFile { path: path.to_owned(), text: text.to_owned() }).len()
     };
 
     assert_eq!(found("a/x.rs", "use levee_protocol::command::StreamCommand;"), 1);
