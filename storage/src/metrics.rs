@@ -1,18 +1,13 @@
 //! Storage metrics, recorded per batch or cleaning pass and never per message.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
 
 use crate::engine::Durability;
-use crate::write::space::now;
 
-pub(crate) fn write_started() -> Instant {
-    now()
-}
-
-pub(crate) fn write_finished(started: Instant, bytes: usize, durability: Durability) {
-    let seconds = started.elapsed().as_secs_f64();
+pub(crate) fn write_finished(took: Duration, bytes: usize, durability: Durability) {
+    let seconds = took.as_secs_f64();
     histogram!("levee_storage_write_seconds").record(seconds);
     counter!("levee_storage_written_bytes_total").increment(bytes as u64);
     match durability {
@@ -22,6 +17,10 @@ pub(crate) fn write_finished(started: Instant, bytes: usize, durability: Durabil
         }
         Durability::Ordered => counter!("levee_storage_unsynced_writes_total").increment(1),
     }
+}
+
+pub(crate) fn sync_overlapped() {
+    counter!("levee_storage_overlapped_syncs_total").increment(1);
 }
 
 pub(crate) fn written_by_caller() {

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
@@ -37,9 +36,11 @@ use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_LINKED_BLOCKS, FORMAT_NEWEST};
 use crate::write::batch::Batch;
 use crate::write::flusher::{Checkpoint, Flusher};
+use crate::write::inline::InlineWriter;
 use crate::write::job::{Done, Job, Work};
 use crate::write::queue::{Queue, closed};
 use crate::write::space::{SpaceClass, SpaceGate};
+use crate::write::threads::WriterThreads;
 use crate::write::watchdog::Watchdog;
 use crate::write::writer::Writer;
 
@@ -71,12 +72,10 @@ pub struct Storage {
     lock: Option<DirectoryLock>,
 }
 
-/// The thread that runs the writer.
+/// What runs the writer.
 enum WriterMode {
-    /// A dedicated thread.
-    Thread { thread: Option<JoinHandle<()>>, writer: Arc<Mutex<Writer>> },
-    /// The thread that queues a job, so that a single-threaded simulation is deterministic.
-    Inline { writer: Mutex<Writer>, disk: MemoryDisk },
+    Threads(WriterThreads),
+    Inline(InlineWriter),
 }
 
 impl Storage {
@@ -111,23 +110,13 @@ impl Storage {
         let reserve_bytes = options.reserve_bytes.max(RESERVE_BYTES_MIN);
         let queue = Arc::new(Queue::new(options.queue_bytes, options.quick_write));
         let written_bytes = Arc::new(AtomicU64::new(0));
-        let writer = Writer::new(
-            Arc::clone(&engine),
-            Arc::clone(&queue),
-            options.batch_bytes,
-            options.tail_bytes,
-            Arc::clone(&written_bytes),
-        );
+        let writer =
+            Writer::new(Arc::clone(&engine), Arc::clone(&queue), options, Arc::clone(&written_bytes));
         let exports = Arc::new(AtomicUsize::new(0));
         let (pump, reclaimer, flusher, read_ahead) = match inline {
-            Some(disk) => (WriterMode::Inline { writer: Mutex::new(writer), disk }, None, None, None),
+            Some(disk) => (WriterMode::Inline(InlineWriter::new(writer, disk)), None, None, None),
             None => {
-                let writer = Arc::new(Mutex::new(writer));
-                let shared = Arc::clone(&writer);
-                let spawned = std::thread::Builder::new()
-                    .name("storage-writer".into())
-                    .spawn(move || Writer::run(&shared));
-                let thread = spawned.map_err(|error| Error::Engine(format!("writer thread: {error}")))?;
+                let threads = WriterThreads::start(writer)?;
                 let reclaimer = Reclaimer::start(
                     Arc::clone(&engine),
                     Arc::clone(&queue),
@@ -136,8 +125,7 @@ impl Storage {
                     reserve_bytes,
                 )?;
                 let flusher = Flusher::start(Arc::clone(&engine), Arc::clone(&queue))?;
-                let mode = WriterMode::Thread { thread: Some(thread), writer };
-                (mode, Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
+                (WriterMode::Threads(threads), Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
             }
         };
         let watch = |lock: &DirectoryLock| Watchdog::start(lock.probe()?, Arc::clone(&queue));
@@ -421,16 +409,16 @@ impl Storage {
     /// none.
     pub fn step(&self) -> bool {
         match &self.writer_mode {
-            WriterMode::Thread { .. } => false,
-            WriterMode::Inline { writer, .. } => writer.lock().step(),
+            WriterMode::Threads(_) => false,
+            WriterMode::Inline(writer) => writer.step(),
         }
     }
 
     /// The writer, if it has a thread.
     pub(crate) fn threaded_writer(&self) -> Option<&Mutex<Writer>> {
         match &self.writer_mode {
-            WriterMode::Thread { writer, .. } => Some(writer),
-            WriterMode::Inline { .. } => None,
+            WriterMode::Threads(threads) => Some(threads.writer()),
+            WriterMode::Inline(_) => None,
         }
     }
 
@@ -492,15 +480,8 @@ impl Storage {
 
     /// Runs the writer inline if it has no thread. Must not be called under a lock that the writer takes.
     pub(crate) fn kick(&self) {
-        let WriterMode::Inline { writer, disk } = &self.writer_mode else { return };
-        // The thread that holds the writer also handles jobs queued meanwhile. The outer loop covers a job
-        // queued between its last check and its unlock. A callback that queues a job gets here while its own
-        // thread holds the writer.
-        while !disk.is_paused()
-            && !self.queue.is_empty()
-            && let Some(mut writer) = writer.try_lock()
-        {
-            while !disk.is_paused() && writer.step() {}
+        if let WriterMode::Inline(writer) = &self.writer_mode {
+            writer.kick();
         }
     }
 
@@ -527,8 +508,8 @@ impl Storage {
     /// caller may be the one to resume it.
     pub(crate) fn caught_up(&self) -> Result<(), Error> {
         match self.writer_mode {
-            WriterMode::Thread { .. } => self.run(None, Work::Barrier, 0),
-            WriterMode::Inline { .. } => Ok(()),
+            WriterMode::Threads(_) => self.run(None, Work::Barrier, 0),
+            WriterMode::Inline(_) => Ok(()),
         }
     }
 
@@ -544,8 +525,8 @@ impl Storage {
     pub(crate) fn run(&self, group: Option<Arc<Group>>, work: Work, bytes: usize) -> Result<(), Error> {
         self.queue.reserve(bytes);
         let written = self.queue.push_watched(group, work, bytes);
-        if let WriterMode::Inline { disk, .. } = &self.writer_mode {
-            disk.end_lag();
+        if let WriterMode::Inline(writer) = &self.writer_mode {
+            writer.end_lag();
         }
         self.kick();
         written()
@@ -603,13 +584,10 @@ impl Drop for Storage {
         if let Some(read_ahead) = self.read_ahead.take() {
             if hangs { read_ahead.detach() } else { drop(read_ahead) }
         }
-        let writer = match &self.writer_mode {
-            WriterMode::Thread { thread: Some(thread), .. } => Some(thread.thread().id()),
-            _ => None,
-        };
+        let is_writer = matches!(&self.writer_mode, WriterMode::Threads(threads) if threads.is_current());
         // A callback may drop the last handle on the writer's own thread. The other threads may be waiting
         // for the writer, so joining them would deadlock.
-        let waits_for_none = hangs || writer == Some(std::thread::current().id());
+        let waits_for_none = hangs || is_writer;
         if let Some(reclaimer) = self.reclaimer.take() {
             if waits_for_none { reclaimer.detach() } else { drop(reclaimer) }
         }
@@ -617,15 +595,9 @@ impl Drop for Storage {
             if waits_for_none { flusher.detach() } else { drop(flusher) }
         }
         match &mut self.writer_mode {
-            WriterMode::Thread { thread, .. } => {
-                if let Some(thread) = thread.take()
-                    && !waits_for_none
-                    && thread.join().is_err()
-                {
-                    tracing::error!("the storage writer panicked");
-                }
-            }
-            WriterMode::Inline { writer, disk } => while !disk.is_paused() && writer.get_mut().step() {},
+            WriterMode::Threads(_) if waits_for_none => {}
+            WriterMode::Threads(threads) => threads.join(),
+            WriterMode::Inline(writer) => writer.kick(),
         }
         // Callbacks and tails refer back to groups.
         self.queue.groups.write().clear();

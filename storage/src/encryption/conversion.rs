@@ -166,7 +166,7 @@ fn write_copy(dir: &Path, target: &Path, options: &Options, key: &StoreKey) -> R
         return Err(damaged(dir));
     }
     marker::write(&*copy, key)?;
-    copy.advance_sync_mark()?;
+    copy.advance_sync_mark(copy.position())?;
     version::establish(&*copy, Some(target))?;
     drop(copy);
     key.save(target)?;

@@ -14,7 +14,8 @@ use super::rows::{RowCodec, STATE_PREFIX_BYTES, is_encrypted};
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::rocks::{RocksEngine, block_error};
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Pause, Row, Scan, Value, View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, Pause, Position, PreparedSync, Row, Scan, Value,
+    View, WriteSet,
 };
 use crate::error::Error;
 use crate::values::ValuePin;
@@ -80,6 +81,11 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.write(set, durability)
     }
 
+    fn write_before_sync(&self, mut set: WriteSet) -> Result<(), Error> {
+        self.codec.encrypt(&mut set)?;
+        self.inner.write_before_sync(set)
+    }
+
     fn encrypt_block(&self, space: Keyspace, index: u64, block: &[u8]) -> Option<Bytes> {
         self.codec.encrypt_block(space, index, block)
     }
@@ -107,8 +113,16 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.rocks()
     }
 
-    fn advance_sync_mark(&self) -> Result<(), Error> {
-        self.inner.advance_sync_mark()
+    fn position(&self) -> Position {
+        self.inner.position()
+    }
+
+    fn prepare_sync(&self) -> Result<PreparedSync, Error> {
+        self.inner.prepare_sync()
+    }
+
+    fn advance_sync_mark(&self, synced: Position) -> Result<(), Error> {
+        self.inner.advance_sync_mark(synced)
     }
 
     fn compact(&self, table: Table) {

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, Operation, Scan, ValueDurability, View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, Operation, Position, PreparedSync, Scan, ValueDurability, View,
+    WriteSet,
 };
 use crate::error::Error;
 
@@ -32,6 +33,8 @@ struct DiskState {
     synced: Tables,
     /// Written and not synced, oldest first.
     unsynced: Vec<WriteSet>,
+    /// The number of all writes, including those.
+    writes: u64,
     /// Keys of blocks that a crash loses even if their writes survive.
     volatile: BTreeSet<Vec<u8>>,
     /// Counts crashes: an engine from before a crash is dead.
@@ -42,6 +45,8 @@ struct DiskState {
     paused: bool,
     /// The pause also ends when a caller blocks on a write.
     is_lagging: bool,
+    /// Writes go on, but their syncs are held back until `step` or `resume`.
+    holds_syncs: bool,
     syncs: u64,
 }
 
@@ -73,7 +78,7 @@ impl MemoryDisk {
         }
         state.now = state.synced.clone();
         state.era += 1;
-        state.paused = false;
+        (state.paused, state.holds_syncs) = (false, false);
         state.writes_before_failure = None;
     }
 
@@ -124,14 +129,26 @@ impl MemoryDisk {
         (state.paused, state.is_lagging) = (true, true);
     }
 
+    /// Like `lag`, but holds back only the syncs, which then overlap. `Storage::step` finishes the newest one.
+    #[doc(hidden)]
+    pub fn hold_syncs(&self) {
+        self.state.lock().holds_syncs = true;
+    }
+
+    pub(crate) fn holds_syncs(&self) -> bool {
+        self.state.lock().holds_syncs
+    }
+
     pub(crate) fn end_lag(&self) {
         let mut state = self.state.lock();
+        state.holds_syncs = false;
         state.paused &= !state.is_lagging;
     }
 
     /// Ends `pause`. Held writes are flushed when the next one is queued.
     pub fn resume(&self) {
-        self.state.lock().paused = false;
+        let mut state = self.state.lock();
+        (state.paused, state.holds_syncs) = (false, false);
     }
 
     /// Flips one bit of one stored value, chosen by `choice`. False when the table is empty.
@@ -194,6 +211,26 @@ enum Half {
 }
 
 impl DiskState {
+    /// Admits a write or a sync of an engine that was opened in this era.
+    fn admit(&mut self, era: u64) -> Result<(), Error> {
+        if self.era != era {
+            return Err(Error::Engine("the machine lost power".into()));
+        }
+        if let Some(left) = &mut self.writes_before_failure {
+            *left = left.checked_sub(1).ok_or_else(|| Error::Engine("injected write failure".into()))?;
+        }
+        Ok(())
+    }
+
+    fn sync_through(&mut self, Position(write): Position) {
+        self.syncs += 1;
+        let later = usize::try_from(self.writes - write).unwrap_or(usize::MAX);
+        let covered = self.unsynced.len().saturating_sub(later);
+        for set in self.unsynced.drain(..covered) {
+            self.synced.apply(&set);
+        }
+    }
+
     fn half(&mut self, half: Half) -> &mut Tables {
         match half {
             Half::Now => &mut self.now,
@@ -273,15 +310,7 @@ impl View for MemEngine {
 impl Engine for MemEngine {
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
         let mut state = self.disk.state.lock();
-        if state.era != self.era {
-            return Err(Error::Engine("the machine lost power".into()));
-        }
-        if let Some(left) = &mut state.writes_before_failure {
-            if *left == 0 {
-                return Err(Error::Engine("injected write failure".into()));
-            }
-            *left -= 1;
-        }
+        state.admit(self.era)?;
         state.now.apply(&set);
         for operation in &set.operations {
             if let Operation::Put { table: Table::Blocks, key, keep, .. } = operation {
@@ -292,13 +321,24 @@ impl Engine for MemEngine {
             }
         }
         state.unsynced.push(set);
+        state.writes += 1;
         if durability == Durability::Synced {
-            state.syncs += 1;
-            for set in std::mem::take(&mut state.unsynced) {
-                state.synced.apply(&set);
-            }
+            let position = Position(state.writes);
+            state.sync_through(position);
         }
         Ok(())
+    }
+
+    fn position(&self) -> Position {
+        Position(self.disk.state.lock().writes)
+    }
+
+    fn prepare_sync(&self) -> Result<PreparedSync, Error> {
+        let (disk, era, position) = (self.disk.clone(), self.era, self.position());
+        Ok(Box::new(move || {
+            let mut state = disk.state.lock();
+            state.admit(era).map(|()| state.sync_through(position))
+        }))
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {

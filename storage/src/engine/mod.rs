@@ -22,6 +22,10 @@ use crate::values::{Segment, ValuePin, ValuePointer};
 /// A range tombstone slows every later read of its table, so up to this many adjacent keys are deleted individually.
 const SINGLE_DELETES_MAX: u64 = 32;
 
+/// The most syncs that run at once. A write then waits for a sixth of a sync on average before its own begins, and a disk that
+/// syncs in 2 ms gets up to 1,500 of them a second, which is half of what a small cloud volume allows.
+pub(crate) const SYNCS_MAX: usize = 3;
+
 /// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
@@ -50,6 +54,23 @@ pub(crate) trait Engine: View + 'static {
     /// are on stable storage. After an error, the state of the disk is unknown.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
+    /// Like an ordered `write`, for a set whose caller waits for the next [`prepare_sync`](Self::prepare_sync).
+    fn write_before_sync(&self, set: WriteSet) -> Result<(), Error> {
+        self.write(set, Durability::Ordered)
+    }
+
+    /// The position of the last write.
+    fn position(&self) -> Position {
+        Position::default()
+    }
+
+    /// Prepares a sync that may run on another thread, beside later writes and up to [`SYNCS_MAX`] syncs in all. The writes so
+    /// far are on stable storage once this sync **and all that were prepared earlier** have succeeded.
+    fn prepare_sync(&self) -> Result<PreparedSync, Error> {
+        self.write(WriteSet::default(), Durability::Synced)?;
+        Ok(Box::new(|| Ok(())))
+    }
+
     /// Encrypts a block ahead of its write, if the store is encrypted and that is worthwhile. The result is valid in every
     /// generation of the group.
     fn encrypt_block(&self, _space: Keyspace, _index: u64, _block: &[u8]) -> Option<Bytes> {
@@ -61,9 +82,9 @@ pub(crate) trait Engine: View + 'static {
         None
     }
 
-    /// Records how far the store is synced, if the engine tracks that. The writer calls it after a synced
-    /// write, once the callbacks have run.
-    fn advance_sync_mark(&self) -> Result<(), Error> {
+    /// Records that the store is synced up to a position, if the engine tracks that. The writer calls it after a
+    /// synced write, once the callbacks have run.
+    fn advance_sync_mark(&self, _synced: Position) -> Result<(), Error> {
         Ok(())
     }
 
@@ -145,6 +166,13 @@ pub(crate) trait Engine: View + 'static {
 
     fn disk_usage(&self) -> Result<DiskUsage, Error>;
 }
+
+/// Identifies a write. A later one has a higher position.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Position(pub(crate) u64);
+
+/// Blocks until the disk has answered.
+pub(crate) type PreparedSync = Box<dyn FnOnce() -> Result<(), Error> + Send>;
 
 /// Called between the steps of slow background work, to wait at least this long. An error ends the work.
 pub(crate) type Pause<'a> = dyn FnMut(Duration) -> Result<(), Error> + 'a;

@@ -2,7 +2,7 @@
 //!
 //! RocksDB replays its write-ahead log up to the first invalid record. That is correct after a power failure,
 //! because what follows was never synced. But a log that was truncated or corrupted later looks the same, and
-//! acknowledged messages would be lost silently. This file holds the engine's sequence number after the last
+//! acknowledged messages would be lost silently. This file holds the engine's sequence number of the last
 //! synced write. A database that recovers to a lower number has lost acknowledged writes.
 //!
 //! The file itself is not synced, and it is written after the callbacks of the write have run. After a power

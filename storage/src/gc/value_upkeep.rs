@@ -128,6 +128,9 @@ impl<'a> ValueUpkeep<'a> {
             // Commits are only slower without it, and report a failing disk themselves.
             tracing::debug!(%error, "failed to preallocate the write-ahead log");
         }
+        if let Some(Err(error)) = self.engine.rocks().map(RocksEngine::switch_padded_wal) {
+            tracing::debug!(%error, "failed to begin another write-ahead log file");
+        }
         let progress = self.move_small_blocks();
         self.move_pause = match &progress {
             Ok(MoveProgress::Behind(write_delay)) => STEP_PAUSE.min(*write_delay),

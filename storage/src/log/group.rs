@@ -122,6 +122,8 @@ pub(crate) struct Group {
     pub(crate) has_erased: AtomicBool,
     /// The votes that are queued and not synced yet.
     pub(crate) unsaved_votes: AtomicU32,
+    /// Its written jobs have all been reported once the writer has completed this many batches.
+    pub(crate) waits_for_batches: AtomicU64,
     /// The first entry that is still to be applied, or `u64::MAX` if that is not known.
     pub(crate) unapplied_from: AtomicU64,
     pub(crate) log: RwLock<LogState>,
@@ -204,6 +206,7 @@ impl Group {
             import_bytes_min: AtomicU64::new(0),
             has_erased: AtomicBool::new(false),
             unsaved_votes: AtomicU32::new(0),
+            waits_for_batches: AtomicU64::new(0),
             unapplied_from: AtomicU64::new(u64::MAX),
             log: RwLock::new(log),
             messages: Mutex::new(Weak::new()),

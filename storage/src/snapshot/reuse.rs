@@ -18,12 +18,11 @@ use super::records::BlockRecords;
 use crate::blocks::block_index::{TAG_ROW, decode_row};
 use crate::blocks::block_row::BlockRow;
 use crate::engine::keys::{self, Keyspace, Table};
-use crate::engine::{Durability, Scan, View, WriteSet};
+use crate::engine::{Scan, View, WriteSet};
 use crate::error::Error;
 use crate::log::entry_row::has_valid_checksum;
 use crate::repair::Wanted;
 use crate::values::ValuePointer;
-use crate::write::batch::Batch;
 use crate::write::job::Work;
 
 /// No round of an export has more offers or blocks. Rejecting more bounds an importer's memory.
@@ -90,9 +89,7 @@ impl SnapshotWriter {
             lacking.extend(writer.reuse_blocks()?);
             // A block of an unsynced log may not be durable yet, and the new generation is a checkpoint.
             writer.storage.engine().sync_values()?;
-            let sync =
-                Work::Rows { batch: Batch::new(), durability: Durability::Synced, committed: Vec::new() };
-            writer.storage.run(None, sync, 0)?;
+            writer.storage.run(None, Work::sync(), 0)?;
             Ok(Part::encode_all(&lacking).into())
         })
     }

@@ -10,7 +10,8 @@ use levee_protocol::ids::GroupId;
 
 use crate::metrics;
 use crate::storage::Storage;
-use crate::write::job::{Job, Work};
+use crate::write::job::Job;
+use crate::write::writer::SyncMode;
 
 /// How often the writer thread checks on callers.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -62,7 +63,8 @@ impl WriteClaim<'_> {
             && let Some(jobs) = queue.take_claimed(self.group)
         {
             self.has_round = true;
-            queue.writing.during(|| writer.lock().write(jobs));
+            let detached = queue.writing.during(|| writer.lock().write(jobs, SyncMode::InPlace));
+            debug_assert!(detached.is_none(), "a caller syncs in place");
             metrics::written_by_caller();
         }
     }
@@ -78,17 +80,13 @@ impl Drop for WriteClaim<'_> {
 pub(crate) fn sole_appender<'a>(jobs: impl IntoIterator<Item = &'a Job>) -> Option<GroupId> {
     let (mut sole, mut bytes) = (None, 0);
     for job in jobs {
-        let group = job.group.as_ref().filter(|_| is_append(job))?.id;
+        let group = job.group.as_ref().filter(|_| job.is_append())?.id;
         bytes += job.bytes;
         if *sole.get_or_insert(group) != group || bytes > BYTES_MAX {
             return None;
         }
     }
     sole
-}
-
-fn is_append(job: &Job) -> bool {
-    matches!(job.work, Work::Append { .. })
 }
 
 /// Whose turn it is to write, and the recent rounds. At most one round is in progress.
@@ -142,7 +140,7 @@ impl Turns {
     pub(crate) fn begin_round(&mut self, jobs: &[Job], now: Instant) {
         let kind = match sole_appender(jobs) {
             Some(group) => RoundKind::SmallAppends(group),
-            None if jobs.iter().any(is_append) => RoundKind::OtherAppends,
+            None if jobs.iter().any(Job::is_append) => RoundKind::OtherAppends,
             None => RoundKind::Upkeep,
         };
         self.begin(kind, now);
@@ -164,6 +162,11 @@ impl Turns {
             RoundKind::OtherAppends => None,
             RoundKind::Upkeep => self.streak,
         };
+    }
+
+    /// Ends a round whose sync is still to come, and is expected to be slow.
+    pub(crate) fn end_detached_round(&mut self) {
+        (self.round, self.streak) = (None, None);
     }
 
     pub(crate) fn is_writing(&self) -> bool {

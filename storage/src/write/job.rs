@@ -12,7 +12,7 @@ use crate::log::encoded::EncodedEntry;
 use crate::log::group::{Group, LogId, LostSuffix};
 use crate::write::batch::Batch;
 
-/// Called once with the outcome. Runs on the thread that wrote: it must not block and must not write to the
+/// Called once with the outcome. Runs on a thread that wrote or synced: it must not block and must not write to the
 /// storage synchronously.
 pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
@@ -22,6 +22,12 @@ pub(crate) struct Job {
     pub(crate) work: Work,
     pub(crate) bytes: usize,
     pub(crate) done: Option<Done>,
+}
+
+impl Job {
+    pub(crate) fn is_append(&self) -> bool {
+        matches!(self.work, Work::Append { .. })
+    }
 }
 
 pub(crate) enum Work {
@@ -89,6 +95,36 @@ pub(crate) enum Work {
         generation: u32,
         mark: Mark,
     },
+}
+
+impl Work {
+    /// Whether no sync may overlap with it. Such work is rare, and either must not be readable before it is durable, or
+    /// changes state in memory that other jobs depend on.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        match self {
+            Self::NodeRow { .. }
+            | Self::Rewrite(_)
+            | Self::Install { .. }
+            | Self::Remove { .. }
+            | Self::Reset { .. } => true,
+            Self::Append { .. }
+            | Self::Vote { .. }
+            | Self::Truncate { .. }
+            | Self::DropLostSuffix(_)
+            | Self::Purge { .. }
+            | Self::Rows { .. }
+            | Self::HardRow { .. }
+            | Self::Raw(_)
+            | Self::Moves(_)
+            | Self::Barrier
+            | Self::SyncValues => false,
+        }
+    }
+
+    /// Syncs everything that was queued earlier, apart from volatile values.
+    pub(crate) fn sync() -> Self {
+        Self::Rows { batch: Batch::new(), durability: Durability::Synced, committed: Vec::new() }
+    }
 }
 
 /// Builds the changes of a rewrite from the state that all earlier jobs have left.

@@ -2,11 +2,16 @@
 
 pub(crate) mod batch;
 pub(crate) mod caller;
+pub(crate) mod completion;
 pub(crate) mod flusher;
 pub(crate) mod health;
+pub(crate) mod inline;
 pub(crate) mod job;
+mod overlap;
 pub(crate) mod progress;
 pub(crate) mod queue;
 pub(crate) mod space;
+mod tails;
+pub(crate) mod threads;
 pub(crate) mod watchdog;
 pub(crate) mod writer;

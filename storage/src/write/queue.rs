@@ -8,7 +8,7 @@ use std::time::Duration;
 use levee_protocol::ids::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use crate::engine::Durability;
+use crate::engine::{Durability, SYNCS_MAX};
 use crate::error::Error;
 use crate::log::group::{Group, GroupEntry, LogId};
 use crate::write::batch::Batch;
@@ -31,6 +31,8 @@ pub(crate) struct Queue {
     /// The write rounds of the writer and flusher threads, for the watchdog.
     pub(crate) writing: Rounds,
     pub(crate) flushing: Rounds,
+    /// Likewise, the detached syncs of each of the writer's threads.
+    pub(crate) syncing: [Rounds; SYNCS_MAX],
     pub(crate) groups: RwLock<BTreeMap<GroupId, GroupEntry>>,
 }
 
@@ -65,6 +67,7 @@ impl Queue {
             on_stall: OnceLock::new(),
             writing: Rounds::default(),
             flushing: Rounds::default(),
+            syncing: Default::default(),
             groups: RwLock::default(),
         }
     }
@@ -186,6 +189,10 @@ impl Queue {
         self.state.lock().jobs.is_empty()
     }
 
+    pub(crate) fn has_append(&self) -> bool {
+        self.state.lock().jobs.iter().any(Job::is_append)
+    }
+
     /// The next jobs, at most about `bytes_max` of them and at least one if there is any.
     pub(crate) fn take(&self, bytes_max: usize) -> Vec<Job> {
         Self::take_from(&mut self.state.lock(), bytes_max)
@@ -223,6 +230,11 @@ impl Queue {
                 MutexGuard::unlocked(&mut state, on_stall);
             }
         }
+    }
+
+    /// Ends the writer thread's round, if it leaves to sync instead of calling [`wait`](Self::wait).
+    pub(crate) fn end_detached_round(&self) {
+        self.state.lock().turns.end_detached_round();
     }
 
     /// Whether [`claim`](Self::claim) would succeed now.

@@ -61,7 +61,8 @@ impl Watchdog {
         let mut watch = HangDetector::new(Arc::clone(&probe));
         let thread = Background::start("storage-watch", 1, move |ends: Receiver<()>| {
             while ends.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
-                if watch.poll([queue.writing.count(), queue.flushing.count()]) {
+                let rounds = [&queue.writing, &queue.flushing].into_iter().chain(&queue.syncing);
+                if watch.poll(rounds.map(Rounds::count).collect()) {
                     found.store(true, Ordering::Release);
                     queue.health.fail(HUNG_MESSAGE);
                     // Otherwise threads waiting for queue capacity, including shared ones, would block
@@ -101,20 +102,20 @@ type ProbeFn = Arc<dyn Fn() + Send + Sync>;
 struct HangDetector {
     probe: ProbeFn,
     /// The round counters at the last poll.
-    seen: [u64; 2],
+    seen: Vec<u64>,
     /// The outstanding probe write, and the number of polls it has been pending while a round was stuck.
     pending_probe: Option<(JoinHandle<()>, u32)>,
 }
 
 impl HangDetector {
     fn new(ask: ProbeFn) -> Self {
-        Self { probe: ask, seen: [0; 2], pending_probe: None }
+        Self { probe: ask, seen: Vec::new(), pending_probe: None }
     }
 
     /// Polls once. Returns whether the disk is hung.
-    fn poll(&mut self, rounds: [u64; 2]) -> bool {
-        let seen = std::mem::replace(&mut self.seen, rounds);
-        let lasts = seen.iter().zip(&rounds).any(|(before, now)| before == now && now % 2 == 1);
+    fn poll(&mut self, rounds: Vec<u64>) -> bool {
+        let lasts = self.seen.iter().zip(&rounds).any(|(before, now)| before == now && now % 2 == 1);
+        self.seen = rounds;
         match self.pending_probe.take() {
             Some((answer, looks)) if !answer.is_finished() => {
                 let looks = if lasts { looks + 1 } else { 0 };
@@ -148,7 +149,7 @@ mod tests {
         let found = |answers: bool, rounds: &dyn Fn(u64) -> [u64; 2]| {
             let mut watch = HangDetector::new(Arc::clone(&ask));
             (0..100).position(|look| {
-                let hangs = watch.poll(rounds(look));
+                let hangs = watch.poll(rounds(look).into());
                 while answers && watch.pending_probe.as_ref().is_some_and(|(answer, _)| !answer.is_finished())
                 {
                     std::thread::yield_now();

@@ -2,8 +2,8 @@
 //!
 //! Sits between `log/entry_log.rs` and the engine. Every change to the store goes through this one queue, so the
 //! write-ahead log has log entries, checkpoints and purges in submission order, and nothing durable refers to
-//! something that is not. Callbacks run in queue order, after the write and, if any job of the batch
-//! requested it, after the fsync.
+//! something that is not. On a slow disk, a round's sync runs outside the writer, which meanwhile writes the next
+//! round. `completion.rs` runs the callbacks.
 //!
 //! It does not retry: a failed write or fsync stops it permanently, because the state of the disk is then
 //! unknown.
@@ -11,9 +11,9 @@
 //! Hot path: per batch one write, one sync, one lock per job; no copy of payloads but the one into the write
 //! batch.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
@@ -21,82 +21,144 @@ use parking_lot::Mutex;
 
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, HardItem, Scope, Table};
-use crate::engine::{Durability, Engine, ValueDurability, WriteSet};
+use crate::engine::{Durability, Engine, Position, PreparedSync, ValueDurability, WriteSet};
 use crate::error::Error;
-use crate::failpoints::{self, Failpoint, FailpointSet};
+use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
-use crate::log::group::{Group, GroupEntry, LogId, LostSuffix, Sync, encode_log_id};
+use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id};
 use crate::metrics;
-use crate::snapshot::install::{self, LogTrim};
-use crate::write::job::{Done, Job, Mark, Work};
+use crate::options::Options;
+use crate::snapshot::install;
+use crate::write::completion::{BatchSync, Completions, Effect, Outcome, Written};
+use crate::write::job::{Job, Mark, Work};
+use crate::write::overlap::{Overlap, Sample};
 use crate::write::queue::Queue;
+use crate::write::space::now;
 
-/// The writer. It runs on its own thread or on a [`caller`]'s in production, and inline in simulation.
+/// The writer. It runs on one of its [threads](super::threads) or on a [caller's](super::caller) in production, and
+/// [inline](super::inline) in simulation.
 pub(crate) struct Writer {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
+    completions: Arc<Completions>,
+    overlap: Arc<Mutex<Overlap>>,
     batch_bytes: usize,
-    tail_bytes_max: usize,
-    /// The appends held in tails, oldest first across all groups. The oldest are evicted when the tails
-    /// exceed their budget. Evicting entries that were truncated or purged meanwhile is a no-op.
-    tails: VecDeque<(Arc<Group>, u64, usize)>,
-    tail_bytes: usize,
     written_bytes: Arc<AtomicU64>,
+    /// The number of the round in progress.
+    round: u64,
+}
+
+/// Where the sync of a round runs.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum SyncMode {
+    /// Before the writer continues.
+    InPlace,
+    /// Outside the writer, unless a job is [exclusive](Work::is_exclusive).
+    Detached,
+}
+
+/// The sync of a round that is written. The round and all later ones complete only after it has run.
+#[must_use]
+pub(crate) struct DetachedSync {
+    sync: Result<PreparedSync, Error>,
+    round: u64,
+    position: Position,
+    unsynced: Unsynced,
+    completions: Arc<Completions>,
+    overlap: Arc<Mutex<Overlap>>,
+    is_overlapped: bool,
+}
+
+/// The batches of a round that wait for its sync.
+#[derive(Clone, Copy)]
+struct Unsynced {
+    since: Instant,
+    bytes: usize,
+}
+
+impl DetachedSync {
+    /// Waits for the disk, and then completes what it can.
+    pub(crate) fn run(self) {
+        let (began, Unsynced { since, bytes }) = (now(), self.unsynced);
+        let result = self.sync.and_then(|sync| sync());
+        let sample = Sample { took: began.elapsed(), bytes, is_overlapped: self.is_overlapped };
+        {
+            let mut overlap = self.overlap.lock();
+            overlap.sync_returned();
+            overlap.record(sample);
+        }
+        metrics::write_finished(since.elapsed(), bytes, Durability::Synced);
+        self.completions.synced(self.round, self.position, result);
+    }
 }
 
 impl Writer {
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         queue: Arc<Queue>,
-        batch_bytes: usize,
-        tail_bytes_max: usize,
+        options: &Options,
         written_bytes: Arc<AtomicU64>,
     ) -> Self {
+        let completions = Completions::new(Arc::clone(&engine), Arc::clone(&queue), options.tail_bytes);
         Self {
             engine,
             queue,
-            batch_bytes,
-            tail_bytes_max,
-            tails: VecDeque::new(),
-            tail_bytes: 0,
+            completions: Arc::new(completions),
+            overlap: Arc::new(Mutex::new(Overlap::new(options.quick_write))),
+            batch_bytes: options.batch_bytes,
             written_bytes,
+            round: 0,
         }
     }
 
-    /// Writes until the queue is closed.
-    pub(crate) fn run(writer: &Mutex<Self>) {
-        let (queue, batch_bytes) = {
-            let writer = writer.lock();
-            (Arc::clone(&writer.queue), writer.batch_bytes)
+    pub(crate) fn queue(&self) -> &Arc<Queue> {
+        &self.queue
+    }
+
+    pub(crate) fn completions(&self) -> &Arc<Completions> {
+        &self.completions
+    }
+
+    /// The size of a round.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.batch_bytes
+    }
+
+    /// Writes a round, and leaves its sync to the caller if that suits the disk and the load.
+    pub(crate) fn write_for_disk(&mut self, jobs: Vec<Job>) -> Option<DetachedSync> {
+        let (is_wanted, is_slow) = {
+            let mut overlap = self.overlap.lock();
+            if overlap.is_syncing() && jobs.iter().any(Job::is_append) {
+                overlap.contended();
+            }
+            (overlap.is_wanted(), overlap.is_disk_slow())
         };
-        let mut jobs = queue.wait(batch_bytes, false);
-        while let Some(round) = jobs {
-            queue.writing.during(|| writer.lock().write(round));
-            jobs = queue.wait(batch_bytes, true);
+        if let Some(rocks) = self.engine.rocks() {
+            rocks.set_slow_syncs(is_slow);
         }
+        self.write(jobs, if is_wanted { SyncMode::Detached } else { SyncMode::InPlace })
     }
 
-    /// Writes at most one batch of what is queued. False when nothing was.
-    pub(crate) fn step(&mut self) -> bool {
-        let jobs = self.queue.take(self.batch_bytes);
-        let any = !jobs.is_empty();
-        self.write(jobs);
-        any
-    }
-
-    pub(crate) fn write(&mut self, jobs: Vec<Job>) {
-        let mut batch = Assembled::default();
+    /// Writes a round. One with an exclusive job first waits for all detached syncs.
+    pub(crate) fn write(&mut self, jobs: Vec<Job>, mut mode: SyncMode) -> Option<DetachedSync> {
+        self.round += 1;
+        if jobs.iter().any(|job| job.work.is_exclusive()) {
+            self.completions.wait_for_all();
+            mode = SyncMode::InPlace;
+        }
+        let (mut batch, mut unsynced) = (Assembled::default(), None);
         for job in jobs {
             // These jobs depend on the effects of earlier ones, which must be written first.
             if let Work::Install { .. } | Work::Moves(_) | Work::Rewrite(_) | Work::SyncValues = job.work {
-                self.finish(std::mem::take(&mut batch));
+                self.finish(std::mem::take(&mut batch), mode, &mut unsynced);
                 self.assemble(&mut batch, job);
-                self.finish(std::mem::take(&mut batch));
+                self.finish(std::mem::take(&mut batch), mode, &mut unsynced);
             } else {
                 self.assemble(&mut batch, job);
             }
         }
-        self.finish(batch);
+        self.finish(batch, mode, &mut unsynced);
+        unsynced.map(|unsynced| self.detach_sync(unsynced))
     }
 
     fn assemble(&self, batch: &mut Assembled, job: Job) {
@@ -124,13 +186,14 @@ impl Writer {
         match (work, group) {
             (Work::Append { entries, truncations, committed, mark }, Some(group)) => {
                 let space = group.space();
-                if let Some(last) = entries.last() {
-                    outcome.effect = Effect::Appended { last: last.index, truncations, bytes: outcome.bytes };
-                }
-                let keep = match group.sync() {
-                    Sync::Always => ValueDurability::Durable,
-                    Sync::Never => ValueDurability::Volatile,
+                let (keep, needs_sync) = match group.sync() {
+                    Sync::Always => (ValueDurability::Durable, true),
+                    Sync::Never => (ValueDurability::Volatile, false),
                 };
+                if let Some(last) = entries.last() {
+                    let bytes = outcome.bytes;
+                    outcome.effect = Effect::Appended { last: last.index, truncations, bytes, needs_sync };
+                }
                 for entry in entries {
                     entry.add_to(set, space, keep);
                 }
@@ -138,7 +201,7 @@ impl Writer {
                 put_mark(set, mark);
                 batch.appends = true;
                 batch.failpoints.add(Failpoint::AppendSynced);
-                batch.sync |= group.sync() == Sync::Always;
+                batch.sync |= needs_sync;
             }
             (Work::Vote { vote, mark }, Some(group)) => {
                 put_mark(set, mark);
@@ -240,100 +303,63 @@ impl Writer {
         Ok(())
     }
 
-    fn finish(&mut self, batch: Assembled) {
-        if batch.outcomes.is_empty() {
+    fn finish(&self, batch: Assembled, mode: SyncMode, unsynced: &mut Option<Unsynced>) {
+        let Assembled { set, sync, appends, failpoints, outcomes } = batch;
+        if outcomes.is_empty() {
             return;
         }
-        let durability = if batch.sync { Durability::Synced } else { Durability::Ordered };
-        let bytes = batch.set.bytes;
-        let result = self.queue.health.check().and_then(|()| {
-            if batch.set.is_empty() && !batch.sync {
-                return Ok(());
+        let bytes = set.bytes;
+        let result = self.queue.health.check().and_then(|()| match (sync, mode) {
+            (false, _) => self.write_unsynced(set),
+            (true, SyncMode::InPlace) => self.write_synced(set),
+            (true, SyncMode::Detached) => {
+                unsynced.get_or_insert_with(|| Unsynced { since: now(), bytes: 0 }).bytes += bytes;
+                let round = self.round;
+                self.engine.write_before_sync(set).map(|()| BatchSync::Awaited { round })
             }
-            let timer = metrics::write_started();
-            let result = self.engine.write(batch.set, durability);
-            metrics::write_finished(timer, bytes, durability);
-            result
         });
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        let result = result.map_err(|error| self.failed(error));
-        batch.failpoints.reached();
-        let jobs = batch.outcomes.len();
-        let room = batch.outcomes.iter().map(|outcome| outcome.bytes).sum();
-        for outcome in batch.outcomes {
-            let result = match (outcome.refused, &result) {
-                (_, Err(reason)) => Err(Error::Failed(reason.clone())),
-                (Some(refused), _) => Err(refused),
-                (None, Ok(())) => Ok(()),
-            };
-            if result.is_ok() {
-                self.take_effect(outcome.effect, outcome.group.as_ref());
-            }
-            if let Some(done) = outcome.done {
-                done(result);
-            }
-        }
-        if batch.appends {
-            failpoints::reached(Failpoint::AppendAcknowledged);
-        }
-        self.queue.finish(jobs, room);
-        if result.is_ok()
-            && durability == Durability::Synced
-            && let Err(error) = self.engine.advance_sync_mark()
-        {
-            self.failed(error);
-        }
+        let sync = result.unwrap_or_else(|error| {
+            self.completions.fail(error);
+            BatchSync::Needless
+        });
+        self.completions.push(Written { sync, outcomes, appends, failpoints });
     }
 
-    /// Fails the store and returns the reason.
-    fn failed(&self, error: Error) -> String {
-        if let Error::Failed(reason) = error {
-            return reason;
+    fn write_unsynced(&self, set: WriteSet) -> Result<BatchSync, Error> {
+        if !set.is_empty() {
+            let (began, bytes) = (now(), set.bytes);
+            let result = self.engine.write(set, Durability::Ordered);
+            metrics::write_finished(began.elapsed(), bytes, Durability::Ordered);
+            result?;
         }
-        let reason = error.to_string();
-        self.queue.health.fail(&reason);
-        reason
+        Ok(BatchSync::Needless)
     }
 
-    fn take_effect(&mut self, effect: Effect, group: Option<&Arc<Group>>) {
-        match (effect, group) {
-            (Effect::Appended { last, truncations, bytes }, Some(group)) => {
-                let mut log = group.log.write();
-                // After a truncation since the append was queued, the tail holds different entries.
-                if log.truncations == truncations {
-                    debug_assert!(log.written < Some(last), "appends are written once, in log order");
-                    debug_assert!(last < log.next_index(), "a log gets shorter only by a truncation");
-                    log.written = log.written.max(Some(last));
-                }
-                drop(log);
-                self.tails.push_back((Arc::clone(group), last, bytes));
-                self.tail_bytes += bytes;
-                self.trim_tails();
-            }
-            (Effect::Installed { generation, applied, cut }, Some(group)) => {
-                install::installed(group, generation, applied, cut);
-            }
-            (Effect::Written(hooks), _) => hooks.into_iter().for_each(|hook| hook()),
-            (Effect::None | Effect::Appended { .. } | Effect::Installed { .. }, _) => {}
+    fn write_synced(&self, set: WriteSet) -> Result<BatchSync, Error> {
+        let (began, bytes) = (now(), set.bytes);
+        let result = self.engine.write(set, Durability::Synced);
+        let took = began.elapsed();
+        metrics::write_finished(took, bytes, Durability::Synced);
+        let mut overlap = self.overlap.lock();
+        let is_overlapped = overlap.is_syncing();
+        overlap.record(Sample { took, bytes, is_overlapped });
+        if overlap.is_disk_slow() && self.queue.has_append() {
+            overlap.contended();
         }
+        result.map(|()| BatchSync::Returned(self.engine.position()))
     }
 
-    /// The tails may exceed their size for entries that are not applied yet. Those wait longest on an overloaded disk, which
-    /// would then have to read them back.
-    fn trim_tails(&mut self) {
-        const EXCESS_BYTES_MAX: usize = 64 << 20;
-        let excess_max = self.tail_bytes_max.saturating_mul(2).min(EXCESS_BYTES_MAX);
-        // A removed group applies nothing more, and its last entry would hold back those of all other groups.
-        let is_done = |(group, through, _): &(Arc<Group>, u64, usize)| {
-            *through < group.unapplied_from.load(Ordering::Relaxed) || group.is_removed()
-        };
-        while self.tail_bytes > self.tail_bytes_max
-            && (self.tail_bytes - self.tail_bytes_max > excess_max || self.tails.front().is_some_and(is_done))
-            && let Some((group, through, bytes)) = self.tails.pop_front()
-        {
-            self.tail_bytes -= bytes;
-            group.log.write().evict_through(through);
+    fn detach_sync(&self, unsynced: Unsynced) -> DetachedSync {
+        // Read before the sync, which does not cover the writes that follow.
+        let position = self.engine.position();
+        let sync = self.queue.health.check().and_then(|()| self.engine.prepare_sync());
+        let (completions, overlap) = (Arc::clone(&self.completions), Arc::clone(&self.overlap));
+        let is_overlapped = overlap.lock().sync_left();
+        if is_overlapped {
+            metrics::sync_overlapped();
         }
+        DetachedSync { sync, round: self.round, position, unsynced, completions, overlap, is_overlapped }
     }
 }
 
@@ -372,20 +398,4 @@ struct Assembled {
     /// The failpoints that writing this batch reaches.
     failpoints: FailpointSet,
     outcomes: Vec<Outcome>,
-}
-
-struct Outcome {
-    bytes: usize,
-    group: Option<Arc<Group>>,
-    done: Option<Done>,
-    effect: Effect,
-    /// Why this job is not in the write set.
-    refused: Option<Error>,
-}
-
-enum Effect {
-    None,
-    Appended { last: u64, truncations: u64, bytes: usize },
-    Written(Vec<Box<dyn FnOnce() + Send>>),
-    Installed { generation: u32, applied: LogId, cut: LogTrim },
 }

@@ -15,6 +15,7 @@ mod import_failpoints;
 mod log;
 mod log_failpoints;
 mod messages;
+mod overlapping_syncs;
 mod pressure;
 mod refused;
 mod repair;

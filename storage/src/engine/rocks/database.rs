@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, WriteBatch, WriteOptions};
 
@@ -16,6 +16,7 @@ use super::cursor::{RocksCursor, read_options};
 use super::salvage::manifest;
 use super::setup::{database_options, families};
 use super::wal_space::WalSpace;
+use super::wal_sync::WalEnd;
 use super::{POINTERS, redundant};
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
 use crate::engine::{Cursor, Durability, Operation, Scan, WriteSet};
@@ -32,6 +33,8 @@ pub(super) struct Database {
     /// Set when a salvage begins. The instance then serves reads only.
     is_stopped: AtomicBool,
     pub(super) wal_space: WalSpace,
+    /// The log file that the last detached sync was for.
+    pub(super) wal_end: Mutex<Option<WalEnd>>,
     // Declared after `db`, so that it runs once the files are closed.
     after_close: AfterClose,
 }
@@ -63,6 +66,7 @@ impl Database {
             has_lost: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             wal_space: WalSpace::default(),
+            wal_end: Mutex::default(),
             after_close: AfterClose(OnceLock::new()),
         }
     }
@@ -106,8 +110,14 @@ impl Database {
         Ok(rows)
     }
 
-    /// Writes `batch`, which was made from `set`, together with the redundant copies of its rows.
-    pub(super) fn commit(&self, mut batch: WriteBatch, set: &WriteSet, how: Durability) -> Result<(), Error> {
+    /// Writes `batch`, which was made from `set`, together with the redundant copies of its rows. Returns the sequence
+    /// number of its last row, or a lower one if another thread has written meanwhile.
+    pub(super) fn commit(
+        &self,
+        mut batch: WriteBatch,
+        set: &WriteSet,
+        how: Durability,
+    ) -> Result<u64, Error> {
         if self.is_stopped() {
             return Err(Error::Engine("the database is corrupt and could not be salvaged".into()));
         }
@@ -116,11 +126,12 @@ impl Database {
         self.wal_space.count(&batch);
         let mut options = WriteOptions::default();
         options.set_sync(how == Durability::Synced);
+        let sequence = self.db.latest_sequence_number() + batch.len() as u64;
         self.db.write_opt(batch, &options)?;
         if self.has_lost() {
             self.forget_removed_groups(set);
         }
-        Ok(())
+        Ok(sequence)
     }
 
     fn forget_removed_groups(&self, set: &WriteSet) {
@@ -165,8 +176,19 @@ impl Database {
 
     /// Writes all memtables to table files, which makes the write-ahead log obsolete.
     pub(super) fn flush_all(&self) -> Result<(), Error> {
+        self.flush_with(&FlushOptions::default())
+    }
+
+    /// Continues the write-ahead log in another file, and flushes the memtables in the background.
+    pub(super) fn switch_log(&self) -> Result<(), Error> {
+        let mut options = FlushOptions::default();
+        options.set_wait(false);
+        self.flush_with(&options)
+    }
+
+    fn flush_with(&self, options: &FlushOptions) -> Result<(), Error> {
         let families: Vec<_> = family_names().map(|name| self.named(name)).collect();
-        Ok(self.db.flush_cfs_opt(&families, &FlushOptions::default())?)
+        Ok(self.db.flush_cfs_opt(&families, options)?)
     }
 
     /// Ends writes, flushes and compactions for good, so that the files no longer change.

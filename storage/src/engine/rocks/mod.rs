@@ -21,6 +21,7 @@ mod state_file;
 mod verify;
 mod wal;
 mod wal_space;
+mod wal_sync;
 mod wipe;
 
 use std::cell::LazyCell;
@@ -55,7 +56,8 @@ use crate::disk_waits;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Scan, Value, View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Position, PreparedSync, Scan,
+    Value, View, WriteSet,
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
@@ -116,6 +118,10 @@ pub(crate) struct RocksEngine {
     inline: InlineBlocks,
     /// Rises with large synced writes, and falls with others.
     pipelining_score: AtomicU32,
+    /// Whether a sync takes long, as on a cloud volume.
+    has_slow_syncs: AtomicBool,
+    /// RocksDB's sequence number after the last write of a set. Its own latest one may be that of another thread's filler row.
+    position: AtomicU64,
     windows: Mutex<read_ahead::Windows>,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
@@ -156,6 +162,8 @@ impl RocksEngine {
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
             pipelining_score: AtomicU32::new(0),
+            has_slow_syncs: AtomicBool::new(false),
+            position: AtomicU64::new(0),
             windows: Mutex::default(),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
@@ -177,6 +185,15 @@ impl RocksEngine {
         self.values.segments().values().any(|segment| !segment.is_synced())
     }
 
+    /// Selects larger writes, which save syncs.
+    pub(crate) fn set_slow_syncs(&self, is_slow: bool) {
+        self.has_slow_syncs.store(is_slow, Ordering::Relaxed);
+    }
+
+    fn has_slow_syncs(&self) -> bool {
+        self.has_slow_syncs.load(Ordering::Relaxed)
+    }
+
     fn each_pointer(&self, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
         visit_pointers(&mut *self.scan_family(POINTERS, &KeyRange::all()), visit)
     }
@@ -191,6 +208,32 @@ impl RocksEngine {
                 && file.end_key.as_ref().is_some_and(|end| *end <= range.to)
         };
         Ok(self.db().live_files()?.iter().any(is_within))
+    }
+
+    /// Writes a set with the durability `now`, for a caller that waits until it has the durability `awaited`.
+    fn write_set(&self, set: &WriteSet, awaited: Durability, now: Durability) -> Result<(), Error> {
+        let placing = self.pointer_lock.lock();
+        let places = self.append_bulk(set, awaited)?;
+        if !places.is_empty() {
+            failpoints::reached(Failpoint::ValuesAppended);
+        }
+        let removed = self.with_database(|db| {
+            let (batch, removed) = self.rocks_batch(db, set, places.clone())?;
+            self.position.store(db.commit(batch, set, now)?, Ordering::Relaxed);
+            Ok(removed)
+        })?;
+        self.inline.record(removed.inline);
+        drop(placing);
+        // Set after the write, so that the thread that clears the flag sees the deletion.
+        if removed.blocks {
+            self.removed.store(true, Ordering::Release);
+        }
+        if !removed.rows.is_empty() {
+            let mut dead_rows = self.dead_rows.lock();
+            dead_rows.extend(removed.rows);
+            dead_rows.truncate(DEAD_ROWS_MAX);
+        }
+        Ok(())
     }
 
     /// Converts the set to a RocksDB batch, and reports what it deletes. Needs the pointer lock until that is written.
@@ -342,37 +385,28 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
-        let placing = self.pointer_lock.lock();
-        let places = self.append_bulk(&set, durability)?;
-        if !places.is_empty() {
-            failpoints::reached(Failpoint::ValuesAppended);
-        }
-        let removed = self.with_database(|db| {
-            let (batch, removed) = self.rocks_batch(db, &set, places.clone())?;
-            db.commit(batch, &set, durability).map(|()| removed)
-        })?;
-        self.inline.record(removed.inline);
-        drop(placing);
-        // Set after the write, so that the thread that clears the flag sees the deletion.
-        if removed.blocks {
-            self.removed.store(true, Ordering::Release);
-        }
-        if !removed.rows.is_empty() {
-            let mut dead_rows = self.dead_rows.lock();
-            dead_rows.extend(removed.rows);
-            dead_rows.truncate(DEAD_ROWS_MAX);
-        }
-        Ok(())
+        self.write_set(&set, durability, durability)
+    }
+
+    fn write_before_sync(&self, set: WriteSet) -> Result<(), Error> {
+        self.write_set(&set, Durability::Synced, Durability::Ordered)
+    }
+
+    fn position(&self) -> Position {
+        Position(self.position.load(Ordering::Relaxed))
+    }
+
+    fn prepare_sync(&self) -> Result<PreparedSync, Error> {
+        self.prepare_wal_sync()
     }
 
     fn rocks(&self) -> Option<&Self> {
         Some(self)
     }
 
-    fn advance_sync_mark(&self) -> Result<(), Error> {
+    fn advance_sync_mark(&self, synced: Position) -> Result<(), Error> {
         let Some(mark) = &self.mark else { return Ok(()) };
-        mark.advance(self.db().latest_sequence_number())
-            .map_err(|error| Error::Engine(format!("sync mark: {error}")))
+        mark.advance(synced.0).map_err(|error| Error::Engine(format!("sync mark: {error}")))
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {

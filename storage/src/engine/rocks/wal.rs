@@ -1,4 +1,4 @@
-//! Finds gaps in RocksDB's write-ahead log.
+//! Reads RocksDB's write-ahead log, to find its gaps and its end.
 //!
 //! Recovery assumes that the store holds a prefix of what was written. RocksDB stops replaying at a corrupt
 //! record, but not where a file ends early at a record boundary, is missing, or has a block of zeros: it
@@ -17,6 +17,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use levee_protocol::reader::ByteReader;
@@ -80,7 +81,7 @@ pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<
         let batches = batches(path, *number)?;
         let has_start =
             *has_start.get_or_insert_with(|| batches.first().is_some_and(|batch| batch.offset == 0));
-        // Recovery markers and the filler of earlier releases have no operations and take no sequence number.
+        // Recovery markers, padding and the filler of earlier releases have no operations and take no sequence number.
         for batch in batches.iter().filter(|batch| batch.count > 0) {
             let follows = match next {
                 Some(next) => batch.sequence == next,
@@ -132,8 +133,7 @@ struct Batch {
 fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
     let mut file = File::open(path)?;
     let mut batches = Vec::new();
-    // The offset and the first bytes of a batch whose last fragment is still to come.
-    let mut partial: Option<(u64, Vec<u8>)> = None;
+    let mut fragments = Fragments::default();
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     for block_offset in (0_u64..).step_by(BLOCK_BYTES) {
         block.clear();
@@ -143,25 +143,93 @@ fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
         let mut at = 0;
         while at + HEADER_BYTES <= block.len() {
             let Some((kind, fragment)) = record(&block[at..], number) else {
-                partial = None;
+                fragments = Fragments::default();
                 break;
             };
-            if matches!(kind, FULL | FIRST) {
-                partial = Some((block_offset + at as u64, Vec::with_capacity(BATCH_HEADER_BYTES)));
-            }
-            if let Some((_, header)) = &mut partial {
-                header.extend(fragment.iter().take(BATCH_HEADER_BYTES - header.len()));
-            }
-            if matches!(kind, FULL | LAST) {
-                batches.extend(partial.take().and_then(|(offset, header)| {
-                    let mut fields = ByteReader::new(&header);
-                    Some(Batch { offset, sequence: fields.u64_le()?, count: fields.u32_le()? })
-                }));
-            }
+            batches.extend(fragments.add(block_offset + at as u64, kind, fragment));
             at += HEADER_BYTES + fragment.len();
         }
     }
     Ok(batches)
+}
+
+/// The offset and the first bytes of a batch whose last fragment is still to come.
+#[derive(Default)]
+struct Fragments(Option<(u64, Vec<u8>)>);
+
+impl Fragments {
+    /// Adds the record at `offset`, and returns the batch that it completes.
+    fn add(&mut self, offset: u64, kind: u8, fragment: &[u8]) -> Option<Batch> {
+        if matches!(kind, FULL | FIRST) {
+            self.0 = Some((offset, Vec::with_capacity(BATCH_HEADER_BYTES)));
+        }
+        if let Some((_, header)) = &mut self.0 {
+            header.extend(fragment.iter().take(BATCH_HEADER_BYTES - header.len()));
+        }
+        let (offset, header) = self.0.take_if(|_| matches!(kind, FULL | LAST))?;
+        let mut fields = ByteReader::new(&header);
+        Some(Batch { offset, sequence: fields.u64_le()?, count: fields.u32_le()? })
+    }
+}
+
+/// Reads a file while RocksDB writes it.
+pub(super) struct Follower {
+    file: File,
+    number: u64,
+    /// The end of the last record that was read.
+    offset: u64,
+    /// The sequence number of the last complete write before it.
+    sequence: Option<u64>,
+    fragments: Fragments,
+    block: Vec<u8>,
+}
+
+impl Follower {
+    pub(super) fn new(file: File, number: u64) -> Self {
+        Self {
+            file,
+            number,
+            offset: 0,
+            sequence: None,
+            fragments: Fragments::default(),
+            block: vec![0; BLOCK_BYTES],
+        }
+    }
+
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Reads the new records, and returns whether the file has the write with this sequence number or a later one.
+    pub(super) fn reaches(&mut self, sequence: u64) -> io::Result<bool> {
+        loop {
+            let room = BLOCK_BYTES - (self.offset % BLOCK_BYTES as u64) as usize;
+            let read = self.file.read_at(&mut self.block[..room], self.offset)?;
+            let mut at = 0;
+            while let Some((kind, fragment)) = record(&self.block[at..read], self.number) {
+                let batch = self.fragments.add(self.offset + at as u64, kind, fragment);
+                if let Some(Batch { sequence, count: count @ 1.., .. }) = batch {
+                    self.sequence = Some(sequence + u64::from(count) - 1);
+                }
+                at += HEADER_BYTES + fragment.len();
+            }
+            if room - at >= HEADER_BYTES {
+                self.offset += at as u64;
+                return Ok(self.sequence >= Some(sequence));
+            }
+            self.offset += room as u64;
+        }
+    }
+}
+
+/// The length of a blob whose batch makes a record of exactly `record_bytes`, if there is one.
+pub(super) fn blob_bytes(record_bytes: usize) -> Option<usize> {
+    // A blob has a tag, and its length as a varint.
+    match record_bytes.checked_sub(HEADER_BYTES + BATCH_HEADER_BYTES + 1)? {
+        0 | 129 => None,
+        rest @ 1..=128 => Some(rest - 1),
+        rest => Some(rest - 2),
+    }
 }
 
 /// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the

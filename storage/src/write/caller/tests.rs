@@ -7,6 +7,7 @@ use levee_protocol::ids::NodeId;
 use tempfile::TempDir;
 
 use super::*;
+use crate::write::job::Work;
 use crate::write::space::now;
 use crate::{Done, EntryLog, LogEntry, LogId, Options, Sync, kind};
 

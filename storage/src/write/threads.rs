@@ -1,0 +1,108 @@
+//! The threads that run the writer.
+//!
+//! One of them at a time is the *writer thread*, which takes rounds from the queue. If a round's sync is
+//! [detached](DetachedSync), that thread gives up the role and runs the sync itself. So no write is handed to another thread, and
+//! on a fast disk the other threads never wake. While all of them sync, jobs collect in the queue for the next group commit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{Builder, JoinHandle};
+
+use parking_lot::Mutex;
+
+use crate::engine::SYNCS_MAX;
+use crate::error::Error;
+use crate::write::queue::Queue;
+use crate::write::writer::{DetachedSync, Writer};
+
+pub(crate) struct WriterThreads {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+struct Shared {
+    writer: Mutex<Writer>,
+    queue: Arc<Queue>,
+    batch_bytes: usize,
+    /// Held by the writer thread.
+    role: Mutex<()>,
+    has_panicked: AtomicBool,
+}
+
+impl WriterThreads {
+    /// Starts the threads, which end when the queue is closed and empty.
+    pub(crate) fn start(writer: Writer) -> Result<Self, Error> {
+        let (queue, batch_bytes) = (Arc::clone(writer.queue()), writer.batch_bytes());
+        let shared = Arc::new(Shared {
+            writer: Mutex::new(writer),
+            queue,
+            batch_bytes,
+            role: Mutex::new(()),
+            has_panicked: AtomicBool::new(false),
+        });
+        let spawn = |number| {
+            let shared = Arc::clone(&shared);
+            Builder::new().name("storage-writer".into()).spawn(move || shared.run(number))
+        };
+        let threads = (0..SYNCS_MAX).map(spawn).collect::<Result<_, _>>().map_err(|error| {
+            shared.queue.close();
+            Error::Engine(format!("writer thread: {error}"))
+        })?;
+        Ok(Self { shared, threads })
+    }
+
+    pub(crate) fn writer(&self) -> &Mutex<Writer> {
+        &self.shared.writer
+    }
+
+    /// Whether the calling thread is one of these.
+    pub(crate) fn is_current(&self) -> bool {
+        self.threads.iter().any(|thread| thread.thread().id() == std::thread::current().id())
+    }
+
+    /// Waits until everything is written and synced. The queue must be closed.
+    pub(crate) fn join(&mut self) {
+        for thread in self.threads.drain(..) {
+            // The others may wait forever for the round of a thread that has panicked, which is reported already.
+            if self.shared.has_panicked.load(Ordering::Relaxed) || thread.join().is_err() {
+                return;
+            }
+        }
+    }
+}
+
+impl Shared {
+    fn run(&self, number: usize) {
+        let _failure = FailOnPanic(self);
+        while let Some(sync) = self.write_until_detached() {
+            self.queue.syncing[number].during(|| sync.run());
+        }
+    }
+
+    /// Waits for the role, and keeps it until a sync is detached or the queue has ended.
+    fn write_until_detached(&self) -> Option<DetachedSync> {
+        let _role = self.role.lock();
+        // Dropped before the role, so that no other thread continues after half a round.
+        let _failure = FailOnPanic(self);
+        let mut has_round = false;
+        loop {
+            let round = self.queue.wait(self.batch_bytes, has_round)?;
+            if let Some(sync) = self.queue.writing.during(|| self.writer.lock().write_for_disk(round)) {
+                self.queue.end_detached_round();
+                return Some(sync);
+            }
+            has_round = true;
+        }
+    }
+}
+
+/// Stops the store if the thread panics, because the others would acknowledge writes behind those that it dropped.
+struct FailOnPanic<'a>(&'a Shared);
+
+impl Drop for FailOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() && !self.0.has_panicked.swap(true, Ordering::Relaxed) {
+            self.0.queue.health.fail("the storage writer panicked");
+        }
+    }
+}
