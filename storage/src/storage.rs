@@ -116,6 +116,7 @@ impl Storage {
         let (pump, reclaimer, flusher, read_ahead) = match inline {
             Some(disk) => (WriterMode::Inline(InlineWriter::new(writer, disk)), None, None, None),
             None => {
+                let completions = Arc::clone(writer.completions());
                 let threads = WriterThreads::start(writer)?;
                 let reclaimer = Reclaimer::start(
                     Arc::clone(&engine),
@@ -124,7 +125,7 @@ impl Storage {
                     Arc::clone(&written_bytes),
                     reserve_bytes,
                 )?;
-                let flusher = Flusher::start(Arc::clone(&engine), Arc::clone(&queue))?;
+                let flusher = Flusher::start(Arc::clone(&engine), Arc::clone(&queue), completions)?;
                 (WriterMode::Threads(threads), Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
             }
         };
