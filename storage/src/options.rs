@@ -31,11 +31,12 @@ pub struct Options {
     /// Maximum size of one write. Default 8 MiB; larger delays the first callback, smaller syncs more often.
     pub batch_bytes: usize,
     /// The longest write that counts as quick. Only a series of quick writes lets a caller
-    /// [write itself](crate::Storage::claim_write). Default 0.5 ms; beyond that, the two wake-ups that it saves hardly
-    /// matter.
+    /// [write itself](crate::Storage::claim_write), and a disk whose syncs usually take longer counts as slow, so that they
+    /// may overlap. Default 0.5 ms; beyond that, a wake-up hardly matters.
     pub quick_write: Duration,
     /// A synced write with fewer bytes of blocks commits them in RocksDB, with one fsync instead of two. They move to the
-    /// value log later. Default 128 KiB; beyond that, writing them twice costs more than the second fsync.
+    /// value log later. Default 128 KiB; beyond that, writing them twice costs more than the second fsync. On a slow disk,
+    /// one block of under four times this size does not count.
     pub inline_write_bytes: usize,
     /// Where message blocks are stored. Default [`Payloads::ValueLog`].
     pub payloads: Payloads,

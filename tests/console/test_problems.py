@@ -479,7 +479,7 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     await run(node)
     await node.api.create_stream("S", "s")
     # Large enough to go straight to the value log.
-    await fill(node, "s", 2, size=140_000)
+    await fill(node, "s", 2, size=530_000)
     await node.api.create_stream("M", "m", storage="memory")
     await fill(node, "m", 1, size=950_000)
     await until(lambda: succeeds(node, "LEVEE.BACKUP.REPORT", {"is_complete": True}))

@@ -228,7 +228,7 @@ impl Stopped {
     async fn new() -> Result<Self> {
         let mut cluster = Cluster::one().await?;
         let client = cluster.client(0).await?;
-        fill(&client, json!({ "name": "LARGE" }), 12, 128 << 10).await?;
+        fill(&client, json!({ "name": "LARGE" }), 12, 512 << 10).await?;
         fill(&client, json!({ "name": "SMALL" }), 12, 100).await?;
         consume(&client, "LARGE").await?;
         let expected =

@@ -28,17 +28,28 @@ fn is_levee(test: &str) -> Result<bool> {
     Ok(is_levee)
 }
 
-/// Large enough to go straight to the value log.
-fn payload(stream: &str, seq: u64) -> String {
-    format!("<{stream} {seq}>{}", "x".repeat(128 << 10))
+/// Large enough to go straight to the value log, also on a slow disk.
+const LARGE_BYTES: usize = 512 << 10;
+
+fn payload(stream: &str, seq: u64, bytes: usize) -> String {
+    format!("<{stream} {seq}>{}", "x".repeat(bytes))
 }
 
 async fn create(client: &Client, stream: &str, replicas: usize, messages: u64) -> Result<()> {
+    create_sized(client, stream, replicas, (messages, LARGE_BYTES)).await
+}
+
+async fn create_sized(
+    client: &Client,
+    stream: &str,
+    replicas: usize,
+    (messages, bytes): (u64, usize),
+) -> Result<()> {
     api_ok(client, &format!("STREAM.CREATE.{stream}"), &json!({ "name": stream, "num_replicas": replicas }))
         .await?;
     let context = async_nats::jetstream::new(client.clone());
     for seq in 1..=messages {
-        context.publish(stream.to_owned(), payload(stream, seq).into()).await?.await?;
+        context.publish(stream.to_owned(), payload(stream, seq, bytes).into()).await?.await?;
     }
     if replicas > 1 {
         replicas_current(client, stream, replicas).await?;
@@ -126,7 +137,7 @@ async fn a_single_server_reports_corruption_without_a_good_copy_everywhere() -> 
     expect(&cluster, &[], 0, &["No corruption found."]).await?;
     let completion = advisory_with(&mut completions, "state", "completed").await?;
     ensure!(completion["replicas_verified"] == 2 && completion["problems"] == 0, "{completion}");
-    ensure!(node.metric("levee_scrub_verified_bytes_total").await? > 1_200_000.0);
+    ensure!(node.metric("levee_scrub_verified_bytes_total").await? > (10 * LARGE_BYTES) as f64);
 
     ensure!(alter(node.store(), "ORDERS", 7, BIT_FLIP)?);
     let (code, output) = scrub(&cluster, &["--json"]).await?;
@@ -171,7 +182,7 @@ async fn a_pass_obeys_its_rate_can_be_stopped_and_is_remembered_across_a_restart
     let mut cluster = Cluster::with(Setup { extra, ..Setup::default() }).await?;
     let client = cluster.client(0).await?;
     // A pass over these takes 20 seconds or more at that rate.
-    create(&client, "ORDERS", 1, 160).await?;
+    create_sized(&client, "ORDERS", 1, (160, 128 << 10)).await?;
     let began = std::time::Instant::now();
     api_ok(&client, "LEVEE.SCRUB.START", &json!({ "stream": "ORDERS" })).await?;
 
@@ -233,7 +244,7 @@ async fn corrupt_and_silently_altered_replicas_are_repaired_from_the_quorum() ->
     expect(&cluster, &[], 0, &[]).await?;
     ensure!(cluster.node(2).metric("levee_scrub_mismatches_total").await? > 0.5);
     let messages = read_replica(&client, "EVENTS", altered).await?;
-    ensure!(messages.len() == 25 && messages[22].body == payload("EVENTS", 23));
+    ensure!(messages.len() == 25 && messages[22].body == payload("EVENTS", 23, LARGE_BYTES));
 
     // Of two replicas that differ, neither is rebuilt.
     let holders = levee_tests::client::holders(&client, "PAIR").await?;

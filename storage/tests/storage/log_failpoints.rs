@@ -23,7 +23,7 @@ fn options() -> Options {
 /// Most blocks are committed in RocksDB and moved later. Some are large enough to go straight to the value log.
 fn text(index: u64, raft_term: u64) -> String {
     let repeats = match index {
-        _ if index.is_multiple_of(40) => 20_000,
+        _ if index.is_multiple_of(40) => 100_000,
         _ if index.is_multiple_of(2) => 2000,
         _ => 2,
     };

@@ -35,7 +35,7 @@ mod wal_gaps;
 mod worker;
 mod writer;
 
-/// For tests that look for a large block in the value log. By default its place depends on timing, up to 128 KiB.
+/// For tests that look for a large block in the value log. By default its place depends on timing, up to 512 KiB.
 fn fixed_layout() -> levee_storage::Options {
     levee_storage::Options { inline_write_bytes: 0, ..levee_storage::Options::default() }
 }

@@ -14,7 +14,7 @@ use super::files::FileKind;
 
 pub(super) const STREAM: &str = "HURT";
 /// A message of this size is written to the value log at once.
-const LARGE_BYTES: usize = 128 << 10;
+const LARGE_BYTES: usize = 512 << 10;
 
 pub(super) struct Rig {
     pub(super) cluster: Cluster,

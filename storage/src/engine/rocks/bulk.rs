@@ -15,12 +15,15 @@ const BULK_BYTES_MIN: usize = 16 << 10;
 /// What a large synced write adds to the load's score, from which each smaller one takes 1. Above this score the load counts
 /// as pipelined, and its throughput matters more than an fsync. That takes two large writes, because any stall causes one.
 const LARGE_WRITE_SCORE: u32 = 4;
+/// On a slow disk, a write's largest block does not count if it is below this many times the threshold. A cloud volume takes
+/// longer to write a larger one again than to sync.
+const LONE_BLOCK_FACTOR: usize = 4;
 
 impl RocksEngine {
     /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
     pub(super) fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
         let durable_bytes = bulk_bytes(set, durability);
-        let bytes_min = self.next_threshold(durable_bytes, durability);
+        let bytes_min = self.next_threshold(durable_bytes, self.lone_block_bytes(set), durability);
         let takes_small = self.inline.is_tracking() && durable_bytes >= bytes_min;
         let append = |wanted: ValueDurability| {
             let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
@@ -42,12 +45,22 @@ impl RocksEngine {
         })
     }
 
+    /// The size of the one block that is cheaper to write twice than to wait for a second slow sync. Several large blocks in one
+    /// write are the sign of a pipelined load, which needs the disk's bandwidth.
+    fn lone_block_bytes(&self, set: &WriteSet) -> usize {
+        if !self.has_slow_syncs() {
+            return 0;
+        }
+        let largest = durable_sizes(set, false).max();
+        largest.filter(|bytes| bytes / LONE_BLOCK_FACTOR < self.options.inline_write_bytes).unwrap_or(0)
+    }
+
     /// The threshold for the next write, which has this many bytes of durable values. Needs the pointer lock.
-    fn next_threshold(&self, bytes: usize, durability: Durability) -> usize {
+    fn next_threshold(&self, bytes: usize, uncounted: usize, durability: Durability) -> usize {
         if durability == Durability::Ordered {
             return BULK_BYTES_MIN;
         }
-        let inline_bytes = self.options.inline_write_bytes.max(BULK_BYTES_MIN);
+        let inline_bytes = self.options.inline_write_bytes.max(BULK_BYTES_MIN).saturating_add(uncounted);
         let score = self.pipelining_score.load(Ordering::Relaxed);
         let next = if bytes >= inline_bytes { score + LARGE_WRITE_SCORE } else { score.saturating_sub(1) };
         self.pipelining_score.store(next.min(2 * LARGE_WRITE_SCORE), Ordering::Relaxed);
@@ -106,9 +119,12 @@ fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurabil
 /// The bytes of durable blocks that count towards a synced append. Small ones count only if no publisher waits
 /// for the write, as in a snapshot import.
 fn bulk_bytes(set: &WriteSet, durability: Durability) -> usize {
-    let values = set.operations.iter().filter_map(|put| large_value(put, durability == Durability::Ordered));
-    let durable = values.filter(|(keep, _)| *keep == ValueDurability::Durable);
-    durable.map(|(_, value)| value.len()).sum()
+    durable_sizes(set, durability == Durability::Ordered).sum()
+}
+
+fn durable_sizes(set: &WriteSet, takes_small: bool) -> impl Iterator<Item = usize> {
+    let values = set.operations.iter().filter_map(move |put| large_value(put, takes_small));
+    values.filter(|(keep, _)| *keep == ValueDurability::Durable).map(|(_, value)| value.len())
 }
 
 #[cfg(test)]
@@ -170,5 +186,27 @@ mod tests {
         assert_eq!((0..40).filter(|_| is_inline(64)).count(), 26);
         move_blocks();
         assert!(is_inline(64));
+    }
+
+    #[test]
+    fn on_a_slow_disk_a_lone_large_block_takes_one_sync_unless_the_load_is_pipelined() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        engine.move_small_blocks(&mut |_| panic!("the store is empty")).unwrap();
+        engine.set_slow_syncs(true);
+        let mut keys = (0..).map(|index| Keyspace { group: GroupId(16), generation: 0 }.numbered(index));
+        let mut is_inline = |sizes_kib: &[usize]| {
+            let (mut set, mut last) = (WriteSet::default(), Vec::new());
+            for (kib, key) in sizes_kib.iter().zip(&mut keys) {
+                set.put(Table::Blocks, key.clone(), vec![7; kib << 10].into());
+                last = key;
+            }
+            engine.write_before_sync(set).unwrap();
+            RocksEngine::pointer(&engine.db(), &last).unwrap().is_none()
+        };
+
+        assert_eq!([&[200][..], &[200], &[500, 8, 8], &[200]].map(&mut is_inline), [true; 4]);
+        assert_eq!([&[512][..], &[200, 200], &[200]].map(&mut is_inline), [false; 3]);
     }
 }
