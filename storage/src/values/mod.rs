@@ -47,9 +47,7 @@ pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
 const SEGMENTS_WANTED: u64 = 8;
 /// A disk holds at least this many segments, because the active ones and the room to copy one are lost to messages.
 const SEGMENTS_PER_DISK_MIN: u64 = 64;
-/// The size of one write of a paced append. A concurrent fsync waits for all of it.
-const PACED_BYTES: usize = 256 << 10;
-/// After such a write, commits get the disk for as long as it took. They need no more than this to get ahead of the next one.
+/// After one write of a paced append, commits get the disk for as long as it took. They need no more than this to get ahead of the next one.
 const PACED_PAUSE_MAX: Duration = Duration::from_millis(1);
 
 /// A pointer to a value in the value log.
@@ -209,8 +207,13 @@ impl ValueLog {
         self.append_to(&self.copies, WriteMode::Synced, values)
     }
 
-    /// Like `append_copies`, in several writes with pauses between them, so that no commit waits long for the disk.
-    pub(crate) fn append_paced(&self, mut values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+    /// Like `append_copies`, in writes of about `step_bytes` with pauses between them, so that no commit waits long for the
+    /// disk.
+    pub(crate) fn append_paced(
+        &self,
+        mut values: &[&[u8]],
+        step_bytes: usize,
+    ) -> io::Result<Vec<ValuePointer>> {
         self.spares.lock().count_appended(values);
         let mut copies = self.copies.lock();
         let appender = self.unsealed(&mut copies, WriteMode::Synced)?;
@@ -219,7 +222,7 @@ impl ValueLog {
             let mut bytes = 0;
             let last = values.iter().position(|value| {
                 bytes += value.len();
-                bytes >= PACED_BYTES
+                bytes >= step_bytes
             });
             let (piece, rest) = values.split_at(last.map_or(values.len(), |last| last + 1));
             let started = now();

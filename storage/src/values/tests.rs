@@ -222,7 +222,7 @@ fn a_paced_append_returns_the_pointers_in_order() {
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let values: Vec<Vec<u8>> = (0..7).map(|number| value(number, 100_001)).collect();
 
-    let places = log.append_paced(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).unwrap();
+    let places = log.append_paced(&values.iter().map(Vec::as_slice).collect::<Vec<_>>(), 256 << 10).unwrap();
 
     assert!(places.iter().all(|place| place.segment == 1), "no segment is sealed within a call");
     assert!(places.into_iter().map(|place| read(&log, place).unwrap()).eq(values));

@@ -33,10 +33,14 @@ const BATCH_BYTES_MIN: usize = 32 << 10;
 /// The size at which blocks are moved at any age. The smallest memtables hold only a few batches.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_BLOCKS_MAX: usize = 16 << 10;
+/// The size of one synced write of a batch. A concurrent fsync waits for all of it.
+const STEP_BYTES: usize = 256 << 10;
+/// On a slow disk, batches and their steps may be this many times larger, or the number of syncs would bound the rate.
+const SLOW_DISK_FACTOR: usize = 4;
 /// Beyond this many tracked blocks, all become backlog. That bounds memory while nothing can be moved.
 const TRACKED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
 /// A block gets no copy if more bytes than this wait with it.
-const COPIED_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
+const COPIED_BYTES_MAX: usize = SLOW_DISK_FACTOR * BATCH_BYTES_MAX;
 /// Appends wait while rows are replaced, so a batch takes several writes. It takes no more than this many,
 /// because each also waits for a group commit.
 const WRITES_PER_BATCH_MAX: usize = 8;
@@ -184,7 +188,7 @@ impl Tracked {
     }
 
     /// The keys and copies of the next batch, in order, so that the blocks of a stream become adjacent.
-    fn due(&mut self, now: Instant) -> Vec<(Bytes, Option<Bytes>)> {
+    fn due(&mut self, now: Instant, bytes_max: usize) -> Vec<(Bytes, Option<Bytes>)> {
         let age = |block: &InlineBlock| now.saturating_duration_since(block.written_at);
         let is_full = self.is_full();
         if self.bytes < BATCH_BYTES_MIN || !(is_full || self.has_old_block(now)) {
@@ -192,7 +196,7 @@ impl Tracked {
         }
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for (key, block) in self.blocks.iter().filter(|(_, block)| is_full || age(block) >= AGE_MIN) {
-            if bytes >= BATCH_BYTES_MAX || keys.len() >= BATCH_BLOCKS_MAX {
+            if bytes >= bytes_max || keys.len() >= BATCH_BLOCKS_MAX {
                 break;
             }
             bytes += block.bytes;
@@ -246,8 +250,12 @@ impl RocksEngine {
         }
     }
 
+    fn for_disk(&self, bytes: usize) -> usize {
+        if self.has_slow_syncs() { SLOW_DISK_FACTOR * bytes } else { bytes }
+    }
+
     fn move_due(&self, write: &mut dyn FnMut(WriteSet) -> Result<(), Error>) -> Result<(), Error> {
-        let due = self.inline.state.lock().due(now());
+        let due = self.inline.state.lock().due(now(), self.for_disk(BATCH_BYTES_MAX));
         let mut blocks = Vec::with_capacity(due.len());
         // An unreadable block must not keep the others in the table.
         let mut unreadable = Ok(());
@@ -305,7 +313,7 @@ impl RocksEngine {
             return Ok(());
         }
         let values: Vec<&[u8]> = blocks.iter().map(|(_, value)| &value[..]).collect();
-        let pointers = self.values.append_paced(&values).map_err(value_log)?;
+        let pointers = self.values.append_paced(&values, self.for_disk(STEP_BYTES)).map_err(value_log)?;
         failpoints::reached(Failpoint::InlineCopied);
         let per_write = blocks.len().div_ceil(WRITES_PER_BATCH_MAX).max(BLOCKS_PER_WRITE_MIN);
         let moves = blocks.into_iter().zip(pointers);
@@ -364,15 +372,20 @@ mod tests {
     fn blocks_are_due_when_enough_of_them_are_old_or_when_there_are_many() {
         let (mut tracked, start) = (Tracked::default(), now());
         tracked.record(added(0..31, 1 << 10), start);
-        assert_eq!(tracked.due(start + 100 * AGE_MAX).len(), 0, "too few to pay for the padding");
+        assert_eq!(
+            tracked.due(start + 100 * AGE_MAX, BATCH_BYTES_MAX).len(),
+            0,
+            "too few to pay for the padding"
+        );
 
         tracked.record(added(31..32, 1 << 10), start);
         tracked.record(added(32..40, 1 << 10), start + AGE_MIN);
-        assert_eq!(tracked.due(start + AGE_MIN).len(), 0);
-        assert_eq!(tracked.due(start + AGE_MAX).len(), 32);
+        assert_eq!(tracked.due(start + AGE_MIN, BATCH_BYTES_MAX).len(), 0);
+        assert_eq!(tracked.due(start + AGE_MAX, BATCH_BYTES_MAX).len(), 32);
 
         tracked.record(added(40..5000, 1 << 10), start + AGE_MIN);
-        assert_eq!(tracked.due(start + AGE_MIN).len(), 1024);
+        assert_eq!(tracked.due(start + AGE_MIN, BATCH_BYTES_MAX).len(), 1024);
+        assert_eq!(tracked.due(start + AGE_MIN, SLOW_DISK_FACTOR * BATCH_BYTES_MAX).len(), 4096);
 
         tracked.record(vec![InlineChange::RemovedRange(SPACE.range())], start);
         assert_eq!((tracked.blocks.len(), tracked.bytes), (0, 0));
