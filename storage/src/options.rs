@@ -77,6 +77,11 @@ pub(crate) const RESERVE_BYTES_MIN: u64 = 64 << 20;
 /// Smaller memtables would be flushed as soon as each table has allocated its first arena block.
 const WRITE_BUFFER_BYTES_MIN: usize = 4 << 20;
 
+/// Larger memtables make a restart slower, and gain only on a server that writes gigabytes a second.
+const WRITE_BUFFER_GROWTH_MAX: usize = 4;
+/// Memtables grow only as far as this fraction of the caches' sum.
+const WRITE_BUFFER_SHARE: usize = 24;
+
 /// Several times the entries that a cluster has in flight.
 const TAIL_BYTES_MAX: usize = 128 << 20;
 
@@ -87,7 +92,7 @@ impl Options {
         self.clone().caches().into_iter().map(|bytes| *bytes).sum::<usize>() + self.write_buffer_bytes
     }
 
-    /// Scales the caches and memtables to this sum. The memtables only shrink, because larger ones make a restart slower.
+    /// Scales the caches and memtables to this sum. The memtables shrink in proportion, but grow only on a large server.
     /// Of what the tail would take beyond its limit, the read cache makes better use.
     #[must_use]
     pub fn with_cache_bytes(mut self, total: usize) -> Self {
@@ -95,8 +100,9 @@ impl Options {
             usize::try_from(bytes as u128 * to as u128 / from.max(1) as u128).unwrap_or(usize::MAX)
         };
         let (old_total, old_memtables) = (self.cache_bytes(), self.write_buffer_bytes);
-        let memtables =
-            scaled(old_memtables, total, old_total).max(WRITE_BUFFER_BYTES_MIN).min(old_memtables);
+        let largest = (total / WRITE_BUFFER_SHARE)
+            .clamp(old_memtables, old_memtables.saturating_mul(WRITE_BUFFER_GROWTH_MAX));
+        let memtables = scaled(old_memtables, total, old_total).max(WRITE_BUFFER_BYTES_MIN).min(largest);
         self.write_buffer_bytes = memtables;
         self.prepared_log_bytes = scaled(self.prepared_log_bytes, memtables, old_memtables);
         for bytes in self.caches() {
@@ -148,7 +154,8 @@ mod tests {
     #[test]
     fn caches_scale_to_their_sum_and_memtables_stay_within_bounds() {
         assert_eq!(Options::default().with_cache_bytes(184 << 20), Options::default());
-        for (total, memtables) in [(16 << 20, 4 << 20), (92 << 20, 12 << 20), (1 << 40, 24 << 20)] {
+        for (total, memtables) in [(16, 4), (92, 12), (512, 24), (1152, 48), (1 << 20, 96)] {
+            let (total, memtables) = (total << 20, memtables << 20);
             let options = Options::default().with_cache_bytes(total);
 
             assert!((total - 5..=total).contains(&options.cache_bytes()), "{options:?}");

@@ -65,11 +65,11 @@ impl Memory {
         (self.0 / 16).clamp(4 * MIB, 128 * MIB)
     }
 
-    /// For the blocks that this server's leaders have proposed. Every write of every stream waits behind them, so the most is
-    /// one round of the store's writer and the next.
+    /// For the blocks that this server's leaders have proposed. Every write of every stream waits behind them, so they exceed
+    /// one round of the store's writer and the next only on a large server.
     #[must_use]
     pub fn proposals(self) -> usize {
-        (self.0 / 64).clamp(2 * MIB, 16 * MIB)
+        (self.0 / 64).clamp(2 * MIB, (self.0 / 512).clamp(16 * MIB, 64 * MIB))
     }
 
     /// For the messages that clients have not read yet.
@@ -144,5 +144,12 @@ mod tests {
         let caches = [64, 512, 2048, 65_536].map(|mebibytes| Memory(mebibytes * MIB).caches() / MIB);
 
         assert_eq!(caches, [16, 85, 184, 4096]);
+    }
+
+    #[test]
+    fn proposals_grow_with_the_memory() {
+        let sizes = [64, 512, 2048, 8192, 16_384, 262_144];
+
+        assert_eq!(sizes.map(|mebibytes| Memory(mebibytes * MIB).proposals() / MIB), [2, 8, 16, 16, 32, 64]);
     }
 }

@@ -29,7 +29,9 @@ pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>
     let config = Arc::clone(config);
     let encryption = config.jetstream.as_ref().and_then(|jetstream| jetstream.encryption.clone());
     let sizes = Options::default().with_cache_bytes(config.levee.cache_bytes);
-    let options = Options { has_peers: config.cluster.is_some(), encryption, ..sizes };
+    // The queue takes the proposals of this server's leaders, and as much from those of its peers.
+    let queue_bytes = sizes.queue_bytes.max(2 * Memory::of_process().proposals());
+    let options = Options { has_peers: config.cluster.is_some(), encryption, queue_bytes, ..sizes };
     let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
     blocking(verify).await.map(Some)
 }
