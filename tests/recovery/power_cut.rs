@@ -10,7 +10,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -65,7 +65,7 @@ impl Site {
             self.disks[*node].restore()?;
         }
         for node in nodes {
-            self.cluster.start(*node)?;
+            self.start(*node)?;
         }
         Ok(now)
     }
@@ -135,6 +135,71 @@ async fn one_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Result<()> {
     survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", 3, 4).await
+}
+
+/// Restarts the nodes with slow syncs that finish in any order. While the returned file exists, the next one fails.
+async fn with_uneven_syncs(name: &str, nodes: usize) -> Result<Option<(Site, PathBuf)>> {
+    let Some(disks) = disks_for(name, nodes)? else { return Ok(None) };
+    let mut site = Site::new(Setup { nodes, ..Setup::default() }, disks).await?;
+    site.create().await?;
+    let flag = site.cluster.dir().join("fail");
+    site.variables = vec![
+        ("LD_PRELOAD", tools::faults_library(site.cluster.dir()).await?),
+        ("UNEVEN_SYNC_MS", "30".to_owned()),
+        ("FAILING_SYNC_FLAG", flag.display().to_string()),
+    ];
+    site.cut(Loss::Nothing, None).await?;
+    site.recover().await?;
+    Ok(Some((site, flag)))
+}
+
+impl Site {
+    /// Starts the load, and waits until it has made syncs of the first node overlap.
+    async fn load_until_syncs_overlap(&self) -> Result<Work> {
+        let overlapped =
+            async || self.cluster.node(0).metric("levee_storage_overlapped_syncs_total").await.unwrap_or(0.0);
+        let (before, work) = (overlapped().await, self.load().await?);
+        wait_until("syncs overlap", PATIENCE, async || Ok((overlapped().await > before).then_some(())))
+            .await?;
+        Ok(work)
+    }
+}
+
+async fn survives_uneven_syncs(name: &str, nodes: usize, rounds: usize) -> Result<()> {
+    let Some((mut site, _)) = with_uneven_syncs(name, nodes).await? else { return Ok(()) };
+    for round in 1..=cuts(rounds)? {
+        let work = site.load_until_syncs_overlap().await?;
+        tokio::time::sleep(Duration::from_millis(site.chance.random_range(0..1000))).await;
+        let loss = if round == 1 { Loss::Everything } else { Loss::any(&mut site.chance) };
+        site.cut(loss, Some(work)).await?;
+        site.recover().await.with_context(|| format!("cut {round}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_node_whose_syncs_finish_out_of_order_has_what_it_acknowledged() -> Result<()> {
+    survives_uneven_syncs("one_node_whose_syncs_finish_out_of_order_has_what_it_acknowledged", 1, 6).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_that_lose_power_while_their_syncs_overlap_have_what_they_acknowledged() -> Result<()> {
+    const NAME: &str = "three_nodes_that_lose_power_while_their_syncs_overlap_have_what_they_acknowledged";
+    survives_uneven_syncs(NAME, 3, 3).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_failure_among_overlapping_syncs_stops_the_node() -> Result<()> {
+    const NAME: &str = "a_single_failure_among_overlapping_syncs_stops_the_node";
+    let Some((mut site, flag)) = with_uneven_syncs(NAME, 1).await? else { return Ok(()) };
+    let work = site.load_until_syncs_overlap().await?;
+
+    File::create(flag)?;
+
+    ensure!(!site.cluster.ended(0).await?.success());
+    ensure!(site.cluster.node(0).log().contains("Input/output error"));
+    site.cut(Loss::Everything, Some(work)).await?;
+    site.recover().await
 }
 
 /// Every store is encrypted, and every stream tiered to a directory on the first node's disk, which loses power too.

@@ -63,6 +63,8 @@ pub(crate) struct Site {
     pub(crate) cluster: Cluster,
     pub(crate) chance: StdRng,
     stories: Vec<Story>,
+    /// The environment of the nodes' next starts.
+    pub(crate) variables: Vec<(&'static str, String)>,
     pub(crate) disks: Vec<Disk>,
 }
 
@@ -75,11 +77,16 @@ impl Site {
         setup.stores = disks.iter().map(|disk| disk.path().join("store")).collect();
         let cluster = Cluster::with(setup).await?;
         let stories = STREAMS.iter().map(|_| Story::default()).collect();
-        Ok(Self { cluster, chance: StdRng::seed_from_u64(seed), stories, disks })
+        Ok(Self { cluster, chance: StdRng::seed_from_u64(seed), stories, variables: Vec::new(), disks })
     }
 
     pub(crate) fn nodes(&self) -> usize {
         self.cluster.nodes().len()
+    }
+
+    pub(crate) fn start(&mut self, node: usize) -> Result<()> {
+        let variables: Vec<_> = self.variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        self.cluster.start_with(node, &variables)
     }
 
     /// Creates the streams and consumers.

@@ -354,8 +354,14 @@ impl Fault {
                 process.jetstream.server.storage().step()
             })
         };
+        // Writes then go on, and each step finishes the newest of their syncs.
+        let overlaps = self.rng.percent(50);
         for _ in 0..self.rng.between(1, 30) {
-            host.disk().lag();
+            if overlaps {
+                host.disk().hold_syncs()
+            } else {
+                host.disk().lag()
+            }
             self.pause(5, 120).await;
             step();
         }

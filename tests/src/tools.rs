@@ -1,11 +1,22 @@
 //! Third-party programs that the tests use. `deploy/test` installs them and exports their paths.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
 use crate::program::Program;
+
+/// Compiles `support/faults.c` into `dir`, and returns the value for `LD_PRELOAD`.
+///
+/// # Errors
+/// When there is no C compiler.
+pub async fn faults_library(dir: &Path) -> Result<String> {
+    let library = dir.join("faults.so").display().to_string();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/faults.c");
+    output(tokio::process::Command::new("cc").args(["-shared", "-fPIC", "-o", &library, source])).await?;
+    Ok(library)
+}
 
 /// The `nats` command line.
 #[must_use]

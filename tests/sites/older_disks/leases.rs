@@ -3,7 +3,6 @@
 use anyhow::Result;
 use levee_tests::sites::Sites;
 use levee_tests::tools;
-use tokio::process::Command;
 
 use super::{has, purge};
 use crate::names::{protected, run};
@@ -50,10 +49,8 @@ async fn a_standby_is_verified_after_more_writes_than_its_lease_records() -> Res
 #[tokio::test]
 async fn a_standby_catches_up_while_a_stalled_disk_delays_the_renewal_of_its_lease() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
-    let [library, flag] =
-        ["faults.so", "slow"].map(|name| sites.east.cluster.dir().join(name).display().to_string());
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/faults.c");
-    tools::output(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, source])).await?;
+    let library = tools::faults_library(sites.east.cluster.dir()).await?;
+    let flag = sites.east.cluster.dir().join("slow").display().to_string();
     sites.east.kill()?;
     sites.east.cluster.start_with(0, &[("LD_PRELOAD", &library), ("SLOW_DISK_FLAG", &flag)])?;
     sites.east.cluster.ready().await?;
