@@ -29,6 +29,8 @@ mod pb {
 pub use config::Config;
 pub use election::leadership::Leadership;
 pub use error::{Error, ProposeError};
+#[doc(hidden)]
+pub use group::confirmation::Confirmation;
 pub use group::force::ElectionState;
 pub use group::outbox::{Outbox, Urgency};
 pub use group::proposals::{Outcome, Proposal, ProposalCallback};

@@ -4,6 +4,7 @@
 
 mod bad_links;
 mod fast_path;
+mod forwarded_reads;
 mod impaired;
 mod rebuild;
 mod slow_groups;

@@ -9,8 +9,10 @@
 //! not applied there.
 //!
 //! The probe is an append without entries or log position, to which followers of every release respond. It
-//! does not go through the leader's openraft instance, and it leaves quiesced replicas quiesced.
+//! does not go through the leader's openraft instance, and it leaves quiesced replicas quiesced. A follower that
+//! forwards a read needs no probe, because it sends its [`Confirmation`] along.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
@@ -20,11 +22,12 @@ use openraft::ServerState;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
+use crate::group::confirmation::Confirmation;
 use crate::group::reset::stored_vote;
 use crate::group::{Group, GroupCore, Stopping};
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::network::Link;
-use crate::types::{AppendRequest, Vote, is_quorum_of};
+use crate::types::{AppendRequest, StoredMembership, Vote, is_quorum_of};
 
 /// How long a round waits for the preferred followers before it probes the other voters too.
 const HEDGE_AFTER: Duration = Duration::from_millis(5);
@@ -34,7 +37,7 @@ const PROBE_ALL_EVERY: u32 = 64;
 /// Runs the quorum rounds of one group's reads. One round serves all reads that arrived before it began.
 #[derive(Debug, Default)]
 pub struct ReadIndex {
-    /// The followers that completed the last quorum. Only these are probed at first.
+    /// Followers that have answered probes, those of the last round first. A round begins with as few of them as make a quorum.
     preferred: Vec<NodeId>,
     rounds: u32,
 }
@@ -44,32 +47,49 @@ impl ReadIndex {
     /// call. Fails if this node does not lead, or no quorum confirms that within
     /// [`quorum_lost_after`](crate::Config::quorum_lost_after).
     pub async fn confirm(&mut self, group: &Group) -> Result<(), Error> {
+        self.confirm_with(group, None).await
+    }
+
+    /// Like [`confirm`](Self::confirm), for reads that all began before a follower gave `confirmation`. If that is for this
+    /// leader, the follower counts as having answered.
+    #[doc(hidden)]
+    pub async fn confirm_with(
+        &mut self,
+        group: &Group,
+        confirmation: Option<Confirmation>,
+    ) -> Result<(), Error> {
         let core = &group.0;
-        let leading = core.as_leader(|server| (server.vote, server.membership_config.clone()));
-        // openraft publishes its state after it has responded to a candidate; the stored vote changes before
-        // that.
-        let Some((vote, members)) = leading.filter(|(vote, _)| core.has_stored(vote)) else {
+        let Some((vote, members)) = core.vote_and_members() else {
             return Err(Error::NotLeader { group: core.id, leader: core.leadership.borrow().leader });
         };
-        let is_quorum = |followers: &[NodeId]| {
-            let confirms = |voter| voter == core.node || followers.contains(&voter);
-            members.membership().get_joint_config().iter().all(|voters| is_quorum_of(voters, confirms))
-        };
+        let is_quorum = |followers: &[NodeId]| core.is_quorum_with(&members, followers);
         let probe = |voter| {
             let request = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
             Link::new(&core.instance.network, voter).append(request).map(move |response| (voter, response))
         };
 
-        let mut spare: Vec<NodeId> = members.voter_ids().filter(|voter| *voter != core.node).collect();
+        let mut confirmed = Vec::from_iter(confirmation.and_then(|given| given.follower_of(core.id, &vote)));
+        if is_quorum(&confirmed) {
+            return Ok(());
+        }
+        let unprobed = confirmed.len();
+        let mut spare: Vec<NodeId> =
+            members.voter_ids().filter(|voter| *voter != core.node && !confirmed.contains(voter)).collect();
+        let mut expected = confirmed.clone();
+        for follower in &self.preferred {
+            if !is_quorum(&expected) {
+                expected.push(*follower);
+            }
+        }
         let mut responses = FuturesUnordered::new();
-        if self.rounds.is_multiple_of(PROBE_ALL_EVERY) || !is_quorum(&self.preferred) {
+        if self.rounds.is_multiple_of(PROBE_ALL_EVERY) || !is_quorum(&expected) {
             responses.extend(spare.drain(..).map(probe));
         } else {
-            responses.extend(spare.extract_if(.., |voter| self.preferred.contains(voter)).map(probe));
+            responses.extend(spare.extract_if(.., |voter| expected.contains(voter)).map(probe));
         }
         self.rounds = self.rounds.wrapping_add(1);
 
-        let (begun, mut confirmed) = (Instant::now(), Vec::new());
+        let begun = Instant::now();
         while !is_quorum(&confirmed) {
             let wait = if spare.is_empty() { core.config.quorum_lost_after } else { HEDGE_AFTER };
             match timeout_at(begun + wait, responses.next()).await {
@@ -87,7 +107,10 @@ impl ReadIndex {
             }
             responses.extend(spare.drain(..).map(probe));
         }
-        self.preferred = confirmed;
+        let answered = &confirmed[unprobed..];
+        self.preferred
+            .retain(|node| !answered.contains(node) && members.voter_ids().any(|voter| voter == *node));
+        self.preferred.splice(..0, answered.iter().copied());
         Ok(())
     }
 }
@@ -104,6 +127,17 @@ impl Group {
         };
         self.0.as_leader(is_sole).unwrap_or(false)
     }
+
+    /// Whether this node leads, and makes a quorum with the follower that gave `confirmation`. Reads that began before that need
+    /// no quorum round.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_confirmed_by(&self, confirmation: &Confirmation) -> bool {
+        let core = &self.0;
+        core.vote_and_members().is_some_and(|(vote, members)| {
+            core.is_quorum_with(&members, confirmation.follower_of(core.id, &vote).as_slice())
+        })
+    }
 }
 
 impl GroupCore {
@@ -114,6 +148,20 @@ impl GroupCore {
             && request.prev_log_id.is_none()
             && request.leader_commit.is_none()
             && self.has_stored(&request.vote)
+    }
+
+    /// This node's vote and the effective membership, if it leads and has voted for no later leader.
+    fn vote_and_members(&self) -> Option<(Vote, Arc<StoredMembership>)> {
+        let leading = self.as_leader(|server| (server.vote, Arc::clone(&server.membership_config)));
+        // openraft publishes its state after it has responded to a candidate; the stored vote changes before
+        // that.
+        leading.filter(|(vote, _)| self.has_stored(vote))
+    }
+
+    /// Whether this node and these others are a quorum of every set of voters.
+    fn is_quorum_with(&self, members: &StoredMembership, followers: &[NodeId]) -> bool {
+        let confirms = |voter| voter == self.node || followers.contains(&voter);
+        members.membership().get_joint_config().iter().all(|voters| is_quorum_of(voters, confirms))
     }
 
     fn has_stored(&self, vote: &Vote) -> bool {
