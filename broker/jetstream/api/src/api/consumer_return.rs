@@ -44,7 +44,7 @@ async fn find_original(cx: &Context<'_>, original: Original) -> Result<Record, A
         .nodes
         .meta()
         .read(|meta| meta.require_level("returning a message to one consumer", FeatureLevel::V5))?;
-    let record = message::find(cx, MessageSelector::Seq(original.only)).await?;
+    let record = message::find(cx, MessageSelector::Seq(original.only), None).await?;
     if record.timestamp != original.time {
         return Err(ApiError::no_message_found());
     }

@@ -20,6 +20,7 @@ use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_raft::Confirmation;
 use levee_replica::stream::members::has_quorum;
 use levee_replica::stream::read_queue::{Full, Load};
 use levee_replica::stream::reads::{Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired};
@@ -31,6 +32,7 @@ use tokio::sync::Semaphore;
 
 use crate::JetStream;
 use crate::api::get_pacing::{Pace, Pacing, Reader};
+use crate::api::read_queue::Quorum;
 use crate::api::tiered_get::{Collected, TierWait, WaitFailed};
 use crate::api::{catch_up, no_responders, parse, read_queue, waiting_get};
 
@@ -101,12 +103,14 @@ pub(super) fn take(
     led: &LeaderHandle,
     batch: &Inbound,
     item: &InboundItem,
+    confirmation: Option<Confirmation>,
 ) -> Load {
     let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
     if reply.is_empty() {
         return Load::Low;
     }
-    if read_queue::may_bypass(led) {
+    let quorum = Quorum::of(led, confirmation);
+    if read_queue::may_bypass(led, quorum) {
         let now = led.replica.now(jetstream.server.clock());
         match serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), (batch, item), now) {
             Served::Done => return Load::Low,
@@ -125,7 +129,7 @@ pub(super) fn take(
     }
     // Copied, because the chunk that it arrived in may be much larger.
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
-    read_queue::push_get(jetstream, led, get).unwrap_or_else(|Full| {
+    read_queue::push_get(jetstream, led, get, quorum).unwrap_or_else(|Full| {
         no_responders(jetstream.server.router(), &led.replica.assignment().account, reply, subject);
         Load::High
     })

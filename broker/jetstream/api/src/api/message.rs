@@ -7,6 +7,7 @@ use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, MessageSel
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
+use levee_raft::Confirmation;
 use levee_replica::stream::reads::{LookupFailed, check_not_fenced};
 use levee_runtime::blocking::run_blocking;
 
@@ -19,8 +20,13 @@ use crate::api::{catch_up, read_queue};
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
+    get_with(cx, None).await
+}
+
+/// Answers a get that a follower may have forwarded with its confirmation.
+pub(super) async fn get_with(cx: &Context<'_>, confirmation: Option<Confirmation>) -> ApiResult {
     let request: GetRequest = envelope::parse_request(cx.body, cx.strictness())?;
-    let record = find(cx, request.selector()?).await?;
+    let record = find(cx, request.selector()?, confirmation).await?;
     let mut message = StoredMessage::new(record.seq, record.borrowed());
     if request.no_hdr {
         message.header.clear();
@@ -31,9 +37,13 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
 }
 
 /// Reads a message on the confirmed leader, from the object store if need be.
-pub(super) async fn find(cx: &Context<'_>, selector: MessageSelector<'_>) -> Result<Record, ApiError> {
+pub(super) async fn find(
+    cx: &Context<'_>,
+    selector: MessageSelector<'_>,
+    confirmation: Option<Confirmation>,
+) -> Result<Record, ApiError> {
     let led = cx.local_leader()?;
-    if !read_queue::barrier(cx.jetstream, &led).await {
+    if !read_queue::barrier(cx.jetstream, &led, confirmation).await {
         return Err(ApiError::not_available());
     }
     check_not_fenced(&led.replica)?;

@@ -22,6 +22,7 @@ mod consumer_unpin;
 pub(crate) mod denied_dead_letter;
 mod direct_get;
 mod dry_run;
+mod forwarded_get;
 pub mod frontends;
 mod get_pacing;
 pub(crate) mod internal;
@@ -78,7 +79,7 @@ use levee_protocol::api::{ApiError, endpoint, envelope, level};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_replica::stream::read_queue::Load;
-use levee_replica::stream::{Leader, forward, no_responders};
+use levee_replica::stream::{Leader, no_responders};
 use levee_router::{Arrival, Inbound, InboundItem, MessageRef, Router};
 use levee_runtime::{clock, tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -400,11 +401,21 @@ async fn try_once(
         }
         HandlerNode::At(_) | HandlerNode::Unknown => Err(ApiError::not_available()),
     };
+    Some(encode_outcome(jetstream, account, endpoint, answer))
+}
+
+/// Counts an attempt and turns its error into a response, unless it is to be retried.
+fn encode_outcome(
+    jetstream: &JetStream,
+    account: &AccountName,
+    endpoint: Endpoint,
+    answer: ApiResult,
+) -> ApiResult {
     if is_unavailable(&answer) {
-        return Some(answer);
+        return answer;
     }
     jetstream.api_stats.record(account, answer.is_err());
-    Some(Ok(answer.unwrap_or_else(|error| endpoint.failure(&error))))
+    Ok(answer.unwrap_or_else(|error| endpoint.failure(&error)))
 }
 
 /// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
@@ -430,7 +441,7 @@ async fn relay_to_peer(
         .is_some_and(|request| matches!(request.endpoint, Endpoint::StreamPurge | Endpoint::StreamUpdate));
     let timeout = if may_sweep { peer_call::SWEEP_CALL_TIMEOUT } else { peer_call::CALL_TIMEOUT };
     let begun = clock::monotonic();
-    let mut answer = pin!(call(jetstream.nodes.peers(), node, caller, subject, body, hops, timeout));
+    let mut answer = pin!(call(jetstream, node, caller, subject, body, hops, timeout));
     loop {
         if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
             return answer;
@@ -656,7 +667,8 @@ fn stream_request(
         return Routed::Done;
     };
     if let Some(led) = jetstream.host.local_leader(group) {
-        let is_congested = direct_get::take(jetstream, &led, batch, item) == Load::High;
+        let confirmation = asked.and_then(|_| forwarded_get::of_frame(batch));
+        let is_congested = direct_get::take(jetstream, &led, batch, item, confirmation) == Load::High;
         return if is_congested { Routed::Congested(led.leader) } else { Routed::Done };
     }
     if is_from_client && let Some(leader) = forward_to_leader(jetstream, account, group, batch, item) {
@@ -675,7 +687,7 @@ fn forward_to_leader(
     item: &InboundItem,
 ) -> Option<NodeId> {
     let leader = jetstream.server.directory().leader(group)?;
-    let frame = forward::encode(account, group, &batch.only(item));
+    let frame = forwarded_get::encode(jetstream, account, group, (batch, item));
     jetstream.nodes.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
 }
 

@@ -2,13 +2,13 @@
 //! one copy of the request for each read; one task and one quorum round for all reads that wait.
 //!
 //! The task exists only while there are reads. It serves one batch, in the order of arrival, while the round for the next
-//! batch is in flight.
+//! batch is in flight. Reads that a follower's forward has confirmed have a queue of their own, so that they wait for no round.
 
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, join};
-use levee_raft::ReadIndex;
-use levee_replica::stream::read_queue::{Full, Load, PanicGuard, Read};
+use levee_raft::{Confirmation, ReadIndex};
+use levee_replica::stream::read_queue::{Full, Load, PanicGuard, Read, ReadQueue};
 use levee_replica::stream::{Leader, LeaderHandle, Replica};
 use levee_router::Inbound;
 use levee_runtime::{clock, tasks};
@@ -23,27 +23,61 @@ use crate::api::{catch_up, direct_get, waiting_get};
 /// Reads that are served before the responses are flushed and other tasks run.
 const READS_PER_FLUSH: usize = 64;
 
-/// Whether a read may be served at once: it needs no quorum round, and it would overtake no queued read and no ack.
-pub(super) fn may_bypass(led: &LeaderHandle) -> bool {
-    !led.leader.reads.has_task()
-        && led.replica.group().is_sole_leader()
+/// What a read that has arrived still needs from the other voters.
+#[derive(Clone, Copy)]
+pub(super) enum Quorum {
+    /// Nothing: this leader makes a quorum with the follower that forwarded it.
+    Confirmed,
+    /// A round, in which that follower need not be probed.
+    NeedsRound(Option<Confirmation>),
+}
+
+impl Quorum {
+    /// `confirmation` must have arrived with this very read.
+    pub(super) fn of(led: &LeaderHandle, confirmation: Option<Confirmation>) -> Self {
+        let is_confirmed = confirmation.is_some_and(|given| led.replica.group().is_confirmed_by(&given));
+        if is_confirmed { Self::Confirmed } else { Self::NeedsRound(confirmation) }
+    }
+
+    fn queue(self, leader: &Leader) -> &ReadQueue {
+        match self {
+            Self::Confirmed => &leader.confirmed_reads,
+            Self::NeedsRound(_) => &leader.reads,
+        }
+    }
+}
+
+/// Whether a read may be served at once: it needs no quorum round, and it would overtake no read of its queue and no ack.
+pub(super) fn may_bypass(led: &LeaderHandle, quorum: Quorum) -> bool {
+    !quorum.queue(&led.leader).has_task()
+        && (matches!(quorum, Quorum::Confirmed) || led.replica.group().is_sole_leader())
         && !catch_up::has_pending_removals(led)
 }
 
 /// Returns when a read that has already arrived may be served from this replica. False if it may not: the node was deposed or
 /// has no quorum, or the queue is full.
-pub(super) async fn barrier(jetstream: &Arc<JetStream>, led: &LeaderHandle) -> bool {
-    if may_bypass(led) {
+pub(super) async fn barrier(
+    jetstream: &Arc<JetStream>,
+    led: &LeaderHandle,
+    confirmation: Option<Confirmation>,
+) -> bool {
+    let quorum = Quorum::of(led, confirmation);
+    if may_bypass(led, quorum) {
         return true;
     }
     let (sender, confirmed) = oneshot::channel();
-    push(jetstream, led, Read::Waiter(sender), 0).is_ok() && confirmed.await.is_ok()
+    push(jetstream, led, (Read::Waiter(sender), quorum), 0).is_ok() && confirmed.await.is_ok()
 }
 
 /// Queues one direct get. If the round fails, it waits for the next leader.
-pub(super) fn push_get(jetstream: &Arc<JetStream>, led: &LeaderHandle, get: Inbound) -> Result<Load, Full> {
+pub(super) fn push_get(
+    jetstream: &Arc<JetStream>,
+    led: &LeaderHandle,
+    get: Inbound,
+    quorum: Quorum,
+) -> Result<Load, Full> {
     let bytes = get.chunk.len();
-    push(jetstream, led, Read::DirectGet(get), bytes)
+    push(jetstream, led, (Read::DirectGet(get), quorum), bytes)
 }
 
 /// Resolves when the queue's load is low again.
@@ -51,18 +85,28 @@ pub(super) fn backpressure(leader: Arc<Leader>) -> BoxFuture<'static, ()> {
     Box::pin(async move { leader.reads.backpressure().await })
 }
 
-fn push(jetstream: &Arc<JetStream>, led: &LeaderHandle, read: Read, bytes: usize) -> Result<Load, Full> {
-    let (load, index) = led.leader.reads.push(read, bytes)?;
+fn push(
+    jetstream: &Arc<JetStream>,
+    led: &LeaderHandle,
+    (read, quorum): (Read, Quorum),
+    bytes: usize,
+) -> Result<Load, Full> {
+    let confirmation = match quorum {
+        Quorum::Confirmed => None,
+        Quorum::NeedsRound(confirmation) => confirmation,
+    };
+    let (load, index) = quorum.queue(&led.leader).push_with(read, bytes, confirmation)?;
     if let Some(index) = index {
         let led = LeaderHandle { replica: Arc::clone(&led.replica), leader: Arc::clone(&led.leader) };
-        tasks::spawn("linearizable reads", run(Arc::clone(jetstream), led, index));
+        tasks::spawn("linearizable reads", run(Arc::clone(jetstream), led, quorum, index));
     }
     Ok(load)
 }
 
-/// Confirms and serves batches until the queue is empty.
-async fn run(jetstream: Arc<JetStream>, led: LeaderHandle, mut index: ReadIndex) {
-    let (queue, replica) = (&led.leader.reads, &led.replica);
+/// Confirms and serves batches until the queue of the read with the quorum `first` is empty.
+async fn run(jetstream: Arc<JetStream>, led: LeaderHandle, first: Quorum, mut index: ReadIndex) {
+    let (queue, replica) = (first.queue(&led.leader), &led.replica);
+    let needs_rounds = matches!(first, Quorum::NeedsRound(_));
     let _guard = PanicGuard(queue);
     let mut confirmed = Vec::new();
     while let Some(batch) = queue.take(&confirmed, &mut index) {
@@ -76,17 +120,16 @@ async fn run(jetstream: Arc<JetStream>, led: LeaderHandle, mut index: ReadIndex)
             yield_now().await;
             serve(&jetstream, replica, previous).await;
         };
-        if join(confirm(&led, &mut index), serve_previous).await.0 {
+        let confirm = async {
+            catch_up::before_gets(&led).await;
+            !needs_rounds || index.confirm_with(replica.group(), batch.confirmation).await.is_ok()
+        };
+        if join(confirm, serve_previous).await.0 {
             confirmed = batch.reads;
         } else {
             retry_elsewhere(&jetstream, replica, batch.reads, since);
         }
     }
-}
-
-async fn confirm(led: &LeaderHandle, index: &mut ReadIndex) -> bool {
-    catch_up::before_gets(led).await;
-    index.confirm(led.replica.group()).await.is_ok()
 }
 
 async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Read>) {

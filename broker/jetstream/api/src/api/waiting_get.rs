@@ -77,15 +77,14 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
     let _turn = jetstream.server.permits().gets_in_flight.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
-    let answer =
-        call(jetstream.nodes.peers(), leader, caller, get.subject(item), &frame, 0, CALL_TIMEOUT).await;
+    let answer = call(jetstream, leader, caller, get.subject(item), &frame, 0, CALL_TIMEOUT).await;
     answer.is_ok_and(|taken| !taken.is_empty())
 }
 
 /// Answers a get if this node leads the group and a quorum confirms that.
 async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
     let Some(led) = jetstream.host.local_leader(group) else { return false };
-    if !read_queue::barrier(jetstream, &led).await {
+    if !read_queue::barrier(jetstream, &led, None).await {
         return false;
     }
     let (router, now) = (jetstream.server.router(), led.replica.now(jetstream.server.clock()));

@@ -5,6 +5,8 @@
 //! forward := account_len u8 | account | group u64 | item*
 //! item    := subject_len u16 | reply_len u16 | header_len u32 | payload_len u32 | subject | reply | header | payload
 //! ```
+//!
+//! A last item with only a payload is a trailer from the sending node. No client's message lacks a subject.
 
 pub mod pending;
 pub mod receipt;
@@ -24,6 +26,36 @@ pub fn encode(account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
 
 /// Like [`encode`], after a prefix that the receiver splits off before it calls [`decode`].
 pub fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
+    encode_between(prefix, account, group, batch, None)
+}
+
+/// Like [`encode`], with a trailer if there is one. Only for frames of requests, of which every release skips the items that have
+/// no API subject.
+#[doc(hidden)]
+#[must_use]
+pub fn encode_with_trailer(
+    account: &AccountName,
+    group: GroupId,
+    batch: &Inbound,
+    trailer: Option<&[u8]>,
+) -> Bytes {
+    encode_between(&[], account, group, batch, trailer)
+}
+
+/// The trailer of a decoded batch.
+#[doc(hidden)]
+#[must_use]
+pub fn trailer(batch: &Inbound) -> Option<&[u8]> {
+    batch.items.last().filter(|item| batch.subject(item).is_empty()).map(|item| batch.payload(item))
+}
+
+fn encode_between(
+    prefix: &[u8],
+    account: &AccountName,
+    group: GroupId,
+    batch: &Inbound,
+    trailer: Option<&[u8]>,
+) -> Bytes {
     let account = account.as_str().as_bytes();
     let messages: usize = batch
         .items
@@ -32,14 +64,15 @@ pub fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch:
             ITEM_HEAD_BYTES + item.subject.len() + item.reply.len() + item.header.len() + item.payload.len()
         })
         .sum();
-    let mut out = BytesMut::with_capacity(prefix.len() + 9 + account.len() + messages);
+    let trailer_bytes = trailer.map_or(0, |trailer| ITEM_HEAD_BYTES + trailer.len());
+    let mut out = BytesMut::with_capacity(prefix.len() + 9 + account.len() + messages + trailer_bytes);
     out.put_slice(prefix);
     out.put_u8(u8::try_from(account.len()).expect("account names are at most 255 bytes"));
     out.put_slice(account);
     out.put_u64_le(group.0);
-    for item in &batch.items {
-        let (subject, reply) = (batch.subject(item), batch.reply(item));
-        let (header, payload) = (batch.header(item), batch.payload(item));
+    let parts = |item| [batch.subject(item), batch.reply(item), batch.header(item), batch.payload(item)];
+    let trailer = trailer.map(|trailer| [&[], &[], &[], trailer]);
+    for [subject, reply, header, payload] in batch.items.iter().map(parts).chain(trailer) {
         out.put_u16_le(u16::try_from(subject.len()).expect("bounded by max_control_line"));
         out.put_u16_le(u16::try_from(reply.len()).expect("bounded by max_control_line"));
         out.put_u32_le(u32::try_from(header.len()).expect("bounded by max_payload"));
@@ -127,6 +160,20 @@ mod tests {
         assert_eq!(arrived.reply(item), b"_INBOX.1");
         assert_eq!(arrived.header(item), b"hdr");
         assert_eq!(arrived.payload(item), b"pay");
+        assert_eq!(trailer(&arrived), None);
+    }
+
+    #[test]
+    fn a_trailer_is_a_last_item_with_only_a_payload() {
+        let (account, batch) = (AccountName::global(), inbound(b"get", [(0, 3), (3, 3), (3, 3), (3, 3)]));
+
+        let frame = encode_with_trailer(&account, GroupId(17), &batch, Some(b"end"));
+
+        assert_eq!(
+            frame,
+            [&encode(&account, GroupId(17), &batch)[..], b"\0\0\0\0\0\0\0\0\x03\0\0\0end"].concat()
+        );
+        assert_eq!(trailer(&decode(frame).unwrap().2), Some(&b"end"[..]));
     }
 
     proptest! {

@@ -61,6 +61,9 @@ pub struct Leader {
     pub progress: Arc<Collector>,
     /// Gets that wait for a quorum to confirm this leader.
     pub reads: ReadQueue,
+    /// Gets that a quorum had confirmed on arrival, and that wait only for removals or for each other.
+    #[doc(hidden)]
+    pub confirmed_reads: ReadQueue,
     /// The stream's consumers.
     pub consumers: Arc<Consumers<ConsumerHost>>,
     /// Consumers that a request is creating or updating exclusively.
@@ -179,6 +182,7 @@ impl Leader {
                 ingest: Ingest::for_leader(acks, now.raft_term, replica, host),
                 progress: Arc::clone(consumers.progress()),
                 reads: ReadQueue::default(),
+                confirmed_reads: ReadQueue::default(),
                 consumers,
                 claimed: Mutex::default(),
                 duties: host.duties().for_leader(),

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use levee_raft::ReadIndex;
+use levee_raft::{Confirmation, ReadIndex};
 use levee_router::Inbound;
 use levee_runtime::clock;
 use parking_lot::Mutex;
@@ -35,11 +35,25 @@ impl ReadQueue {
 
     /// Queues a read of `bytes`. If this also returns an index, the caller must start the task with it.
     pub fn push(&self, read: Read, bytes: usize) -> Result<(Load, Option<ReadIndex>), Full> {
+        self.push_with(read, bytes, None)
+    }
+
+    /// Like [`push`](Self::push), for a read that a follower may have forwarded with its confirmation.
+    #[doc(hidden)]
+    pub fn push_with(
+        &self,
+        read: Read,
+        bytes: usize,
+        confirmation: Option<Confirmation>,
+    ) -> Result<(Load, Option<ReadIndex>), Full> {
         let mut state = self.state.lock();
         let queued = &mut state.queued;
         if queued.bytes >= QUEUED_BYTES_MAX {
             return Err(Full);
         }
+        // A confirmation says nothing about the reads that arrived without it.
+        queued.confirmation =
+            confirmation.filter(|_| queued.reads.is_empty() || queued.confirmation == confirmation);
         queued.since.get_or_insert_with(clock::monotonic);
         queued.bytes += READ_BYTES + bytes;
         queued.reads.push(read);
@@ -89,6 +103,9 @@ pub struct Batch {
     bytes: usize,
     /// When the first of them arrived.
     pub since: Option<Instant>,
+    /// The confirmation that each of them arrived with, if there is one.
+    #[doc(hidden)]
+    pub confirmation: Option<Confirmation>,
 }
 
 /// A read that waits for a quorum round.
@@ -120,5 +137,31 @@ impl Drop for PanicGuard<'_> {
             self.0.has_task.store(false, Ordering::Release);
             self.0.taken.notify_waiters();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_has_a_confirmation_only_if_each_of_its_reads_arrived_with_it() {
+        let of = |follower| {
+            let encoded = [&[20][..], &u64::to_be_bytes(follower), &[7], &1_u64.to_be_bytes(), &[1]].concat();
+            Some(Confirmation::decode(&encoded).unwrap())
+        };
+        let queue = ReadQueue::default();
+        let of_batch = |confirmations: &[Option<Confirmation>]| {
+            for confirmation in confirmations {
+                assert!(queue.push_with(Read::Waiter(oneshot::channel().0), 0, *confirmation).is_ok());
+            }
+            queue.take(&[], &mut ReadIndex::default()).unwrap().confirmation
+        };
+
+        assert_eq!(of_batch(&[of(2), of(2)]), of(2));
+        assert_eq!(of_batch(&[None]), None);
+        assert_eq!(of_batch(&[of(2), None, of(2)]), None);
+        assert_eq!(of_batch(&[None, of(2)]), None);
+        assert_eq!(of_batch(&[of(2), of(3), of(3)]), None);
     }
 }
