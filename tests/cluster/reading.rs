@@ -151,15 +151,19 @@ async fn pipelined_gets_are_all_answered_in_order() -> Result<()> {
         return Ok(());
     }
 
-    let mut answers = client.subscribe("reader").await?;
-    for number in 0..GETS {
-        let request = json!({ "seq": number % 7 + 1 }).to_string();
-        client.publish_with_reply("$JS.API.DIRECT.GET.KEYS", "reader", request.into()).await?;
-    }
+    replicas_current(&client, "KEYS", 3).await?;
 
-    for number in 0..GETS {
-        let answer = timeout(PATIENCE, answers.next()).await?.context("the subscription ended")?;
-        assert_eq!(answer.payload, (number % 7).to_string(), "get {number}");
+    for (client, reader) in [(client, "leader"), (cluster.client(1).await?, "follower")] {
+        let mut answers = client.subscribe(reader).await?;
+        for number in 0..GETS {
+            let request = json!({ "seq": number % 7 + 1 }).to_string();
+            client.publish_with_reply("$JS.API.DIRECT.GET.KEYS", reader, request.into()).await?;
+        }
+
+        for number in 0..GETS {
+            let answer = timeout(PATIENCE, answers.next()).await?.context("the subscription ended")?;
+            assert_eq!(answer.payload, (number % 7).to_string(), "get {number} on the {reader}");
+        }
     }
     Ok(())
 }

@@ -40,6 +40,8 @@ pub(crate) enum FaultKind {
     Isolate,
     /// A leader is isolated for long enough to be replaced.
     IsolateLeader,
+    /// The same, except that it soon reaches one other node again.
+    DeposeLeader,
     /// Two nodes are partitioned from each other.
     Partition,
     /// An asymmetric partition: traffic between two nodes is blocked in one direction.
@@ -121,6 +123,7 @@ impl FaultKind {
             (Feature::Tier, Self::ObjectStore),
             (Feature::Sites, Self::LinkCut),
             (Feature::Sites, Self::LossyLink),
+            (Feature::Gets, Self::DeposeLeader),
         ] {
             if features.contains(&feature) && rng.percent(70) {
                 kinds.extend(vec![kind; weight]);
@@ -201,6 +204,15 @@ impl Fault {
             FaultKind::Isolate | FaultKind::IsolateLeader => {
                 self.hold(world.isolate(|any| any.ip == host.ip)).await
             }
+            FaultKind::DeposeLeader => {
+                let others = world.hosts.iter().filter(|any| ![host.ip, other.ip].contains(&any.ip));
+                let links = others.flat_map(|any| [(host.ip, any.ip), (any.ip, host.ip)]);
+                let lasting = world.network.block(links.collect());
+                let brief = world.network.block(vec![(host.ip, other.ip), (other.ip, host.ip)]);
+                self.pause(300, 1500).await;
+                drop(brief);
+                self.hold(lasting).await;
+            }
             FaultKind::Partition => {
                 self.hold(world.network.block(vec![(host.ip, other.ip), (other.ip, host.ip)])).await
             }
@@ -275,7 +287,7 @@ impl Fault {
 
     fn victim(&mut self, kind: FaultKind) -> Arc<Host> {
         match (kind, self.any_leader()) {
-            (FaultKind::KillLeader | FaultKind::IsolateLeader, Some(leader)) => {
+            (FaultKind::KillLeader | FaultKind::IsolateLeader | FaultKind::DeposeLeader, Some(leader)) => {
                 Arc::clone(&leader.process.host)
             }
             // The west may have the only replica of its streams.

@@ -8,6 +8,7 @@ use async_nats::HeaderMap;
 use async_nats::jetstream::Context;
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::kv::Store;
+use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use futures::FutureExt as _;
 use levee_tests::history::{Action, Operation, Written};
 use rand::rngs::StdRng;
@@ -84,7 +85,11 @@ impl Recorder {
             let mut is_write = rng.random_bool(write_share);
             // Most writers read first, as applications do. The others mostly cause conflicts.
             if !is_write || is_lock || rng.random_bool(0.6) {
-                let Some(action) = self.record(client, &key, get(store, &key)).await else { continue };
+                let action = match rng.random_bool(0.7) {
+                    true => self.record(client, &key, get(store, &key)).await,
+                    false => self.record(client, &key, get_through_api(context, &key)).await,
+                };
+                let Some(action) = action else { continue };
                 revisions.extend(revision(&action).map(|revision| (key.clone(), revision)));
                 // A lock that is held is seldom renewed, or it would never expire.
                 is_write &= !is_lock || revision(&action).is_none() || rng.random_bool(0.02);
@@ -150,6 +155,19 @@ fn ttl(key: &str) -> Duration {
 async fn get(store: &Store, key: &str) -> Option<Action> {
     let entry = timeout(REQUEST_TIMEOUT, store.entry(key)).await.ok()?.ok()?;
     Some(Action::Get(entry.map(|entry| (String::from_utf8_lossy(&entry.value).into_owned(), entry.revision))))
+}
+
+/// A `STREAM.MSG.GET`, which reaches the leader by another path than a direct get.
+async fn get_through_api(context: &Context, key: &str) -> Option<Action> {
+    let (stream, subject) =
+        (context.get_stream_no_info(super::STREAM).await.ok()?, format!("$KV.LINEAR.{key}"));
+    match timeout(REQUEST_TIMEOUT, stream.get_last_raw_message_by_subject(&subject)).await.ok()? {
+        Ok(message) => Some(Action::Get(Some((
+            String::from_utf8_lossy(&message.payload).into_owned(),
+            message.sequence,
+        )))),
+        Err(error) => (error.kind() == LastRawMessageErrorKind::NoMessageFound).then_some(Action::Get(None)),
+    }
 }
 
 /// Updates the key if the client has seen a revision of it, and otherwise creates it.
