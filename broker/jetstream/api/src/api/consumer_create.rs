@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::option_change::OptionChange;
 use crate::api::site::declarations;
-use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
+use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create, unchanged};
 
 /// Ephemeral consumers get a name of this many characters.
 const EPHEMERAL_NAME_CHARS: usize = 8;
@@ -90,7 +90,7 @@ pub(super) async fn create(
         action,
         default_max,
     };
-    let decided = led.replica.commit(&command).await;
+    let decided = unchanged::decide_consumer(cx.jetstream, led, &command).await;
     drop((claim, guard));
     if matches!(decided, Ok(Reply::Consumer(_))) {
         options.report(cx, led.replica.group().id());

@@ -56,6 +56,7 @@ mod tier_owner;
 mod tiered_get;
 mod tiers;
 mod unavailable;
+mod unchanged;
 mod upgrade;
 mod waiting_get;
 

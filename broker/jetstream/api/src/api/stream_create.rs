@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::option_change::OptionChange;
-use crate::api::partitioned;
+use crate::api::{partitioned, unchanged};
 
 /// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;
@@ -314,7 +314,7 @@ pub(super) async fn propose(
         lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), &config)
             .await;
     let (command, shortage) = command(cx, config, restoring)?;
-    match cx.jetstream.nodes.meta().propose_command(&command).await {
+    match unchanged::decide_stream(cx.jetstream, &command).await {
         Ok(MetaReply::Rejected(error)) => Err(shortage.explain(error)),
         Ok(decided) => Ok(decided),
         Err(error) => Err(cx.failed(&error)),

@@ -17,7 +17,7 @@ use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::stream_create::Shortage;
-use crate::api::{self, partitioned, stream_create};
+use crate::api::{self, partitioned, stream_create, unchanged};
 use crate::homes;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -29,7 +29,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
     let (command, shortage) = command(cx, config)?;
-    let decided = cx.jetstream.nodes.meta().propose_command(&command).await;
+    let decided = unchanged::decide_stream(cx.jetstream, &command).await;
     drop((turn, guard));
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {

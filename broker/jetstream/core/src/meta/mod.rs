@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`state`](self) | the replicated state, its invariants and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
+//! | `unchanged` | the reply to a create or an update that would change nothing |
 //! | `usage` | the number of streams and their reservations, by account and by node |
 //! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
@@ -44,6 +45,7 @@ mod site_records;
 mod sites;
 mod state;
 mod streams;
+mod unchanged;
 mod usage;
 pub mod voters;
 

@@ -32,7 +32,7 @@ use super::{copying, duty, is_supported};
 use crate::JetStream;
 use crate::api::context::Context;
 use crate::api::option_change::OptionChange;
-use crate::api::{catch_up, consumer_create};
+use crate::api::{catch_up, consumer_create, read_queue};
 
 /// The partitions that one request calls at a time.
 pub(super) const CALLS_MAX: usize = 64;
@@ -251,7 +251,15 @@ async fn execute(
         Operation::Check(name, request) => {
             let cx = context(Endpoint::ConsumerCreate);
             catch_up::before(&cx).await;
-            json!(check(&cx, led, &name, *request)?)
+            let mut verdict = check(&cx, led, &name, (*request).clone())?;
+            // No entry follows such a verdict, so it must not come from a deposed leader.
+            if matches!(verdict, Verdict::Same(_)) {
+                if !read_queue::barrier(jetstream, led, None).await {
+                    return Err(ApiError::not_available());
+                }
+                verdict = check(&cx, led, &name, *request)?;
+            }
+            json!(verdict)
         }
         Operation::InUse(mut names) => {
             names.retain(|name| is_in_use(led, name));

@@ -1,0 +1,110 @@
+//! Answers a create or an update that changes nothing without a write (broker/design/streams.md).
+//!
+//! Such a request is a linearizable read. The rule runs on the applied state once to see whether a quorum round is worth it, and
+//! again after that round. In every other case the command is proposed, also if the round fails, so errors are those of the log.
+
+use std::sync::Arc;
+
+use levee_broker_core::consumer::CreateRequest;
+use levee_broker_core::meta::MetaReply;
+use levee_broker_core::stream::{ConsumerCreated, Reply};
+use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::meta_entry::MetaCommand;
+use levee_raft::ProposeError;
+use levee_replica::stream::LeaderHandle;
+
+use crate::JetStream;
+use crate::api::{read_queue, sourcing};
+
+/// The reply to a create or an update of a stream.
+pub(super) async fn decide_stream(
+    jetstream: &JetStream,
+    command: &MetaCommand,
+) -> Result<MetaReply, ProposeError> {
+    let meta = jetstream.nodes.meta();
+    let unchanged = || meta.read(|machine| machine.reply_if_unchanged(command));
+    if unchanged().is_some()
+        && let Some(group) = meta.group()
+        && group.read_barrier().await.is_ok()
+        && let Some(reply) = unchanged()
+    {
+        return Ok(reply);
+    }
+    meta.propose_command(command).await
+}
+
+/// The reply to a create or an update of a consumer.
+pub(super) async fn decide_consumer(
+    jetstream: &Arc<JetStream>,
+    led: &LeaderHandle,
+    command: &StreamCommand,
+) -> Result<Reply, ProposeError> {
+    if reply_if_unchanged(led, command).is_some()
+        && read_queue::barrier(jetstream, led, None).await
+        && let Some(reply) = reply_if_unchanged(led, command)
+    {
+        return Ok(reply);
+    }
+    led.replica.commit(command).await
+}
+
+fn reply_if_unchanged(led: &LeaderHandle, command: &StreamCommand) -> Option<Reply> {
+    let &StreamCommand::CreateConsumer { now, ref name, ref config, action, default_max } = command else {
+        return None;
+    };
+    // The deletion of an inactive consumer may be in flight. In the log, the create follows it and makes a new one.
+    if sourcing::is_restarted(config) || led.leader.driver(name).is_some_and(|driver| driver.is_inactive()) {
+        return None;
+    }
+    led.replica.read(|machine, _| {
+        // Further rules apply to a stream that is being restored, a standby and a fenced stream.
+        if machine.consumer(name).is_none() || machine.is_restoring() || machine.role_error().is_some() {
+            return None;
+        }
+        match machine.would_change_consumer(CreateRequest {
+            name,
+            config,
+            action,
+            default_max,
+            log_index: 0,
+            now,
+        }) {
+            Ok(true) => None,
+            Ok(false) => {
+                Some(Reply::Consumer(Box::new(ConsumerCreated { name: name.clone(), created: false })))
+            }
+            Err(error) => Some(Reply::Rejected(error)),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::ApiError;
+    use levee_protocol::api::endpoints::Endpoint;
+    use levee_protocol::ids::AccountName;
+    use serde_json::json;
+
+    use crate::api::tests::{ask, leading};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_consumer_that_is_declared_again_adds_no_entry_until_it_changes() {
+        let jetstream = leading().await;
+        let group = jetstream.server.directory().group(&AccountName::global(), "S").unwrap();
+        let replica = jetstream.host.replica(group).unwrap();
+        let declare = async |action: &str, description: &str| {
+            let config = json!({ "durable_name": "C", "ack_policy": "explicit", "description": description });
+            let body = json!({ "stream_name": "S", "action": action, "config": config }).to_string();
+            let before = replica.applied_next();
+            let outcome = ask(&jetstream, Endpoint::ConsumerCreate, &body).await.map(drop);
+            (outcome, replica.applied_next() != before)
+        };
+
+        assert_eq!(declare("create", "first").await, (Ok(()), true));
+        for action in ["", "create", "update"] {
+            assert_eq!(declare(action, "first").await, (Ok(()), false), "{action}");
+        }
+        assert_eq!(declare("create", "second").await, (Err(ApiError::consumer_already_exists()), false));
+        assert_eq!(declare("update", "second").await, (Ok(()), true));
+    }
+}
