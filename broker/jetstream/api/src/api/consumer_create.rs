@@ -20,7 +20,7 @@ use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::nuid;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::option_change::OptionChange;
@@ -33,9 +33,6 @@ const EPHEMERAL_NAME_CHARS: usize = 8;
 /// Nearly the client's timeout, because counting pending messages may need a long scan. A create that is still
 /// counting then responds with an upper bound.
 const DRIVER_TIMEOUT: Duration = Duration::from_millis(3500);
-/// Initial polling interval, which doubles up to the maximum.
-const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const DRIVER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
@@ -259,30 +256,19 @@ async fn wait_for_info(
     let with_cluster =
         |info| ConsumerInfo { cluster: cluster_info(&cx.jetstream.server, &led.replica), ..info };
     let deadline = Instant::now() + DRIVER_TIMEOUT;
-    let mut pause = DRIVER_POLL_INTERVAL;
-    loop {
-        if let Some(driver) = led.leader.driver(name) {
-            let first =
-                if of == InfoOf::NewConsumer { driver.take_first_info().map(with_cluster) } else { None };
-            let info = first.or_else(|| consumer_info::by_deadline(cx.jetstream, led, name, Some(deadline)));
-            if info.is_some() {
-                return info;
-            }
+    if let Ok(Some(driver)) = timeout_at(deadline, led.leader.consumers.wait_for_driver(name)).await {
+        let first = if of == InfoOf::NewConsumer { driver.take_first_info().map(with_cluster) } else { None };
+        let info = first.or_else(|| consumer_info::by_deadline(cx.jetstream, led, name, Some(deadline)));
+        if info.is_some() {
+            return info;
         }
-        // A deposed leader starts no drivers.
-        let leads = led.replica.leader().is_some_and(|leader| Arc::ptr_eq(&leader, &led.leader));
-        if !leads || led.replica.read(|machine, _| machine.consumer(name).is_none()) {
-            return None;
-        }
-        if Instant::now() >= deadline {
-            return run_blocking(|| info_from_ledger(cx, led, name)).map(with_cluster);
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(DRIVER_POLL_INTERVAL_MAX);
     }
+    // A deposed leader's ledger may be stale.
+    led.replica.leader().filter(|leader| Arc::ptr_eq(leader, &led.leader))?;
+    run_blocking(|| info_from_ledger(cx, led, name)).map(with_cluster)
 }
 
-/// The info of a consumer whose driver is still counting.
+/// The info of a consumer whose driver has not counted its pending messages.
 fn info_from_ledger(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
     let now = led.replica.now(cx.jetstream.server.clock());
     led.replica.read_messages(|machine, view| {

@@ -18,6 +18,7 @@ use levee_router::no_responders;
 use levee_runtime::blocking::{SHORT_WAIT, lock, run_blocking};
 use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 
 use crate::consumer::driver::{Built, Driver, Ended, Request, RequestKind, StartReason};
 use crate::consumer::host::{Host, StreamReplica};
@@ -40,6 +41,8 @@ pub struct Consumers<H: Host> {
     /// Batches deliveries and acks for the log.
     progress: Arc<Collector>,
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
+    /// Notified when a driver is added or removed, a consumer without one is deleted, or the drivers end.
+    drivers_changed: Notify,
     /// Requests for drivers that are not built yet.
     startup_buffer: Mutex<StartupBuffer>,
     /// Whether a pull request without reports has arrived.
@@ -72,6 +75,7 @@ impl<H: Host> Consumers<H> {
             cx: Arc::new(cx),
             progress: Arc::default(),
             drivers: RwLock::default(),
+            drivers_changed: Notify::new(),
             startup_buffer: Mutex::default(),
             was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
@@ -125,6 +129,24 @@ impl<H: Host> Consumers<H> {
         let drivers =
             self.drivers.try_read_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| self.drivers.read()));
         drivers.get(name).cloned()
+    }
+
+    /// Waits until a consumer has a driver. `None` if it never will, because it is deleted or the drivers have ended.
+    #[doc(hidden)]
+    pub async fn wait_for_driver(&self, name: &ConsumerName) -> Option<Arc<Driver<H>>> {
+        loop {
+            // Created before the checks, so that no notification is missed.
+            let changed = self.drivers_changed.notified();
+            if let Some(driver) = self.driver(name) {
+                return Some(driver);
+            }
+            let exists =
+                |replica: Arc<H::Replica>| replica.read(|machine, _| machine.consumer(name).is_some());
+            if self.have_ended.load(Ordering::SeqCst) || !self.cx.host.replica().is_some_and(exists) {
+                return None;
+            }
+            changed.await;
+        }
     }
 
     /// Whether a consumer has a driver, so that [`take`](Self::take) does not wait for the stream. Never waits
@@ -313,6 +335,7 @@ impl<H: Host> Consumers<H> {
         for driver in drivers.values() {
             self.end_driver(driver, why);
         }
+        self.drivers_changed.notify_waiters();
     }
 
     /// Aborts all tasks, even if references to the consumers remain.
@@ -397,6 +420,7 @@ impl<H: Host> Consumers<H> {
                 drivers.insert(name.clone(), Arc::clone(&driver));
                 drop(drivers);
                 driver.begin(&replica);
+                self.drivers_changed.notify_waiters();
                 let buffered = self.startup_buffer.lock().take(name);
                 for request in buffered {
                     // The driver may have ended already. The next attempt finds out why.
@@ -480,6 +504,7 @@ impl<H: Host> Consumers<H> {
         // An ended driver never registers with either again.
         self.timers.remove(name);
         self.listeners.remove(name);
+        self.drivers_changed.notify_waiters();
     }
 
     fn end_driver(&self, driver: &Arc<Driver<H>>, why: Ended) {
