@@ -147,6 +147,19 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         }
     }
 
+    /// Discards all queued reports if `is_obsolete` says so and no confirmation waits. Returns whether it did.
+    #[doc(hidden)]
+    pub fn discard_if(&self, is_obsolete: impl FnOnce(&[R]) -> bool) -> bool {
+        let mut pending = self.pending.lock();
+        let discards = pending.full.is_empty()
+            && pending.last.confirmations.is_empty()
+            && is_obsolete(&pending.last.reports);
+        if discards {
+            *pending = Pending::default();
+        }
+        discards
+    }
+
     fn push(&self, pending: &mut Pending<R, C>, report: Option<R>) {
         if pending.last.reports.len() >= ENTRY_REPORTS_MAX {
             let full = std::mem::take(&mut pending.last);

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report};
+use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report, is_disposable};
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -232,7 +232,10 @@ impl<H: Host> Consumers<H> {
                     }
                 }
                 Event::ConsumerDeleted { name, config } => {
-                    self.remove(name, self.reason_for_removal(name, config))
+                    self.remove(name, self.reason_for_removal(name, config));
+                    if is_disposable(config) {
+                        self.progress.discard_reports_of(name);
+                    }
                 }
                 Event::Released => self.listeners.released(),
                 Event::Configured

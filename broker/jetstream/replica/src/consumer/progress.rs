@@ -13,6 +13,7 @@ use levee_broker_core::consumer::Dispatch;
 use levee_broker_core::stream::{Reply as Decided, StreamMachine};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{ConsumerProgress, Progress};
+use levee_protocol::ids::ConsumerName;
 use levee_raft::{Outbox, Reply, Urgency};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -57,6 +58,21 @@ impl Collector {
     pub(super) fn defer(&self, report: ConsumerProgress, events: u64) {
         self.counts.lock().reported += 1;
         self.outbox.defer(report, events);
+    }
+
+    /// Discards the reports of a deleted consumer if there are no others, which saves their entry.
+    pub(super) fn discard_reports_of(&self, name: &ConsumerName) {
+        let mut counts = self.counts.lock();
+        // They count as applied, so no earlier report may be in flight.
+        let unapplied = counts.reported - counts.applied;
+        let are_all = |reports: &[ConsumerProgress]| {
+            reports.len() as u64 == unapplied && reports.iter().all(|report| report.name == *name)
+        };
+        if self.outbox.discard_if(are_all) {
+            counts.applied = counts.reported;
+            drop(counts);
+            self.advanced.notify_waiters();
+        }
     }
 
     /// See [`Outbox::is_full`].
@@ -200,6 +216,7 @@ mod tests {
     use std::pin::pin;
 
     use futures::FutureExt as _;
+    use levee_protocol::ids::Seq;
 
     use super::*;
 
@@ -217,6 +234,32 @@ mod tests {
         let _later = collector.ticket();
         drop(first);
         assert!(processed.now_or_never().is_some());
+    }
+
+    #[test]
+    fn the_reports_of_a_deleted_consumer_are_discarded_unless_an_entry_is_needed_anyway() {
+        let name = |text| ConsumerName::parse(text).unwrap();
+        let is_idle_after_deletion = |reporters: &[&'static str]| {
+            let collector = Collector::default();
+            for reporter in reporters {
+                let report = ConsumerProgress {
+                    name: name(reporter),
+                    incarnation: 1,
+                    passed: Vec::new(),
+                    delivered: Vec::new(),
+                    through: Seq::NONE,
+                    waits: Vec::new(),
+                    dead: Vec::new(),
+                    settled: Vec::new(),
+                };
+                collector.defer(report, 1);
+            }
+            collector.discard_reports_of(&name("deleted"));
+            collector.is_idle()
+        };
+
+        assert!(is_idle_after_deletion(&["deleted", "deleted"]));
+        assert!(!is_idle_after_deletion(&["deleted", "other"]));
     }
 
     #[test]

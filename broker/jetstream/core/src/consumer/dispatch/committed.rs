@@ -14,6 +14,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::dead_letter::{self, DeadLetter};
+use crate::consumer::is_disposable;
 use crate::consumer::keyed::KEYS_AT_ONCE;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Notice, Unfilled};
@@ -68,13 +69,14 @@ impl Dispatch {
     }
 
     /// The number of events in the next progress report, if nothing waits for its commit. A publisher may wait for the space
-    /// of the messages that a report removes.
+    /// of the messages that a report removes. A disposable consumer's report counts as one event, since losing it harms no client.
     #[doc(hidden)]
     #[must_use]
     pub fn deferrable_events(&self, stream: &StreamMachine) -> Option<u64> {
         let settles = self.progress.has_settlements() || self.config.ack_policy == AckPolicy::None;
         let is_awaited = self.waits_for_commit() || (settles && stream.acks_remove());
-        (!is_awaited && self.progress.is_routine()).then(|| self.progress.events())
+        let events = if is_disposable(&self.config) { 1 } else { self.progress.events() };
+        (!is_awaited && self.progress.is_routine()).then_some(events)
     }
 
     /// Whether held deliveries or due dead letters require checking the ledger.
