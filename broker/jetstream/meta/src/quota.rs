@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -23,7 +23,6 @@ use levee_config::account::QuotaScope;
 use levee_protocol::api::{AccountLimits, ApiError, StorageType};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_runtime::clock;
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
@@ -32,8 +31,9 @@ use crate::advisory;
 use crate::server::Server;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// An admission can trigger a new sample. This divisor limits the share of time spent on those.
-const RESAMPLE_TIME_DIVISOR: u64 = 20;
+/// An admission can trigger a new sample. Between two regular samples, those visit about this many replicas at most. A budget of
+/// time would be used up by one sample whose thread is preempted, and publishes would be refused although there is room.
+const RESAMPLED_REPLICAS_MAX: usize = 32 << 10;
 /// After this many rounds without writes, everything written is also applied, and sampling is skipped.
 const IDLE_AFTER_ROUNDS: u32 = 2;
 /// An idle node still samples once in this many rounds, to include other nodes' reports.
@@ -46,8 +46,8 @@ pub struct Quota {
     memory: Bound,
     /// Of accounts that have bounds.
     accounts: ArcSwap<Allowances>,
-    /// Admissions trigger no new sample before this time, in clock ticks.
-    resample_at: AtomicU64,
+    /// The replicas that samples have visited since the last regular round.
+    visited: AtomicUsize,
     /// Whether a stream has got its leader here since the last sample.
     is_outdated: AtomicBool,
     /// Cluster-wide usage of these accounts' streams.
@@ -172,7 +172,7 @@ impl Quota {
             file: bound("max_file"),
             memory: bound("max_mem"),
             accounts: ArcSwap::default(),
-            resample_at: AtomicU64::new(0),
+            visited: AtomicUsize::new(0),
             is_outdated: AtomicBool::new(false),
             usage: Mutex::default(),
             needs_full_report: Mutex::default(),
@@ -451,15 +451,12 @@ impl Quota {
         })
     }
 
-    /// Samples usage, unless that has taken its share of time. Returns whether it did.
+    /// Samples usage, unless this round's budget for that is spent. Returns whether it did.
     fn resample(&self, meta: &Meta, replicas: &impl LocalReplicas) -> bool {
-        let begun = clock::ticks();
-        if begun < self.resample_at.load(Ordering::Relaxed) {
+        if self.visited.load(Ordering::Relaxed) >= RESAMPLED_REPLICAS_MAX {
             return false;
         }
         self.sample(meta, replicas);
-        let ended = clock::ticks();
-        self.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
         true
     }
 
@@ -489,7 +486,10 @@ impl Quota {
         self.is_outdated.store(false, Ordering::Relaxed);
         let landed = self.landed();
         let (mut here, mut led) = (Used::default(), UsageByStream::new());
-        for ReplicaSize { assignment, local_bytes, total_bytes, led_in } in replicas.sizes() {
+        let sizes = replicas.sizes();
+        // It also visits the streams that other nodes report.
+        self.visited.fetch_add(sizes.len().max(self.usage.lock().len()), Ordering::Relaxed);
+        for ReplicaSize { assignment, local_bytes, total_bytes, led_in } in sizes {
             here.add(assignment.config.storage, local_bytes);
             if let Some(raft_term) = led_in
                 && allowance_of(&landed.accounts, &assignment).is_some()
@@ -518,6 +518,7 @@ impl Quota {
                 let before = std::mem::replace(&mut led, self.sample(server.nodes.meta(), replicas));
                 news = changes(&before, &led);
             }
+            self.visited.store(0, Ordering::Relaxed);
             let mut full = self.full();
             full.file |= !server.storage().has_space(SpaceClass::Messages);
             if full.is_newly_full(was_full) {
@@ -575,7 +576,7 @@ impl Used {
 impl Quota {
     /// Forces file storage to be full or not, regardless of usage.
     pub fn fill(&self, is_full: bool) {
-        self.resample_at.store(u64::MAX, Ordering::Relaxed);
+        self.visited.store(RESAMPLED_REPLICAS_MAX, Ordering::Relaxed);
         self.file.reached.store(is_full, Ordering::Relaxed);
     }
 }

@@ -62,3 +62,44 @@ impl LocalReplicas for Replicas {
         self.all().into_iter().map(size).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use levee_meta::quota::Quota;
+
+    use super::*;
+    use crate::testing::{create, serving};
+
+    /// So many replicas of this size.
+    struct Sizes<'a>(&'a Arc<StreamAssignment>, usize, u64);
+
+    impl LocalReplicas for Sizes<'_> {
+        fn sizes(&self) -> Vec<ReplicaSize> {
+            let Self(stream, count, bytes) = *self;
+            let size = |_| ReplicaSize {
+                assignment: Arc::clone(stream),
+                local_bytes: bytes,
+                total_bytes: bytes,
+                led_in: None,
+            };
+            (0..count).map(size).collect()
+        }
+    }
+
+    #[tokio::test]
+    async fn room_that_is_freed_right_after_a_refusal_is_found_unless_samples_are_costly() {
+        let host = serving().await;
+        let stream = Arc::new(create(&host, "S", host.nodes.node()));
+        for (replicas, is_found) in [(1000, true), (100_000, false)] {
+            let quota = Quota::new(Some(1000), None, []);
+            let admits = |bytes| {
+                quota
+                    .admit_or_resample(&stream, 1, host.nodes.meta(), &Sizes(&stream, replicas, bytes))
+                    .is_ok()
+            };
+            quota.note_new_leader();
+
+            assert_eq!([admits(1), admits(0)], [false, is_found], "{replicas} replicas");
+        }
+    }
+}
