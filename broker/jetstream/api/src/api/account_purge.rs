@@ -7,10 +7,11 @@ use levee_protocol::api::response::PurgeInitiated;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
+use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
 
-/// Deletions of resources that share a commit. An account may have thousands.
+/// Deletions that are awaited together. An account may have thousands of resources and streams.
 const CONCURRENCY: usize = 256;
 /// Rounds of deleting resources, while clients change them.
 const ROUNDS_MAX: usize = 4;
@@ -27,16 +28,21 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
                 .collect()
         });
         tracing::warn!("deleting the {} streams of account {account} on request", names.len());
+        let mut deleted = Vec::new();
         for name in names {
             let now = cx.jetstream.server.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
             match cx.jetstream.nodes.meta().propose_command(&command).await {
+                Ok(MetaReply::Deleted(stream)) => deleted.push(stream.group),
                 // Another request may have deleted it meanwhile.
-                Ok(MetaReply::Deleted(_) | MetaReply::Rejected(_)) => {}
+                Ok(MetaReply::Rejected(_)) => {}
                 Ok(_) => return Err(ApiError::not_available()),
                 Err(error) => return Err(removal_failed(&error)),
             }
         }
+        // Otherwise a stream could still acknowledge a publish that follows the response.
+        let gone = |group| remote_info::await_deleted(&cx.jetstream.server, group);
+        futures::stream::iter(deleted).for_each_concurrent(CONCURRENCY, gone).await;
         // While they had standbys, some may have been copied from another site again.
         delete_resources(cx, &account).await?;
     }
