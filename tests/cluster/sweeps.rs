@@ -1,11 +1,16 @@
 //! Removals that take several log entries: whoever gets the response sees the finished result.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::{Client, HeaderMap, Request};
 use bytes::Bytes;
+use futures::StreamExt as _;
 use levee_tests::cluster::Cluster;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+use tokio::time::timeout;
+
+/// The messages that one log entry removes.
+const SWEEP_STEP: u64 = 16 << 10;
 
 async fn send(client: &Client, subject: String, request: Request) -> Result<Value> {
     let response = client.send_request(subject, request.timeout(Some(PATIENCE))).await?;
@@ -35,27 +40,57 @@ async fn messages(client: &Client) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limit_that_is_lowered_during_a_purge_takes_effect_after_it() -> Result<()> {
+    // Nothing can hold a sweep back. So a purge that ends too early proves nothing, and a longer one follows.
+    for thousands in [150, 300, 600, 1200] {
+        if lower_limit_during_purge(thousands).await? > 3 * SWEEP_STEP {
+            return Ok(());
+        }
+    }
+    bail!("each purge was almost over before the update was decided")
+}
+
+/// Returns how many messages the purge had yet to remove once the update was decided.
+async fn lower_limit_during_purge(thousands: u64) -> Result<u64> {
     let cluster = Cluster::one().await?;
     let client = cluster.any_client().await?;
     let mut config = json!({ "name": "S", "subjects": ["s.*"] });
     api(&client, "STREAM.CREATE.S", &config).await?;
     fill(&client, "s.kept", 1).await?;
-    fill(&client, "s.purged", 150).await?;
+    fill(&client, "s.purged", thousands).await?;
     config["max_msgs"] = json!(900);
+    let mut decisions = client.subscribe("$JS.EVENT.ADVISORY.STREAM.UPDATED.S").await?;
 
     let purge = json!({ "filter": "s.purged" });
     let update = async {
-        let has_begun = async || Ok((messages(&client).await? != 151_000).then_some(()));
+        let has_begun = async || Ok((messages(&client).await? != 1000 * (1 + thousands)).then_some(()));
         wait_until("the purge has begun", PATIENCE, has_begun).await?;
         let update = async || Ok(api(&client, "STREAM.UPDATE.S", &config).await.ok());
         wait_until("the update is confirmed", PATIENCE, update).await
     };
-    let (purged, info) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), update)?;
+    let watch = async {
+        timeout(PATIENCE, decisions.next()).await?;
+        timeout(PATIENCE, unpurged_under_the_old_limit(&client)).await?
+    };
+    let (purged, info, left) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), update, watch)?;
 
-    assert_eq!(purged["purged"], 150_000);
+    assert_eq!(purged["purged"], 1000 * thousands);
     assert_eq!(info["config"]["max_msgs"], 900);
     assert_eq!(info["state"]["first_seq"], 101);
-    Ok(())
+    Ok(left)
+}
+
+/// Requires that the stream has no limit and evicts nothing until the purge ends. Returns how many messages that had left at first.
+async fn unpurged_under_the_old_limit(client: &Client) -> Result<u64> {
+    let mut most = 0;
+    loop {
+        let info = api(client, "STREAM.INFO.S", &Value::Null).await?;
+        let left = info["state"]["messages"].as_u64().context("a count")?.saturating_sub(1000);
+        if left == 0 {
+            return Ok(most);
+        }
+        ensure!(info["config"]["max_msgs"] == -1 && info["state"]["first_seq"] == 1, "{info}");
+        most = most.max(left);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

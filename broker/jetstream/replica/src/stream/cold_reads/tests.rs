@@ -167,16 +167,54 @@ fn consumers_deliver_and_count_exactly_without_reading_under_the_lock() {
     }
 }
 
+/// Records the first sequence of each scan of outlines, and where it missed a message.
+struct Recorded<'a>(&'a dyn MessageView, &'a RefCell<Vec<(Seq, Option<Seq>)>>);
+
+impl MessageView for Recorded<'_> {
+    fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
+        self.0.record(seq)
+    }
+
+    fn scan(
+        &self,
+        from: Seq,
+        visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        self.0.scan(from, visit)
+    }
+
+    fn outlines(
+        &self,
+        from: Seq,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        let mut next = from;
+        let scanned = self.0.outlines(from, &mut |seq, outline| {
+            next = seq.next();
+            visit(seq, outline)
+        });
+        self.1.borrow_mut().push((from, scanned.is_err().then_some(next)));
+        scanned
+    }
+}
+
 #[test]
 fn a_long_count_continues_where_it_missed_a_message() {
     let replica = cold(280, 250).replica;
     let filters = levee_protocol::subject::Filter::parse("odd.*").into_iter().collect();
-    let from = Seq(35_001);
+    let (from, scans) = (Seq(35_001), RefCell::default());
 
     let mut scan =
         replica.read(|machine, view| machine.count_or_scan(&filters, from, None, view)).unwrap().unwrap_err();
-    while !replica.try_read_messages(|machine, view| scan.advance(machine, view)).unwrap() {}
+    while !replica.try_read_messages(|machine, view| scan.advance(machine, &Recorded(view, &scans))).unwrap()
+    {
+    }
 
+    let scans = scans.into_inner();
+    assert!(scans.iter().any(|(first, missed)| *missed > Some(*first)), "no scan missed a message midway");
+    for ((_, missed), (continued, _)) in scans.iter().zip(&scans[1..]) {
+        assert!(missed.is_none_or(|missed| missed == *continued), "{continued} follows a miss of {missed:?}");
+    }
     let count =
         replica.try_read_messages(|machine, view| machine.count_or_scan(&filters, from, Some(&scan), view));
     assert_eq!(count.unwrap().ok(), Some(17_500));
