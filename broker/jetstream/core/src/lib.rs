@@ -31,6 +31,8 @@ pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+#[doc(hidden)]
+pub mod threshold;
 
 // A release exported it from here.
 pub use levee_protocol::permission;

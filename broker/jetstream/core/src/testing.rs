@@ -115,7 +115,7 @@ impl MessageView for MemoryView {
     }
 
     fn scan_budget(&self) -> u64 {
-        self.scan_budget.unwrap_or(SCAN_BUDGET)
+        self.scan_budget.unwrap_or_else(|| SCAN_BUDGET.get())
     }
 }
 

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::api::StreamState;
 use levee_protocol::archive::Writer;
 use levee_protocol::ids::Seq;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use crate::backup::tiered::TieredPart;
 
 /// Bytes of messages that are read at once.
-const SLICE_BYTES: usize = 256 << 10;
+const SLICE_BYTES: Threshold<usize> = Threshold::new("archive.slice", 256 << 10, 256);
 /// Limit on the copied bytes of one archive. Small in tests.
 const COPIES_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// Approximate memory overhead of a copy.
@@ -252,7 +253,7 @@ impl CursorState {
 impl Slice<'_> {
     /// Counts a message towards this slice, or breaks if it belongs to the next one.
     fn make_room(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
-        if self.bytes >= SLICE_BYTES {
+        if self.bytes >= SLICE_BYTES.get() {
             self.next = Some(seq);
             return ControlFlow::Break(());
         }

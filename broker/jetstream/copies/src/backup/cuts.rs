@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::stream::{ReadFailed, StreamMachine};
+use levee_broker_core::threshold::Threshold;
 use levee_meta::unavailable;
 use levee_protocol::api::backup::{Base, Messages, Page, ReadRequest};
 use levee_protocol::api::{ApiError, StreamState};
@@ -24,7 +25,7 @@ use crate::backup::cursor::{ArchiveCursor, MessageSink};
 use crate::backup::{Transfers, standby};
 
 /// A page of messages is closed at this size.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: Threshold<usize> = Threshold::new("backup.page", 1 << 20, 256);
 /// Pages that wait for their request. The task stops reading while they do.
 const PAGES_AHEAD: usize = 2;
 /// A cut ends when its client has requested no page for this long.
@@ -154,7 +155,7 @@ async fn next_page(replica: &Arc<Replica>, cursor: &Arc<ArchiveCursor>) -> Resul
             let before = page.block.len();
             let has_more = cursor.slice(&replica, &mut page).map_err(ApiError::backup_cut_ended)?;
             // A slice without messages has stopped at a tiered one.
-            if !has_more || page.block.len() == before || page.block.bytes() >= PAGE_BYTES {
+            if !has_more || page.block.len() == before || page.block.bytes() >= PAGE_BYTES.get() {
                 return Ok((page.finish(has_more), has_more));
             }
         }

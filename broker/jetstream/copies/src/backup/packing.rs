@@ -1,11 +1,12 @@
 //! Packs an archive's messages into blocks that preserve their sequences and timestamps.
 
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 
 const BLOCK_BYTES_MAX: usize = 1 << 20;
-const BLOCK_MESSAGES_MAX: usize = 2048;
+const BLOCK_MESSAGES_MAX: Threshold<usize> = Threshold::new("restore.block", 2048, 2);
 /// Longest sequence gap filled with placeholder records; a longer one starts a new block.
 const GAP_WRITTEN_MAX: u64 = 32;
 
@@ -23,7 +24,7 @@ impl BlockPacker {
         let size = record.subject.len() + record.header.len() + record.payload.len();
         let goes_in = self.block.as_ref().is_some_and(|block| {
             block.bytes() + size <= BLOCK_BYTES_MAX
-                && block.len() < BLOCK_MESSAGES_MAX
+                && block.len() < BLOCK_MESSAGES_MAX.get()
                 && gap <= GAP_WRITTEN_MAX
         });
         let full = if goes_in { None } else { self.take(now) };

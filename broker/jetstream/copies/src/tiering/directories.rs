@@ -117,7 +117,7 @@ async fn delete(
         let mut objects = tier.list(&directory).await?;
         let id_of = |name: &str| ObjectId::parse(name.strip_prefix(directory.as_str())?.strip_prefix('/')?);
         objects.retain(|object| id_of(&object.name).is_some());
-        for step in objects.chunks(DELETES_PER_STEP) {
+        for step in objects.chunks(DELETES_PER_STEP.get()) {
             if !ownership.may_delete(found_at) {
                 return Ok(());
             }

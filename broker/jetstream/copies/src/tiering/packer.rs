@@ -5,6 +5,7 @@
 
 use levee_broker_core::stream::StreamMachine;
 use levee_broker_core::stream::tier::OBJECT_BYTES;
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::api::StorageType;
 use levee_protocol::command::tier::TierObject;
 use levee_protocol::ids::Seq;
@@ -16,7 +17,7 @@ use levee_tier::{Error, Object, ObjectBuilder, ObjectLayout, Tier};
 
 const BLOCK_BYTES: usize = 256 << 10;
 /// These two bound the log entry that commits an object, and the time to apply it.
-const MESSAGES_MAX: u32 = 128 << 10;
+const MESSAGES_MAX: Threshold<u32> = Threshold::new("tier.messages", 128 << 10, 8);
 const SUMMARY_BYTES_MAX: usize = 512 << 10;
 
 /// All messages of a downloaded object, including those that were removed since.
@@ -91,7 +92,7 @@ impl Packer {
     pub(super) fn new(machine: &StreamMachine, first: Seq, last: Seq) -> Self {
         let mut count = 0;
         let runs = machine.live_runs(first.0, last.0).take_while(|(first, last)| {
-            let has_room = count < u64::from(MESSAGES_MAX);
+            let has_room = count < u64::from(MESSAGES_MAX.get());
             count += last - first + 1;
             has_room
         });
@@ -120,7 +121,7 @@ impl Packer {
     /// Whether the object is full, or holds this many stored bytes.
     pub(super) fn has_reached(&self, bytes: u64) -> bool {
         self.stored_bytes >= bytes.min(OBJECT_BYTES)
-            || self.messages >= MESSAGES_MAX
+            || self.messages >= MESSAGES_MAX.get()
             || self.summary.bytes() >= SUMMARY_BYTES_MAX
     }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use levee_broker_core::stream::tier::object_path;
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::command::tier::ObjectId;
 use levee_protocol::ids::Seq;
 use levee_replica::stream::Replica;
@@ -26,9 +27,9 @@ use super::retry::{Retry, Work};
 pub(super) const SECOND_SWEEP_AFTER: Duration = Duration::from_secs(120);
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// The objects that are deleted on the strength of one look at the ownership.
-pub(super) const DELETES_PER_STEP: usize = 256;
+pub(super) const DELETES_PER_STEP: Threshold<usize> = Threshold::new("tier.deletes", 256, 1);
 /// The manifest entries that are read under one hold of the stream's lock.
-const ENTRIES_PER_STEP: usize = 4096;
+const ENTRIES_PER_STEP: Threshold<usize> = Threshold::new("tier.entries", 4096, 1);
 
 /// Runs until it is dropped.
 pub(super) async fn run(
@@ -87,7 +88,7 @@ async fn delete_garbage(
         garbage.iter().filter(|(_, at)| ownership.may_delete(**at)).map(|(id, at)| (*at, *id)).collect()
     };
     garbage.sort_unstable();
-    for step in garbage.chunks(DELETES_PER_STEP) {
+    for step in garbage.chunks(DELETES_PER_STEP.get()) {
         if replica.has_backups() || !step.last().is_some_and(|(found_at, _)| ownership.may_delete(*found_at))
         {
             break;
@@ -127,7 +128,7 @@ async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, E
         let (mut from, mut lost) = (Some(Seq::NONE), Vec::new());
         while let Some(seq) = from.take() {
             replica.read(|machine, _| {
-                for object in machine.tier().objects_from(seq).take(ENTRIES_PER_STEP) {
+                for object in machine.tier().objects_from(seq).take(ENTRIES_PER_STEP.get()) {
                     from = Some(object.last.next());
                     let found = orphans.remove(&object.id);
                     if object.id.epoch < epoch && found != Some(object.bytes) {

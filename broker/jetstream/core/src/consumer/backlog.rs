@@ -26,19 +26,20 @@ use levee_protocol::time::Timestamp;
 use crate::consumer::pending_scan::{PendingScan, live};
 use crate::consumer::settle::{AckState, Run};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Records read by one scan.
-const READ_RECORDS_MAX: usize = 512;
+const READ_RECORDS_MAX: Threshold<usize> = Threshold::new("backlog.read", 512, 1);
 /// Bytes read by one scan; one record may exceed it.
 const READ_BYTES_MAX: usize = 512 * 1024;
 /// From this payload size on, a shared record costs less than a copy.
 const SHARE_BYTES_MIN: usize = 4 * 1024;
 /// After this many consecutive non-matching records, the stream's own lookup finds the next match faster.
-const MISSES_MAX: usize = 256;
+const MISSES_MAX: Threshold<usize> = Threshold::new("backlog.misses", 256, 2);
 /// After this many non-matching records in total, the scan yields.
-const SKIPPED_MAX: usize = 8192;
+const SKIPPED_MAX: Threshold<usize> = Threshold::new("backlog.skipped", 8192, 4);
 /// Maximum number of reported removals buffered until the next `sync`.
-const REMOVED_RUNS_MAX: usize = 4096;
+const REMOVED_RUNS_MAX: Threshold<usize> = Threshold::new("backlog.removed", 4096, 1);
 
 /// A consistent view of the stream, with the consumer's filters.
 #[derive(Clone, Copy)]
@@ -113,7 +114,7 @@ impl Backlog {
 
     /// Records a removal that the stream reported.
     pub(crate) fn removed(&mut self, run: Run) {
-        if self.removed.len() < REMOVED_RUNS_MAX {
+        if self.removed.len() < REMOVED_RUNS_MAX.get() {
             self.removed.push(run);
         } else {
             self.removed_more = true;
@@ -266,7 +267,7 @@ impl Backlog {
         self.has_unstable = stable < reading.stream.last_seq();
         self.has_skipped |= reading.stream.has_aborted();
         while self.ahead.is_empty() && self.read_to < stable {
-            let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX);
+            let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX.get());
             match &marks.selection {
                 Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks)?,
                 _ => self.read(appetite, reading, marks)?,
@@ -496,7 +497,7 @@ impl Backlog {
         };
         self.read_to = first.seq;
         // A distant match rarely has others nearby, unless the messages in between were removed.
-        let is_near = first.seq.0 - from.0 < MISSES_MAX as u64 || !stream.is_kept(first.seq.previous());
+        let is_near = first.seq.0 - from.0 < MISSES_MAX.get() as u64 || !stream.is_kept(first.seq.previous());
         if !marks.settled_early.contains(&first.seq) {
             self.ahead.push_back(first);
         }
@@ -533,7 +534,7 @@ impl Backlog {
                 found.push(seq, record);
             }
             let is_enough = found.layout.len() >= room || found.bytes.len() + found.shared >= READ_BYTES_MAX;
-            stopped = is_enough || misses >= MISSES_MAX || passed >= SKIPPED_MAX;
+            stopped = is_enough || misses >= MISSES_MAX.get() || passed >= SKIPPED_MAX.get();
             if stopped { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         // The messages before an unreadable one are delivered, and the next call reports it.

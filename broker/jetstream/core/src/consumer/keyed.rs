@@ -17,10 +17,12 @@ use levee_protocol::record::Record;
 use levee_protocol::topic::event_key;
 use levee_protocol::wire::headers::HeaderBlock;
 
+use crate::threshold::Threshold;
+
 /// Maximum number of deferred messages. At the limit, later messages wait too.
 pub(crate) const DEFERRED_MAX: usize = 4096;
 /// Number of messages whose keys a new leader reads before it yields.
-pub(crate) const KEYS_AT_ONCE: usize = 128;
+pub(crate) const KEYS_AT_ONCE: Threshold<usize> = Threshold::new("dispatch.keys", 128, 1);
 
 /// The hash of an ordering key. Messages with the same key are never in flight together.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]

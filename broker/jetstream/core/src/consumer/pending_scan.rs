@@ -19,9 +19,10 @@ use levee_protocol::subject::Filters;
 
 use crate::consumer::settle::Run;
 use crate::stream::{MessageView, ReadFailed, Sought, StreamMachine, Stretch};
+use crate::threshold::Threshold;
 
 /// Number of sequences scanned before yielding.
-const PORTION: u64 = if cfg!(test) { 4 } else { 4096 };
+const PORTION: Threshold<u64> = Threshold::new("count.portion", if cfg!(test) { 4 } else { 4096 }, 2);
 
 /// An incremental scan that counts the matching messages starting at a sequence.
 #[derive(Debug)]
@@ -182,7 +183,7 @@ impl PendingScan {
                 live += 1;
                 if self.filters.matches(record.subject) {
                     let (word, bit) = bit_position(run, seq);
-                    bits.resize(WORDS, 0);
+                    bits.resize(len.div_ceil(64) as usize, 0);
                     bits[word] |= bit;
                     matching += 1;
                 }
@@ -245,10 +246,8 @@ pub(super) fn live(run: Run, stream: &StreamMachine) -> u64 {
 
 /// Sequences per portion.
 fn portion_len(view: &dyn MessageView) -> u64 {
-    PORTION.min(view.scan_budget())
+    PORTION.get().min(view.scan_budget())
 }
-
-const WORDS: usize = PORTION.div_ceil(64) as usize;
 
 fn bit_position(run: Run, seq: Seq) -> (usize, u64) {
     let at = seq.0 - run.first.0;

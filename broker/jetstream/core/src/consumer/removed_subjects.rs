@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use foldhash::HashMap;
 
+use crate::threshold::Threshold;
+
 /// At least this many recent removals are cached. A consumer that is further behind recounts.
-const CACHED_MIN: usize = if cfg!(test) { 4 } else { 4096 };
+const CACHED_MIN: Threshold<usize> = Threshold::new("count.subjects", if cfg!(test) { 4 } else { 4096 }, 2);
 
 /// The subjects of recently removed messages, by sequence.
 #[derive(Debug, Default)]
@@ -38,7 +40,7 @@ impl RemovedSubjects {
 
     fn add(&mut self, seq: u64, subject: &[u8]) {
         self.newer.insert(seq, subject.into());
-        if self.newer.len() < CACHED_MIN {
+        if self.newer.len() < CACHED_MIN.get() {
             return;
         }
         if std::mem::take(self.is_in_use.get_mut()) {
@@ -65,12 +67,12 @@ mod tests {
         let unasked = leave(&mut departures);
         assert_eq!(departures.subject(unasked), None);
 
-        for _ in 0..3 * CACHED_MIN {
+        for _ in 0..3 * CACHED_MIN.get() {
             let noted = leave(&mut departures);
             assert_eq!(departures.subject(noted), Some(&b"a"[..]));
-            assert!(departures.newer.len() + departures.older.len() < 2 * CACHED_MIN);
+            assert!(departures.newer.len() + departures.older.len() < 2 * CACHED_MIN.get());
         }
-        for _ in 0..3 * CACHED_MIN {
+        for _ in 0..3 * CACHED_MIN.get() {
             leave(&mut departures);
         }
 

@@ -22,11 +22,12 @@ use prost::encoding::encode_varint;
 
 use crate::consumer::Ledger;
 use crate::rows::{RowKind, RowReader, StateRow};
+use crate::threshold::Threshold;
 
 /// A ledger with a smaller row is always rewritten. Small in tests, so that all of them use progress rows.
-const LARGE_MIN: usize = if cfg!(test) { 1 } else { 4096 };
+const LARGE_MIN: Threshold<usize> = Threshold::new("ledger.large", if cfg!(test) { 1 } else { 4096 }, 1);
 /// The most progress rows of one ledger. A rewrite deletes them all in one write.
-const ROWS_MAX: u32 = 4096;
+const ROWS_MAX: Threshold<u32> = Threshold::new("ledger.rows", 4096, 2);
 /// A report is charged this much for each message, about what one takes in a ledger. A run of any length takes a few bytes, so
 /// its size alone would not bound the work of applying it again.
 const MESSAGE_BYTES: u64 = 4;
@@ -88,7 +89,7 @@ impl LedgerRows {
     ) {
         for name in std::mem::take(&mut self.dirty) {
             if let Some(Tail { rows: count, next: Some(next), .. }) = self.tails.get_mut(&name)
-                && *count < ROWS_MAX
+                && *count < ROWS_MAX.get()
             {
                 rows.push(StateRow::put(
                     RowKind::ConsumerProgress,
@@ -109,7 +110,7 @@ impl LedgerRows {
             let row = ledger_row(ledger);
             let bytes = row.value.as_ref().map_or(0, Vec::len);
             rows.push(row);
-            if level >= FeatureLevel::V4 && bytes >= LARGE_MIN {
+            if level >= FeatureLevel::V4 && bytes >= LARGE_MIN.get() {
                 self.tails.insert(name, Tail { rows: 0, next: Some(Vec::new()), budget: bytes as u64 });
             }
         }

@@ -20,9 +20,10 @@ use crate::consumer::rows::{LedgerRows, ProgressContext, StoredProgress};
 use crate::invariants::{Checked, may_scan, require};
 use crate::rows::StateRow;
 use crate::stream::retention::only_copies;
+use crate::threshold::Threshold;
 
 /// Up to this many filters in total, a linear scan of the consumers is fastest.
-const FILTERS_FEW: usize = if cfg!(test) { 1 } else { 32 };
+const FILTERS_FEW: Threshold<usize> = Threshold::new("consumers.few", if cfg!(test) { 1 } else { 32 }, 1);
 
 /// The consumers of a stream by name. Every change through it reaches the next checkpoint.
 #[derive(Debug, Default)]
@@ -127,7 +128,7 @@ impl Consumers {
         if self.has_stranded {
             return true;
         }
-        if self.filters <= FILTERS_FEW {
+        if self.filters <= FILTERS_FEW.get() {
             return self.ledgers.values().any(|ledger| counts(ledger) && ledger.needs(seq, subject));
         }
         let needs = |name: &ConsumerName| {
@@ -140,7 +141,7 @@ impl Consumers {
 
     /// Visits at least the consumers that match a subject, some perhaps twice.
     pub(crate) fn for_each_candidate(&self, subject: &[u8], mut visit: impl FnMut(&Ledger)) {
-        if self.filters <= FILTERS_FEW {
+        if self.filters <= FILTERS_FEW.get() {
             self.ledgers.values().for_each(visit);
             return;
         }

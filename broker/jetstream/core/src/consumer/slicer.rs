@@ -17,11 +17,12 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::notice::{Closed, Notice};
 use crate::consumer::tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
+use crate::threshold::Threshold;
 
 /// How long a request waits for its first leader, and one with `no_wait` for any. Clients wait five seconds.
 pub const NO_WAIT_LEADER_TIMEOUT: Nanos = Nanos::from_secs(4);
 /// The most messages of one slice, and those after which a partition's turn ends. More would let one partition delay the others, and fewer cost round trips.
-const SLICE_MESSAGES_MAX: u64 = 500;
+const SLICE_MESSAGES_MAX: Threshold<u64> = Threshold::new("dispatch.slice", 500, 2);
 /// The longest turn. Small requests share one, because every partition that delivers writes log entries of its own.
 const TURN_TIME_MAX: Nanos = Nanos::from_millis(50);
 /// The limit on requests, also while no leader checks `max_waiting`.
@@ -563,15 +564,16 @@ impl<L: Copy> Slicer<L> {
     ) {
         let (ticket, now) = (self.next_ticket(PullScope::Slice), round.now);
         let partition = &mut self.partitions[index];
-        let share = if sharers > 1 { partition.available.div_ceil(sharers) } else { SLICE_MESSAGES_MAX };
+        let share =
+            if sharers > 1 { partition.available.div_ceil(sharers) } else { SLICE_MESSAGES_MAX.get() };
         let messages_max =
-            share.min(pull.served.left_of(&pull.request).messages).clamp(1, SLICE_MESSAGES_MAX);
+            share.min(pull.served.left_of(&pull.request).messages).clamp(1, SLICE_MESSAGES_MAX.get());
         partition.available = partition.available.saturating_sub(messages_max);
         // The slice's report says more than a probe would.
         partition.probe_at = now.plus(RETRY_INTERVAL);
         let (left, ends_at) = match self.turn_left {
             Some(turn_left) if self.turn == index => turn_left,
-            Some(_) | None => (SLICE_MESSAGES_MAX, now.plus(TURN_TIME_MAX)),
+            Some(_) | None => (SLICE_MESSAGES_MAX.get(), now.plus(TURN_TIME_MAX)),
         };
         (self.turn, self.turn_left) = (index, Some((left.saturating_sub(messages_max), ends_at)));
         pull.slice =

@@ -14,11 +14,14 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::cuts::Cuts;
 use crate::stream::StreamMachine;
+use crate::threshold::Threshold;
 
 /// No further consumer is added to an update with this many bytes of them.
-const CONSUMER_BYTES_MAX: usize = if cfg!(test) { 1 } else { 512 << 10 };
+const CONSUMER_BYTES_MAX: Threshold<usize> =
+    Threshold::new("feed.consumers", if cfg!(test) { 1 } else { 512 << 10 }, 1);
 /// The size of an update, messages included, up to which it takes every consumer that is new or updated.
-const DEFINITIONS_BYTES_MAX: usize = if cfg!(test) { 1 } else { 16 << 20 };
+const DEFINITIONS_BYTES_MAX: Threshold<usize> =
+    Threshold::new("feed.definitions", if cfg!(test) { 1 } else { 16 << 20 }, 1);
 
 /// What one standby has been sent of its origin's [journal](crate::stream::site::Journal).
 #[derive(Debug)]
@@ -100,8 +103,8 @@ impl ChangeTracker {
         let has_schedules = is_due && self.schedules(machine, update.answer.from, &mut changes);
         self.cuts.advance(machine, update, &mut changes, is_due);
         if is_due {
-            let room = DEFINITIONS_BYTES_MAX.saturating_sub(update.answer.block.len());
-            self.consumers(machine, room.max(CONSUMER_BYTES_MAX), &mut changes);
+            let room = DEFINITIONS_BYTES_MAX.get().saturating_sub(update.answer.block.len());
+            self.consumers(machine, room.max(CONSUMER_BYTES_MAX.get()), &mut changes);
             let is_complete = has_all_messages
                 && has_schedules
                 && self.unsent.is_empty()
@@ -198,7 +201,7 @@ impl ChangeTracker {
             self.version = Some(journal.version);
         }
         let (mut bytes, bytes_max) =
-            (0, if has_definitions { definitions_bytes_max } else { CONSUMER_BYTES_MAX });
+            (0, if has_definitions { definitions_bytes_max } else { CONSUMER_BYTES_MAX.get() });
         while bytes < bytes_max
             && let Some(name) = self.unsent.pop_first()
         {

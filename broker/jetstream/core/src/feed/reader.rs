@@ -61,7 +61,7 @@ impl FeedReader {
             messages += answer.seqs.len() + update.removed_ids.len();
             bytes += answer.block.len();
             let is_plain = answer.error.is_empty() && !answer.elsewhere && update.seeded.is_empty();
-            let fits = messages <= MESSAGES_MAX && bytes <= MERGED_BYTES_MAX;
+            let fits = messages <= MESSAGES_MAX.get() && bytes <= MERGED_BYTES_MAX;
             // Changes refer to the messages before them, so they stay in front.
             // A cut that lies further ahead would delay the one before it.
             let follows = count == 0

@@ -5,9 +5,10 @@ use levee_protocol::ids::Seq;
 
 use crate::stream::StreamMachine;
 use crate::stream::site::journal::RunLog;
+use crate::threshold::Threshold;
 
 /// Runs of removed messages of each kind in one update. Applying each may cost the standby a read.
-const RUNS_MAX: usize = if cfg!(test) { 4 } else { 8192 };
+const RUNS_MAX: Threshold<usize> = Threshold::new("feed.removals", if cfg!(test) { 4 } else { 8192 }, 2);
 
 /// A position in the origin's [journal](crate::stream::site::Journal). Its methods take `next_seq`, the first sequence that the
 /// standby has not been sent: the standby gets later removals as gaps.
@@ -45,8 +46,8 @@ impl RemovalTracker {
         let runs = take(&machine.site().journal().removed, &mut self.removed_position, (below, next_seq));
         let mut runs = self.or_rescan(runs, next_seq);
         if let Some((first, last)) = self.rescan {
-            let found: Vec<_> = machine.removed_runs(first, last).take(RUNS_MAX).collect();
-            let end = found.last().filter(|_| found.len() == RUNS_MAX).map(|(_, end)| *end);
+            let found: Vec<_> = machine.removed_runs(first, last).take(RUNS_MAX.get()).collect();
+            let end = found.last().filter(|_| found.len() == RUNS_MAX.get()).map(|(_, end)| *end);
             self.rescan = end.filter(|end| *end < last).map(|end| (end + 1, last));
             runs.extend(found);
         }
@@ -73,7 +74,7 @@ impl RemovalTracker {
             || exceeds_update(&journal.removed, self.removed_position, (machine.first_seq().0, next_seq))
             || self
                 .rescan
-                .is_some_and(|(first, last)| machine.removed_runs(first, last).nth(RUNS_MAX).is_some())
+                .is_some_and(|(first, last)| machine.removed_runs(first, last).nth(RUNS_MAX.get()).is_some())
     }
 
     fn or_rescan(&mut self, runs: Option<Vec<(u64, u64)>>, next_seq: u64) -> Vec<(u64, u64)> {
@@ -91,11 +92,11 @@ fn take(log: &RunLog, position: &mut u64, (from, until): (u64, u64)) -> Option<V
         return None;
     };
     let runs = recent.inspect(|_| *position += 1).filter(|(first, last)| *first < until && *last >= from);
-    Some(runs.take(RUNS_MAX).collect())
+    Some(runs.take(RUNS_MAX.get()).collect())
 }
 
 /// Whether [`take`] would leave some of those runs, or miss them.
 fn exceeds_update(log: &RunLog, mut position: u64, range: (u64, u64)) -> bool {
-    log.end().saturating_sub(position) > RUNS_MAX as u64
+    log.end().saturating_sub(position) > RUNS_MAX.get() as u64
         && (take(log, &mut position, range).is_none() || position < log.end())
 }

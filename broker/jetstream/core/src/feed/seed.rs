@@ -14,13 +14,15 @@ use levee_protocol::time::Timestamp;
 
 use crate::mirror::server::{BYTES_MAX, MESSAGES_MAX, empty_response, respond_to_standby};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Runs that a standby lists, about 8 MiB. Later messages are transferred.
 const RUNS_MAX: usize = 2 << 20;
 /// Messages that one update lists or carries.
-const LISTED_MAX: usize = if cfg!(test) { 32 } else { 32 * 1024 };
+const LISTED_MAX: Threshold<usize> =
+    Threshold::new("seed.listed", if cfg!(test) { 32 } else { 32 * 1024 }, 4);
 /// So many consecutive messages that the seed lacks are read by a scan and not one by one.
-const SCANNED_MIN: u64 = if cfg!(test) { 4 } else { 256 };
+const SCANNED_MIN: Threshold<u64> = Threshold::new("seed.scanned", if cfg!(test) { 4 } else { 256 }, 2);
 
 /// The messages of a seed in `after + 1..=through`.
 #[must_use]
@@ -61,7 +63,7 @@ impl Seeded {
             return Ok(());
         };
         let until = if request.until == 0 { u64::MAX } else { request.until };
-        if next - request.from >= SCANNED_MIN {
+        if next - request.from >= SCANNED_MIN.get() {
             let request = FetchRequest { until: until.min(next - 1), ..request.clone() };
             update.answer = respond_to_standby(machine, view, &request)?;
             return Ok(());
@@ -71,7 +73,7 @@ impl Seeded {
         let (mut block, mut listed) = (BlockBuilder::timed(0), Vec::new());
         let live = machine.live_runs(request.from, answer.through).flat_map(|(first, last)| first..=last);
         for (count, seq) in live.enumerate() {
-            if count == LISTED_MAX || is_full(&answer, &block) {
+            if count == LISTED_MAX.get() || is_full(&answer, &block) {
                 answer.through = seq - 1;
                 break;
             }
@@ -86,8 +88,11 @@ impl Seeded {
                     Err(error) => {
                         let rest =
                             machine.live_runs(seq + 1, answer.through).flat_map(|(first, last)| first..=last);
-                        let unseeded = rest.take(LISTED_MAX - count).filter(|seq| !self.contains(*seq));
-                        view.load_also(&error, unseeded.take(MESSAGES_MAX - answer.seqs.len()).map(Seq));
+                        let unseeded = rest.take(LISTED_MAX.get() - count).filter(|seq| !self.contains(*seq));
+                        view.load_also(
+                            &error,
+                            unseeded.take(MESSAGES_MAX.get() - answer.seqs.len()).map(Seq),
+                        );
                         return Err(error);
                     }
                     Ok(record) => record.ok_or_else(|| ReadFailed::missing(Seq(seq)))?,
@@ -155,7 +160,7 @@ pub(crate) fn push(answer: &mut FetchAnswer, block: &mut BlockBuilder, seq: u64,
 }
 
 pub(crate) fn is_full(answer: &FetchAnswer, block: &BlockBuilder) -> bool {
-    answer.seqs.len() >= MESSAGES_MAX || block.bytes() as u64 >= BYTES_MAX
+    answer.seqs.len() >= MESSAGES_MAX.get() || block.bytes() as u64 >= BYTES_MAX
 }
 
 pub(crate) fn finished(mut answer: FetchAnswer, block: BlockBuilder, now: Timestamp) -> FetchAnswer {

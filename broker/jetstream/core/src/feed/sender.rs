@@ -16,6 +16,7 @@ use super::retained::CopyBudget;
 use super::seed::Seeded;
 use crate::mirror::server::{BYTES_MAX, empty_response, respond_at};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// An idle feed sends an empty update this often, and a busy one counts what is pending this often.
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
@@ -24,7 +25,7 @@ const WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// A window is not divided into smaller updates, because each costs the reader a commit.
 const PART_BYTES_MIN: u64 = 16 << 10;
 /// Entries of the duplicate window that one update covers: 256 KiB, if all their messages are removed.
-const IDS_MAX: usize = if cfg!(test) { 16 } else { 8192 };
+const IDS_MAX: Threshold<usize> = Threshold::new("feed.ids", if cfg!(test) { 16 } else { 8192 }, 4);
 
 /// Decides what an origin sends to one reader. It is valid for one leader of the origin.
 #[derive(Debug)]
@@ -243,7 +244,7 @@ impl FeedSender {
             return Ok(());
         }
         let ahead = tracker.cuts.ahead();
-        let ends = machine.ids_from(from).nth(IDS_MAX - 1).map(|id| id.seq).into_iter().chain(limit);
+        let ends = machine.ids_from(from).nth(IDS_MAX.get() - 1).map(|id| id.seq).into_iter().chain(limit);
         self.request.until = ends.chain(ahead.as_ref().map(|(_, last)| *last)).min().unwrap_or(0);
         seeded.read(update, machine, view, &self.request)?;
         ahead.iter().for_each(|(retained, _)| retained.complete(update, machine.clock()));

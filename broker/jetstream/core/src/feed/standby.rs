@@ -272,7 +272,7 @@ pub fn next_block(
     let seqs = &rest[..messages_in_one_block(rest)];
     let skipped_to = seqs.first().map_or(answer.through, |first| first - 1);
     let end = match seqs.last() {
-        Some(last) if seqs.len() < rest.len() || answer.through - last > GAP_RECORDS_MAX => *last,
+        Some(last) if seqs.len() < rest.len() || answer.through - last > GAP_RECORDS_MAX.get() => *last,
         Some(_) | None => answer.through,
     };
     let removed_ids =

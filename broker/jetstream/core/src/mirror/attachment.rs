@@ -225,7 +225,7 @@ impl Attachment {
     /// Whether the buffered messages fill a response.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.buffered.seqs.len() >= MESSAGES_MAX || self.buffered.block.bytes() as u64 >= BYTES_MAX
+        self.buffered.seqs.len() >= MESSAGES_MAX.get() || self.buffered.block.bytes() as u64 >= BYTES_MAX
     }
 
     /// Whether no messages are buffered.
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn a_full_response_indicates_that_there_may_be_more() {
         let mut attached = attached(0);
-        for seq in 1..=MESSAGES_MAX {
+        for seq in 1..=MESSAGES_MAX.get() {
             assert!(!attached.is_full());
             attached.message(&format!("1.{seq}.{seq}"), NOW).unwrap();
         }

@@ -16,12 +16,15 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use crate::stream::mirror::{ORIGIN_CLAIM, Origin, SOURCE_HEADER};
 use crate::stream::publish::counter::AggregatedSums;
 use crate::stream::{Composition, MessageView, ReadFailed, SEQ_MAX, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Maximum number of missing sequences that one mirror block encodes as placeholder records, of at least 28
 /// bytes each. A gap beyond that ends the block, and the next block skips it.
-const ABSENT_MAX: u64 = if cfg!(test) { 200 } else { 32 * 1024 };
+const ABSENT_MAX: Threshold<u64> =
+    Threshold::new("mirror.absent", if cfg!(test) { 200 } else { 32 * 1024 }, 4);
 /// A longer gap costs more as records than a block of its own.
-pub(crate) const GAP_RECORDS_MAX: u64 = if cfg!(test) { 150 } else { 1024 };
+pub(crate) const GAP_RECORDS_MAX: Threshold<u64> =
+    Threshold::new("mirror.gap", if cfg!(test) { 150 } else { 1024 }, 2);
 /// Size limit of a block of aggregated counters, where each record may carry the totals of many sources.
 const COUNTED_BYTES_MAX: usize = if cfg!(test) { 500 } else { 4 << 20 };
 
@@ -329,7 +332,7 @@ pub(crate) fn messages_in_one_block(seqs: &[u64]) -> usize {
     let gaps = seqs.windows(2).map(|pair| pair[1] - pair[0] - 1);
     let following = gaps.take_while(|gap| {
         absent = absent.saturating_add(*gap);
-        *gap <= GAP_RECORDS_MAX && absent <= ABSENT_MAX
+        *gap <= GAP_RECORDS_MAX.get() && absent <= ABSENT_MAX.get()
     });
     seqs.len().min(1 + following.count())
 }

@@ -11,16 +11,17 @@ use levee_protocol::time::Timestamp;
 
 use super::position::stored_of;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Maximum number of messages in a response: as many as fit into one of the reader's blocks.
-pub(crate) const MESSAGES_MAX: usize = 2048;
+pub(crate) const MESSAGES_MAX: Threshold<usize> = Threshold::new("mirror.messages", 2048, 4);
 /// Approximate size limit of a response, the same as for a block of publishes.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 /// A response for a standby grows to this size to complete an atomic batch.
 pub(crate) const WHOLE_BATCH_BYTES_MAX: usize = 64 << 20;
 /// Limits on the number and size of the messages skipped for one response, because the scan holds the
 /// stream's lock.
-const SKIPPED_MAX: usize = 8192;
+const SKIPPED_MAX: Threshold<usize> = Threshold::new("mirror.skipped", 8192, 2);
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// Builds the response to a fetch. `through` is less than `from` if there is nothing new, and less than the
@@ -68,7 +69,7 @@ fn respond_within(
     if request.until > 0 {
         answer.through = answer.through.min(request.until);
     }
-    let span = machine.span_of(&filters, from, SKIPPED_MAX);
+    let span = machine.span_of(&filters, from, SKIPPED_MAX.get());
     if let Some((first, last)) = span.filter(|(first, _)| first.0 <= answer.through) {
         let span = (first, last.min(Seq(answer.through)));
         fill(&mut answer, machine, view, &filters, (span, request.bytes_max, batch_bytes_max), now)?;
@@ -227,9 +228,9 @@ fn fill(
             stepped_over += 1;
             stepped_over_bytes += record.subject.len() + record.header.len() + record.payload.len();
         }
-        let is_full = answer.seqs.len() >= MESSAGES_MAX
+        let is_full = answer.seqs.len() >= MESSAGES_MAX.get()
             || block.bytes() as u64 >= bytes_max
-            || stepped_over >= SKIPPED_MAX
+            || stepped_over >= SKIPPED_MAX.get()
             || stepped_over_bytes >= SKIPPED_BYTES_MAX;
         if is_full && !(block.bytes() < batch_bytes_max && continues_batch(&record)) {
             answer.through = seq.0;

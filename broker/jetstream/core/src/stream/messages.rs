@@ -27,6 +27,7 @@ use crate::stream::index::deleted::DeletedSet;
 use crate::stream::index::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
 use crate::stream::reads::bloom::SubjectBloomFilters;
 use crate::stream::tier::Manifest;
+use crate::threshold::Threshold;
 
 /// The live messages and their totals.
 #[derive(Debug)]
@@ -116,7 +117,7 @@ impl Default for Messages {
 /// larger message is removed on its own.
 pub(crate) const REMOVAL_CHUNK_BYTES: u64 = 2 << 20;
 /// The messages that one command removes. Bounds a chunk of small messages.
-pub(crate) const REMOVAL_CHUNK_COUNT: u64 = 50_000;
+pub(crate) const REMOVAL_CHUNK_COUNT: Threshold<u64> = Threshold::new("removal.chunk", 50_000, 2);
 
 /// Sequences that a command removed, as runs in the order of removal.
 #[derive(Debug, Default)]
@@ -133,7 +134,7 @@ pub(crate) struct Removals {
 impl Removals {
     /// Whether a full chunk was removed, so that further removals are deferred to the next command.
     pub(crate) fn is_chunk_full(&self) -> bool {
-        self.count >= REMOVAL_CHUNK_COUNT || self.bytes >= REMOVAL_CHUNK_BYTES
+        self.count >= REMOVAL_CHUNK_COUNT.get() || self.bytes >= REMOVAL_CHUNK_BYTES
     }
 
     pub(crate) fn push(&mut self, first: u64, last: u64) {

@@ -67,7 +67,7 @@ pub(crate) mod index;
 pub(crate) mod invariants;
 mod inventory;
 mod losses;
-mod messages;
+pub(crate) mod messages;
 pub mod mirror;
 pub mod outcome;
 pub mod publish;

@@ -21,6 +21,7 @@ use crate::meta::recovery::REVISION_GAP;
 use crate::stream::index::seq_set::SeqSet;
 use crate::stream::index::subjects::SubjectEntry;
 use crate::stream::index::tallies::AT_ONCE_MAX;
+use crate::threshold::Threshold;
 
 impl StreamMachine {
     /// The active configuration; `None` before the first command.
@@ -365,15 +366,15 @@ impl StreamMachine {
         reads: &Reads<'_>,
     ) -> Result<Option<u64>, ReadFailed> {
         let last = self.messages.last;
-        let near = from.saturating_add(NEAR).min(last);
+        let near = from.saturating_add(NEAR.get()).min(last);
         if let Some(found) = self.read_match(filters, &Sought::default(), (from, near), reads)? {
             return Ok(Some(found));
         }
         let subjects = &self.messages.subjects;
-        let tallied = subjects.with_tally(filters, None, |tally| tally.subjects.len().min(AT_ONCE_MAX));
+        let tallied = subjects.with_tally(filters, None, |tally| tally.subjects.len().min(AT_ONCE_MAX.get()));
         let examined = tallied.unwrap_or_else(|| subjects.candidates(filters));
         let cost = examined as u64 / READ_COST;
-        let far = if examined > AT_ONCE_MAX && subjects.may_tally(filters) {
+        let far = if examined > AT_ONCE_MAX.get() && subjects.may_tally(filters) {
             // This scan may yield. It ends at a round sequence, so that its continuation ends there too.
             near | (cost.next_power_of_two() - 1)
         } else {
@@ -655,7 +656,7 @@ impl StreamMachine {
 /// Reading a message costs about as much as examining this many subjects in the index.
 const READ_COST: u64 = 4;
 /// The number of messages scanned before the index is consulted. Smaller in tests, which have few messages.
-const NEAR: u64 = if cfg!(test) { 1 } else { 64 };
+const NEAR: Threshold<u64> = Threshold::new("scan.near", if cfg!(test) { 1 } else { 64 }, 1);
 
 /// A range that contains all messages of these subjects at or after `from`. Each subject must have such a
 /// message.

@@ -27,6 +27,7 @@ use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::state::Settings;
 use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Well below the number of producers that a stream keeps, which include those with an open transaction.
 const OPEN_MAX: usize = 4096;
@@ -36,9 +37,9 @@ const RANGES_MAX: usize = 1 << 21;
 /// The same at feature level 4.
 const RANGES_MAX_V4: usize = 1 << 18;
 /// An abort checks after this many sequences whether it has removed a full chunk.
-const ABORT_STEP: u64 = 256;
+const ABORT_STEP: Threshold<u64> = Threshold::new("abort.step", 256, 1);
 /// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
-const ABORT_SUBJECTS_MAX: usize = 1024;
+const ABORT_SUBJECTS_MAX: Threshold<usize> = Threshold::new("abort.subjects", 1024, 1);
 
 impl StreamMachine {
     /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
@@ -303,7 +304,7 @@ impl StreamMachine {
             return Ok(());
         }
         self.hold_unstable();
-        let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
+        let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX.get();
         let has_room = |messages: &Messages, removals: &Removals| {
             !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max
         };
@@ -314,7 +315,7 @@ impl StreamMachine {
             while let Some(range) =
                 aborted.ranges.get_mut(done).filter(|_| has_room(&self.messages, removals))
             {
-                let last = range.last.min(range.first + ABORT_STEP - 1);
+                let last = range.last.min(range.first + ABORT_STEP.get() - 1);
                 self.messages.remove_run((range.first, last), &mut |_, _| true, reads, removals)?;
                 range.first = last + 1;
                 done += usize::from(last == range.last);

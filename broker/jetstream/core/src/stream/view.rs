@@ -8,9 +8,11 @@ use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
 use crate::stream::{ReadError, SubjectSpans, WantedTally};
+use crate::threshold::Threshold;
 
 /// Outlines per time slice: some milliseconds, if they are in memory.
-pub(crate) const SCAN_BUDGET: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
+pub(crate) const SCAN_BUDGET: Threshold<u64> =
+    Threshold::new("scan.budget", if cfg!(test) { 4096 } else { 32 << 10 }, 4);
 
 /// Stored messages. May still return removed messages; the state machine knows which are live.
 pub trait MessageView {
@@ -50,7 +52,7 @@ pub trait MessageView {
 
     /// How many outlines a budgeted scan may read before it releases the stream. At least one.
     fn scan_budget(&self) -> u64 {
-        SCAN_BUDGET
+        SCAN_BUDGET.get()
     }
 
     /// Fails with [`ReadError::Uncached`] if the reader builds this tally, and then repeats the read. Otherwise the query

@@ -3,13 +3,14 @@
 
 use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::ReadFailed;
+use levee_broker_core::threshold::Threshold;
 use levee_runtime::blocking::run_blocking;
 use tokio::sync::Semaphore;
 
 use crate::consumer::host::StreamReplica;
 
 /// Number of portions read before the permit is released.
-const PORTIONS_PER_PERMIT: usize = 32;
+const PORTIONS_PER_PERMIT: Threshold<usize> = Threshold::new("count.permit", 32, 1);
 
 /// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
 /// other work in between. Returns `None` if the result is no longer wanted.
@@ -22,7 +23,7 @@ pub(crate) async fn complete(
     while is_wanted() {
         // The semaphore is never closed.
         let turn = permits.acquire().await;
-        if read(replica, &mut survey, PORTIONS_PER_PERMIT, &is_wanted)? {
+        if read(replica, &mut survey, PORTIONS_PER_PERMIT.get(), &is_wanted)? {
             return Ok(Some(survey));
         }
         drop(turn);

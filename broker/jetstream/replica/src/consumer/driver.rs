@@ -26,6 +26,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use levee_broker_core::consumer::{Closed, Dispatch, Notice, PendingScan, Step, Tracking, WakeOn};
 use levee_broker_core::mirror::pushed::represents_reader;
 use levee_broker_core::stream::{Event, ReadFailed};
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::api::{AckKind, ConsumerInfo, PullRequest};
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -62,7 +63,8 @@ const OPEN_MAX: usize = 1024;
 /// Maximum number of pull requests in the inbox. The task may have to count pending messages first.
 const PULLS_MAX: usize = 1 << 14;
 /// Deliveries wait for a count of up to this many outlines, which takes about as long as a consumer create may wait.
-const AWAITED_OUTLINES_MAX: u64 = if cfg!(test) { 65_000 } else { 10_000_000 };
+const AWAITED_OUTLINES_MAX: Threshold<u64> =
+    Threshold::new("count.awaited", if cfg!(test) { 65_000 } else { 10_000_000 }, 4);
 /// The length of nats-server's pin ids.
 const PIN_ID_CHARS: usize = 22;
 
@@ -219,7 +221,7 @@ impl<H: Host> Driver<H> {
                     match info_or_scan(&mut dispatch, &mut known, (machine, view), now) {
                         Ok(Ok(info)) => Some(Box::new(info)),
                         Ok(Err(unread)) => {
-                            if !dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX, machine, view) {
+                            if !dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX.get(), machine, view) {
                                 return Ok(Err(Built::NeedsScan(unread)));
                             }
                             Some(Box::new(dispatch.info(machine, view, now)?))
@@ -653,7 +655,7 @@ impl<H: Host> Driver<H> {
             self.take_removals(&mut dispatch);
             self.skip_unmatched(&mut dispatch, machine);
             if let Some(unread) = dispatch.required_scan(machine, view, now)? {
-                if dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX, machine, view) {
+                if dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX.get(), machine, view) {
                     self.wake.notify_one();
                 }
                 return Ok(Turn::NeedsScan(Some(unread)));

@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 
+use levee_broker_core::threshold::Threshold;
 use levee_protocol::ids::Seq;
 
 /// Ranges retained. A consumer that is further behind recounts.
-const RUNS_MAX: usize = 4096;
+const RUNS_MAX: Threshold<usize> = Threshold::new("count.removals", 4096, 2);
 
 /// The most recently removed sequence ranges, numbered.
 #[derive(Debug, Default)]
@@ -22,7 +23,7 @@ pub(super) struct Removals {
 impl Removals {
     /// Records an inclusive range as removed.
     pub(super) fn push(&mut self, first: Seq, last: Seq) {
-        if self.runs.len() == RUNS_MAX {
+        if self.runs.len() == RUNS_MAX.get() {
             self.runs.pop_front();
             self.first += 1;
         }
@@ -71,15 +72,15 @@ mod tests {
     #[test]
     fn retained_ranges_are_bounded() {
         let mut removals = Removals::default();
-        for seq in 0..RUNS_MAX as u64 + 10 {
+        for seq in 0..RUNS_MAX.get() as u64 + 10 {
             removals.push(Seq(seq), Seq(seq));
         }
 
-        assert_eq!(firsts(&removals, 0).len(), RUNS_MAX);
+        assert_eq!(firsts(&removals, 0).len(), RUNS_MAX.get());
         assert_eq!(firsts(&removals, 0)[0], 10);
-        assert_eq!(removals.next(), RUNS_MAX as u64 + 10);
+        assert_eq!(removals.next(), RUNS_MAX.get() as u64 + 10);
         removals.clear();
         assert!(firsts(&removals, 0).is_empty());
-        assert_eq!(removals.next(), RUNS_MAX as u64 + 10);
+        assert_eq!(removals.next(), RUNS_MAX.get() as u64 + 10);
     }
 }

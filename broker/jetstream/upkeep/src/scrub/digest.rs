@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_broker_core::threshold::Threshold;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{GroupId, Seq};
@@ -22,7 +23,7 @@ use super::{STEP_BYTES, pacer};
 use crate::scrub::Scrubber;
 
 /// The most messages in one digest. It bounds the response and the time under the stream's lock.
-const MESSAGES_MAX: usize = 4096;
+const MESSAGES_MAX: Threshold<usize> = Threshold::new("scrub.digest", 4096, 8);
 /// How long a replica may take to apply the log up to the requested position.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -138,7 +139,7 @@ fn compute(replica: &Replica, request: &DigestRequest) -> Result<Digest, &'stati
         while let Some(Seq(seq)) = next.filter(|seq| seq.0 <= digest.covered) {
             let found = stored.binary_search_by_key(&seq, |message| message.seq);
             digest.messages.push(MessageHash { seq, hash: found.map_or(MISSING, |at| stored[at].hash) });
-            if digest.messages.len() == MESSAGES_MAX {
+            if digest.messages.len() == MESSAGES_MAX.get() {
                 digest.covered = seq;
             }
             next = machine.next_live(Seq(seq + 1));
@@ -175,7 +176,7 @@ fn read_range(
         }
         stored.push(MessageHash { seq, hash: hash(&record) });
         digest.bytes += (record.subject.len() + record.header.len() + record.payload.len()) as u64;
-        if stored.len() < MESSAGES_MAX && digest.bytes < STEP_BYTES {
+        if stored.len() < MESSAGES_MAX.get() && digest.bytes < STEP_BYTES {
             return ControlFlow::Continue(());
         }
         digest.covered = seq;

@@ -252,7 +252,7 @@ impl Dispatch {
     /// Reads the next batch of open messages' keys. Returns whether all are read.
     pub(super) fn read_keys(&mut self, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         let Some(keyed) = &mut self.keyed else { return Ok(true) };
-        for _ in 0..KEYS_AT_ONCE {
+        for _ in 0..KEYS_AT_ONCE.get() {
             let Some(seq) = keyed.next_unread() else { return Ok(true) };
             let key = view.record(seq)?.and_then(|record| keyed.key(&record));
             keyed.reopen(seq, key, &self.ack_state.deferred);

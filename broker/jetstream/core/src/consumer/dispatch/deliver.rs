@@ -22,15 +22,16 @@ use crate::consumer::priority::Load;
 use crate::consumer::settle::{Run, Sent};
 use crate::consumer::tracking::Ticket;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Pauses between messages shorter than this are not replayed.
 const REPLAY_PAUSE_MIN: Nanos = Nanos::from_millis(1);
 /// Maximum number of deliveries held in memory until they are committed.
-const HELD_MAX: usize = 2048;
+const HELD_MAX: Threshold<usize> = Threshold::new("dispatch.held", 2048, 2);
 /// Maximum total size of held deliveries; one message may exceed it.
 const HELD_BYTES_MAX: u64 = 4 << 20;
 /// Expired messages that are skipped before the stream is released, so that ticks can remove the rest.
-const EXPIRED_MAX: usize = 512;
+const EXPIRED_MAX: Threshold<usize> = Threshold::new("dispatch.expired", 512, 1);
 
 impl Dispatch {
     pub(super) fn next_delivery(
@@ -48,7 +49,7 @@ impl Dispatch {
             // Even `no_wait` requests wait, because "no messages" would not be true.
             return Ok(Next::Nothing { retry_at: None });
         }
-        if self.held.len() >= HELD_MAX || self.held_bytes >= HELD_BYTES_MAX {
+        if self.held.len() >= HELD_MAX.get() || self.held_bytes >= HELD_BYTES_MAX {
             return Ok(Next::Nothing { retry_at: None });
         }
         let appetite = match &mut self.push {
@@ -172,7 +173,7 @@ impl Dispatch {
             self.backlog.take();
             self.ack_state.advance(record.seq);
             skipped += 1;
-            if skipped == EXPIRED_MAX {
+            if skipped == EXPIRED_MAX.get() {
                 self.has_yielded = true;
                 return Ok(Next::Nothing { retry_at: Some(now) });
             }

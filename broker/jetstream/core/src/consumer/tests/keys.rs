@@ -315,11 +315,11 @@ fn a_new_leader_preserves_key_order() {
 #[test]
 fn a_new_leader_yields_while_it_reads_keys() {
     let mut world = World::empty(StreamConfig::default());
-    world.publish_all(&[("c1.hot", ""); 3 * KEYS_AT_ONCE]);
+    world.publish_all(&vec![("c1.hot", ""); 3 * KEYS_AT_ONCE.get()]);
     world.publish("c1.cold", "");
     world.consumer(config());
     world.next(9);
-    assert_eq!(world.sent(), ["1/1".to_owned(), format!("{}/1", 3 * KEYS_AT_ONCE + 1)]);
+    assert_eq!(world.sent(), ["1/1".to_owned(), format!("{}/1", 3 * KEYS_AT_ONCE.get() + 1)]);
 
     world.lead();
     world.ack(1, AckKind::Ack);
@@ -327,7 +327,7 @@ fn a_new_leader_yields_while_it_reads_keys() {
     assert_eq!(world.next(9), [""; 0]);
     let mut turns = 1;
     while world.dispatch().has_yielded() {
-        assert_eq!(world.view.reads.replace(0), KEYS_AT_ONCE as u64);
+        assert_eq!(world.view.reads.replace(0), KEYS_AT_ONCE.get() as u64);
         assert_eq!(world.run(), [""; 0]);
         turns += 1;
     }

@@ -15,16 +15,18 @@ use prost::encoding::encode_varint;
 use super::shards::Shards;
 use super::subjects::{DIRTY, FIRST_IS_BOUND, HAS_ROW, IN_PAGE, IndexedMessage, SubjectEntry, SubjectIndex};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
+use crate::threshold::Threshold;
 
 /// The minimum number of changed subjects that starts paging. Small in tests, so that they use pages with few
 /// subjects.
-const PAGED_MIN: usize = if cfg!(test) { 3 } else { 512 };
+const PAGED_MIN: Threshold<usize> = Threshold::new("checkpoint.paged", if cfg!(test) { 3 } else { 512 }, 1);
 /// The most subjects per page. A checkpoint under load has 8,000 to 16,000.
-const PAGE_LEN: usize = if cfg!(test) { 4 } else { 16_384 };
+const PAGE_LEN: Threshold<usize> = Threshold::new("checkpoint.page", if cfg!(test) { 4 } else { 16_384 }, 2);
 /// If more subjects were removed than this, and more than remain, all subject rows are deleted at once.
-pub(crate) const BULK_DELETE_THRESHOLD: usize = if cfg!(test) { 3 } else { 32_768 };
+pub(crate) const BULK_DELETE_THRESHOLD: Threshold<usize> =
+    Threshold::new("checkpoint.bulk", if cfg!(test) { 3 } else { 32_768 }, 1);
 /// The most pages kept. All are read when the stream is loaded.
-const PAGES_MAX: usize = if cfg!(test) { 3 } else { 32 };
+const PAGES_MAX: Threshold<usize> = Threshold::new("checkpoint.pages", if cfg!(test) { 3 } else { 32 }, 2);
 /// The approximate size limit of all pages; the newest is always kept. Subjects with a history take more
 /// space.
 const PAGES_BYTES_MAX: usize = 32 << 20;
@@ -71,7 +73,7 @@ impl Pages {
     /// Evicts the oldest page if a limit is exceeded.
     fn pop(&mut self) -> Option<(u64, Page)> {
         let are_too_many =
-            self.kept.len() > PAGES_MAX || (self.kept.len() > 1 && self.bytes > PAGES_BYTES_MAX);
+            self.kept.len() > PAGES_MAX.get() || (self.kept.len() > 1 && self.bytes > PAGES_BYTES_MAX);
         let page = are_too_many.then(|| self.kept.pop_front()).flatten()?;
         self.first += 1;
         self.bytes -= page.bytes;
@@ -87,7 +89,7 @@ impl SubjectIndex {
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
         let from = rows.len();
-        if self.removed_on_disk.len() > self.len().max(BULK_DELETE_THRESHOLD) {
+        if self.removed_on_disk.len() > self.len().max(BULK_DELETE_THRESHOLD.get()) {
             self.rewrite_all();
         }
         if std::mem::take(&mut self.are_rows_stale) {
@@ -102,7 +104,7 @@ impl SubjectIndex {
             is_first
         });
         let gone = self.take_removed(rows);
-        if self.pages.kept.is_empty() && changed.len() < PAGED_MIN {
+        if self.pages.kept.is_empty() && changed.len() < PAGED_MIN.get() {
             rows.extend(changed.into_iter().map(|position| self.row(position)));
         } else if changed.len() + gone.len() > 0 {
             self.add_pages(&changed, &gone, rows);
@@ -145,8 +147,8 @@ impl SubjectIndex {
 
     /// Writes new pages, and individual rows for the subjects of the pages they evict.
     fn add_pages(&mut self, changed: &[u32], gone: &[Box<[u8]>], rows: &mut Vec<StateRow>) {
-        let added = changed.len().max(gone.len()).div_ceil(PAGE_LEN);
-        let mut changed = changed.chunks(PAGE_LEN);
+        let added = changed.len().max(gone.len()).div_ceil(PAGE_LEN.get());
+        let mut changed = changed.chunks(PAGE_LEN.get());
         for _ in 0..added {
             let mut page = Page { subjects: changed.next().unwrap_or_default().to_vec(), bytes: 0 };
             for position in &page.subjects {
@@ -169,7 +171,7 @@ impl SubjectIndex {
         // Some new pages may have been evicted immediately. All older pages then were too, so their
         // tombstones are not needed.
         let left = added.min(self.pages.kept.len());
-        let mut gone = gone.chunks(PAGE_LEN).skip(added - left);
+        let mut gone = gone.chunks(PAGE_LEN.get()).skip(added - left);
         for (number, page) in (self.pages.first..).zip(&self.pages.kept).skip(self.pages.kept.len() - left) {
             let value = self.encode_page(page, gone.next().unwrap_or_default());
             rows.push(StateRow::put(RowKind::SubjectPage, &number.to_be_bytes(), value));
@@ -400,15 +402,15 @@ mod tests {
         let (mut index, mut disk) = (SubjectIndex::default(), Disk::new());
         publish(&mut index, &["rests", "a", "b", "c"], 1);
         assert!(checkpoint(&mut index, &mut disk).is_empty());
-        for round in 1..=PAGES_MAX as u64 {
+        for round in 1..=PAGES_MAX.get() as u64 {
             publish(&mut index, &["a", "b", "c"], 10 * round);
             let written = checkpoint(&mut index, &mut disk);
-            let expected: &[&str] = if round == PAGES_MAX as u64 { &["rests"] } else { &[] };
+            let expected: &[&str] = if round == PAGES_MAX.get() as u64 { &["rests"] } else { &[] };
             assert_eq!(written, expected, "round {round}");
             assert_eq!(all_rows(&load(&disk)), all_rows(&index));
         }
         let pages = disk.keys().filter(|(kind, _)| *kind == RowKind::SubjectPage).count();
-        assert_eq!(pages, PAGES_MAX);
+        assert_eq!(pages, PAGES_MAX.get());
     }
 
     #[test]
@@ -433,10 +435,11 @@ mod tests {
         publish(&mut index, &["a", "b"], 1);
         assert_eq!(checkpoint(&mut index, &mut disk), ["a", "b"]);
 
-        let many: Vec<String> = (0..3 * PAGES_MAX * PAGE_LEN).map(|number| format!("s.{number}")).collect();
+        let many: Vec<String> =
+            (0..3 * PAGES_MAX.get() * PAGE_LEN.get()).map(|number| format!("s.{number}")).collect();
         publish(&mut index, &many.iter().map(String::as_str).collect::<Vec<_>>(), 10);
 
-        assert_eq!(checkpoint(&mut index, &mut disk).len(), 2 * PAGES_MAX * PAGE_LEN);
+        assert_eq!(checkpoint(&mut index, &mut disk).len(), 2 * PAGES_MAX.get() * PAGE_LEN.get());
         assert_eq!(all_rows(&load(&disk)), all_rows(&index));
         index.clear();
         checkpoint(&mut index, &mut disk);
@@ -479,7 +482,7 @@ mod tests {
         checkpoint(&mut index, &mut disk);
         // Removes a few at a time, to avoid the bulk deletion of all subject rows.
         let gone: Vec<(&String, u64)> = many.iter().zip(1..).skip(1).take(37).collect();
-        for some in gone.chunks(BULK_DELETE_THRESHOLD) {
+        for some in gone.chunks(BULK_DELETE_THRESHOLD.get()) {
             for (subject, seq) in some {
                 index.removed(subject.as_bytes(), *seq);
             }

@@ -18,10 +18,11 @@ use crate::stream::index::shards::Shards;
 use crate::stream::index::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
 use crate::stream::index::tallies::Tallies;
 use crate::stream::index::token_index::{SlowLookup, TokenIndexes};
+use crate::threshold::Threshold;
 
 /// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
 /// eviction needs no read. With a higher limit, the store is searched.
-pub(crate) const HISTORY_MAX: u64 = 256;
+pub(crate) const HISTORY_MAX: Threshold<u64> = Threshold::new("subject.history", 256, 2);
 
 /// The index entry of one subject.
 #[derive(Debug, Default)]
@@ -122,7 +123,7 @@ impl SubjectEntry {
 }
 
 /// A search for a subject's newest message that spans more sequences than this caches the empty range.
-const GAP_MIN: u64 = if cfg!(test) { 1 } else { 64 };
+const GAP_MIN: Threshold<u64> = Threshold::new("subject.gap", if cfg!(test) { 1 } else { 64 }, 1);
 /// The most subjects with a cached empty range.
 const GAPS_MAX: usize = 4096;
 
@@ -458,7 +459,7 @@ impl SubjectIndex {
     /// Records the result of a search for a subject's newest message.
     pub(crate) fn found_last(&mut self, position: u32, newest: IndexedMessage) {
         let entry = &mut self.entries[position as usize];
-        if entry.last - newest.seq > GAP_MIN {
+        if entry.last - newest.seq > GAP_MIN.get() {
             if self.gaps.len() >= GAPS_MAX {
                 self.gaps.clear();
             }
@@ -489,7 +490,7 @@ impl SubjectIndex {
     /// Removes all subjects.
     pub(crate) fn clear(&mut self) {
         self.pages.clear();
-        if self.entries.len() + self.removed_on_disk.len() > BULK_DELETE_THRESHOLD {
+        if self.entries.len() + self.removed_on_disk.len() > BULK_DELETE_THRESHOLD.get() {
             let pages = std::mem::take(&mut self.pages);
             let before = std::mem::replace(self, Self { are_rows_stale: true, pages, ..Self::default() });
             self.omits_single_lists = before.omits_single_lists;
@@ -513,7 +514,7 @@ impl SubjectIndex {
     /// Moves the subjects to a smaller index if at most a quarter of a large one is in use.
     pub(crate) fn shrink(&mut self) {
         let room = self.entries.len();
-        if room <= BULK_DELETE_THRESHOLD || self.len() > MOVED_MAX.min(room / 4) {
+        if room <= BULK_DELETE_THRESHOLD.get() || self.len() > MOVED_MAX.min(room / 4) {
             return;
         }
         // Pages refer to subjects by their old positions.

@@ -16,11 +16,14 @@ use levee_protocol::subject::{Filter, Filters};
 use super::subjects::{SubjectEntry, SubjectIndex, is_slow};
 use super::tally::{PositionSet, Tally};
 use super::token_index::SlowLookup;
+use crate::threshold::Threshold;
 
 /// The most subjects that a reader examines in one piece.
-pub(crate) const AT_ONCE_MAX: usize = if cfg!(test) { 6 } else { 64 << 10 };
+pub(crate) const AT_ONCE_MAX: Threshold<usize> =
+    Threshold::new("subjects.at_once", if cfg!(test) { 6 } else { 64 << 10 }, 2);
 /// The subjects that one step examines. A publish takes the lock several times, and may wait for a step each time.
-pub(crate) const STEP_SUBJECTS: usize = if cfg!(test) { 4 } else { 4096 };
+pub(crate) const STEP_SUBJECTS: Threshold<usize> =
+    Threshold::new("subjects.step", if cfg!(test) { 4 } else { 4096 }, 1);
 /// The most positions that are copied from the branches. Beyond that, a pass visits all positions.
 const COPIED_MAX: usize = if cfg!(test) { 20 } else { 1 << 20 };
 /// The most tallies of a stream. The complete one that was used least recently makes room.
@@ -58,13 +61,15 @@ impl Pass {
     fn serves(&self, filters: &[Filter], split: Option<Seq>) -> bool {
         self.left.is_none()
             && *self.filters == *filters
-            && (split.is_none() || split == self.tally.split || self.tally.subjects.len() <= AT_ONCE_MAX)
+            && (split.is_none()
+                || split == self.tally.split
+                || self.tally.subjects.len() <= AT_ONCE_MAX.get())
     }
 
     fn step(&mut self, index: &SubjectIndex) {
         let Some(mut left) = self.left.take() else { return };
-        let full = self.examined + STEP_SUBJECTS;
-        for position in left.by_ref().take(STEP_SUBJECTS) {
+        let full = self.examined + STEP_SUBJECTS.get();
+        for position in left.by_ref().take(STEP_SUBJECTS.get()) {
             let entry = index.at(position);
             if entry.count > 0 && !self.tally.subjects.contains(position) && self.matches(entry.subject()) {
                 self.tally.subjects.insert(position);
@@ -127,14 +132,15 @@ impl Tallies {
 impl SubjectIndex {
     /// Whether the filters could have a tally. No filters match everything.
     pub(crate) fn may_tally(&self, filters: &[Filter]) -> bool {
-        self.len() > AT_ONCE_MAX && (filters.is_empty() || filters.iter().any(|filter| !filter.is_literal()))
+        self.len() > AT_ONCE_MAX.get()
+            && (filters.is_empty() || filters.iter().any(|filter| !filter.is_literal()))
     }
 
     /// Whether a query would examine too many subjects in one piece.
     pub(crate) fn lacks_tally(&self, filters: &[Filter], split: Option<Seq>) -> bool {
         self.may_tally(filters)
             && self.with_tally(filters, split, |_| ()).is_none()
-            && self.candidates(filters) > AT_ONCE_MAX
+            && self.candidates(filters) > AT_ONCE_MAX.get()
     }
 
     /// Looks at a complete tally, if there is one. It has this split, unless its subjects are few enough to be listed.

@@ -13,9 +13,10 @@ use crate::stream::reads::Reads;
 use crate::stream::reads::bloom::SPAN;
 use crate::stream::subject_spans::Sought;
 use crate::stream::view::ReadFailed;
+use crate::threshold::Threshold;
 
 /// The most messages of a subject that are collected before they are removed.
-const FOUND_MAX: u64 = if cfg!(test) { 4 } else { 16 * 1024 };
+const FOUND_MAX: Threshold<u64> = Threshold::new("subject.found", if cfg!(test) { 4 } else { 16 * 1024 }, 2);
 /// The most filters whose purge progress is cached.
 const PURGED_MAX: usize = 64;
 /// The first chunk of a backward search, in sequences. Each further chunk is twice as large.
@@ -46,7 +47,7 @@ impl Messages {
         left -= newest.len() as u64;
         // There may be millions of earlier messages.
         while left > 0 {
-            let found = self.oldest_within(subject, (from, below - 2), left.min(FOUND_MAX), reads)?;
+            let found = self.oldest_within(subject, (from, below - 2), left.min(FOUND_MAX.get()), reads)?;
             let last = found.last().ok_or_else(|| ReadFailed::missing(Seq(from)))?;
             from = last.seq + 1;
             left -= found.len() as u64;
@@ -197,9 +198,9 @@ impl Messages {
             }
             let mut from = to.saturating_sub(portion - 1);
             let mut sought = Sought::default();
-            if portion > SPAN {
+            if portion > SPAN.get() {
                 // Farther back, subject spans and Bloom filters save reads.
-                from -= from % SPAN;
+                from -= from % SPAN.get();
                 sought = self.sought(wanted.keys().map(|subject| &**subject));
             }
             let from = self.first.max(from);
@@ -211,7 +212,11 @@ impl Messages {
                     *newest =
                         Some(IndexedMessage { seq, bytes: indexed_bytes(record.stored_bytes(self.storage)) });
                 }
-                if seq < to || portion > SPAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if seq < to || portion > SPAN.get() {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
             })?;
             wanted.retain(|_, (subject, newest)| {
                 if let Some(newest) = *newest {

@@ -14,11 +14,12 @@ use crate::invariants::{Checked, may_scan, require};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 use crate::stream::index::chunked::ChunkedQueue;
 use crate::stream::index::shards::Shards;
+use crate::threshold::Threshold;
 
 /// Ids per row.
 const PAGE: u64 = 256;
 /// One command frees this many expired ids, and one more for each that was inserted since the last.
-const FREED_MAX: u64 = if cfg!(test) { 64 } else { 8192 };
+const FREED_MAX: Threshold<u64> = Threshold::new("dedup.freed", if cfg!(test) { 64 } else { 8192 }, 1);
 
 /// The ids of one stream, oldest first.
 #[derive(Debug, Default)]
@@ -69,7 +70,7 @@ impl DuplicateWindow {
 
     /// Evicts ids that are older than the window.
     pub(crate) fn expire(&mut self, now: Timestamp, window: Nanos) {
-        let freed_max = FREED_MAX + std::mem::take(&mut self.inserted);
+        let freed_max = FREED_MAX.get() + std::mem::take(&mut self.inserted);
         self.head = self.partition_point(|seen| now.since(seen.at) >= window);
         if self.head > self.base {
             self.free_expired(freed_max);
@@ -320,10 +321,10 @@ mod tests {
         window.expire(Timestamp(19_999), Nanos(100));
 
         assert_eq!(window.len(), 100);
-        assert_eq!(window.base, FREED_MAX);
+        assert_eq!(window.base, FREED_MAX.get());
         assert_eq!((window.find(id(19_899)), window.find(id(19_950))), (None, Some(Seq(19_950))));
         window.insert(id(19_899), Seq(20_000), Timestamp(19_999));
-        for _ in 0..20_000 / FREED_MAX {
+        for _ in 0..20_000 / FREED_MAX.get() {
             window.expire(Timestamp(19_999), Nanos(20_000));
             assert_eq!(window.find(id(19_899)), Some(Seq(20_000)));
         }

@@ -28,15 +28,16 @@ use crate::stream::reads::Reads;
 use crate::stream::retention::limits::CapacityRequest;
 use crate::stream::state::Settings;
 use crate::stream::view::{MessageView, ReadFailed};
+use crate::threshold::Threshold;
 
 /// The most scheduled messages in one block.
-const FIRED_MAX: usize = 256;
+const FIRED_MAX: Threshold<usize> = Threshold::new("schedules.fired", 256, 1);
 /// A block of scheduled messages is closed once it reaches this size.
 const FIRED_BYTES_MAX: usize = 1 << 20;
 /// One pass tolerates this many unreadable schedules at each end of the due list.
 const UNREADABLE_MAX: usize = 8;
 /// The minimum number of schedules for a sweep of those whose message was removed.
-const SWEEP_MIN: usize = 1024;
+const SWEEP_MIN: Threshold<usize> = Threshold::new("schedules.stale", 1024, 2);
 /// A tick stops searching for removed schedules after this many live ones that are due. While those wait for
 /// the wall clock, a tick runs every second.
 const WAITING_MAX: usize = 4096;
@@ -117,7 +118,7 @@ impl Schedules {
     /// Drops schedules whose message was removed, once there are at least twice as many schedules as
     /// messages.
     pub(crate) fn sweep(&mut self, messages: &Messages) {
-        if self.subjects.len() < SWEEP_MIN || (self.subjects.len() as u64) / 2 < messages.count {
+        if self.subjects.len() < SWEEP_MIN.get() || (self.subjects.len() as u64) / 2 < messages.count {
             return;
         }
         let gone = self.subjects.iter().filter(|(_, pending)| !messages.is_live(pending.seq));
@@ -471,7 +472,7 @@ impl StreamMachine {
         let ahead = self.schedules.by_clock.range(today.clone()..key_after(now));
         let mut due = self.schedules.due.range(..today).chain(ahead);
         let (mut fired, mut unreadable, mut failure) = (0, 0, None);
-        while fired < FIRED_MAX && unreadable < 2 * UNREADABLE_MAX && block.bytes() < FIRED_BYTES_MAX {
+        while fired < FIRED_MAX.get() && unreadable < 2 * UNREADABLE_MAX && block.bytes() < FIRED_BYTES_MAX {
             // One corrupt block may hold any number of schedules, which stay at the front, so try the other
             // end too.
             let next = if unreadable < UNREADABLE_MAX { due.next() } else { due.next_back() };
@@ -761,15 +762,15 @@ mod tests {
     fn stale_schedules_are_swept_once_they_dominate() {
         let now = Timestamp(0);
         let mut bench = bench();
-        publish(&mut bench, "@at 2200-01-01T00:00:00Z", SWEEP_MIN, b"x");
+        publish(&mut bench, "@at 2200-01-01T00:00:00Z", SWEEP_MIN.get(), b"x");
         let held = |bench: &Bench| bench.machine.schedules.subjects.len();
-        let kept = SWEEP_MIN / 2;
-        let request = PurgeRequest { seq: (SWEEP_MIN - kept) as u64, ..PurgeRequest::default() };
+        let kept = SWEEP_MIN.get() / 2;
+        let request = PurgeRequest { seq: (SWEEP_MIN.get() - kept) as u64, ..PurgeRequest::default() };
         bench.apply(&StreamCommand::Purge { now, request });
         bench.apply(&StreamCommand::Tick { now });
-        assert_eq!(held(&bench), SWEEP_MIN, "not yet twice as many as messages");
+        assert_eq!(held(&bench), SWEEP_MIN.get(), "not yet twice as many as messages");
 
-        bench.apply(&StreamCommand::DeleteMessage { now, seq: Seq(SWEEP_MIN as u64) });
+        bench.apply(&StreamCommand::DeleteMessage { now, seq: Seq(SWEEP_MIN.get() as u64) });
         bench.apply(&StreamCommand::Tick { now });
         assert_eq!(held(&bench) as u64, bench.machine.messages.count);
         assert_eq!(bench.machine.schedules.due.len(), held(&bench));

@@ -17,11 +17,13 @@ use levee_protocol::record::summary::RecordSummary;
 use super::Reads;
 use crate::stream::ReadFailed;
 use crate::stream::messages::Messages;
+use crate::threshold::Threshold;
 
 /// Sequences per span.
-pub(crate) const SPAN: u64 = if cfg!(test) { 8 } else { 512 };
+pub(crate) const SPAN: Threshold<u64> = Threshold::new("bloom.span", if cfg!(test) { 8 } else { 512 }, 8);
 /// The most Bloom filters per stream: 25 MB if every message has a distinct subject.
-const FILTERS_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+const FILTERS_MAX: Threshold<usize> =
+    Threshold::new("bloom.filters", if cfg!(test) { 64 } else { 32 * 1024 }, 4);
 /// A search for more subjects than this would find one of them in almost every span.
 const SOUGHT_MAX: usize = 64;
 /// Filter bits per subject. With `PROBES` bits set for each, the false positive rate is 1 in 270.
@@ -61,11 +63,11 @@ impl SubjectBloomFilters {
 
     /// Drops obsolete filters after the head moved from `before` to `first`.
     pub(crate) fn head_moved(&mut self, before: u64, first: u64) {
-        if before / SPAN == first / SPAN {
+        if before / SPAN.get() == first / SPAN.get() {
             return;
         }
         let notes = self.filters.get_mut().unwrap_or_else(PoisonError::into_inner);
-        while notes.first_key_value().is_some_and(|(span, _)| *span < first / SPAN) {
+        while notes.first_key_value().is_some_and(|(span, _)| *span < first / SPAN.get()) {
             notes.pop_first();
         }
     }
@@ -92,10 +94,10 @@ impl Messages {
             });
         }
         let mut search = Search::new(&self.bloom_filters, sought, (first, last));
-        let mut next = if first.is_multiple_of(SPAN) { search.enter(first) } else { Some(first) };
+        let mut next = if first.is_multiple_of(SPAN.get()) { search.enter(first) } else { Some(first) };
         while let Some(from) = next.take() {
             reads.scan(from, &mut |seq, record| {
-                if seq / SPAN > search.span {
+                if seq / SPAN.get() > search.span {
                     let place = search.enter(seq);
                     if place != Some(seq) {
                         next = place;
@@ -130,7 +132,14 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(spans: &'a SubjectBloomFilters, sought: &'a [u64], (first, last): (u64, u64)) -> Self {
-        Self { spans, sought, end: last / SPAN, span: first / SPAN, builds_filter: false, seen: Vec::new() }
+        Self {
+            spans,
+            sought,
+            end: last / SPAN.get(),
+            span: first / SPAN.get(),
+            builds_filter: false,
+            seen: Vec::new(),
+        }
     }
 
     fn see(&mut self, subject: &[u8]) {
@@ -149,7 +158,7 @@ impl<'a> Search<'a> {
             evict_if_full(&mut notes, self.span);
             notes.insert(self.span, note);
         }
-        let mut span = seq / SPAN;
+        let mut span = seq / SPAN.get();
         for (noted, note) in notes.range(span..) {
             if *noted != span || span > self.end || note.may_have_one_of(self.sought) {
                 break;
@@ -158,13 +167,13 @@ impl<'a> Search<'a> {
         }
         self.span = span;
         self.builds_filter = !notes.contains_key(&span);
-        (span <= self.end).then(|| seq.max(span * SPAN))
+        (span <= self.end).then(|| seq.max(span * SPAN.get()))
     }
 }
 
 /// Evicts the filter farthest from `span` if the limit is reached.
 fn evict_if_full(notes: &mut BTreeMap<u64, BloomFilter>, span: u64) {
-    if notes.len() < FILTERS_MAX {
+    if notes.len() < FILTERS_MAX.get() {
         return;
     }
     let distance = |end: Option<(&u64, &BloomFilter)>| end.map(|(noted, _)| noted.abs_diff(span));
@@ -398,7 +407,7 @@ mod tests {
         };
 
         bench.machine.next_match(&filters(&["s.a"]), Seq(2), &bench.view).unwrap();
-        assert_eq!(noted(&bench), FILTERS_MAX);
+        assert_eq!(noted(&bench), FILTERS_MAX.get());
 
         bench.apply(&purge(990));
         assert_eq!(noted(&bench), 2);

@@ -140,13 +140,13 @@ mod tests {
         let config = Box::new(StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() });
         bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
         let mut block = BlockBuilder::default();
-        let others = std::iter::repeat_n("s.other", 3 * SCAN_BUDGET as usize);
+        let others = std::iter::repeat_n("s.other", 3 * SCAN_BUDGET.get() as usize);
         let subjects = ["s.a.1", "s.a.2"].into_iter().chain(others).chain(["s.a.2", "s.a.1"]);
         subjects.for_each(|subject| block.push(subject.as_bytes(), b"", b"x"));
         bench.apply(&StreamCommand::Publish(block.finish(now)));
         let (machine, view): (_, &dyn MessageView) = (&bench.machine, &bench.view);
 
-        let last = 3 * SCAN_BUDGET + 4;
+        let last = 3 * SCAN_BUDGET.get() + 4;
         let cases: [(&[&str], u64); 4] = [
             (&["s.a.1"], last),
             (&["s.a.2"], last - 1),
@@ -161,7 +161,7 @@ mod tests {
                 let portion = view.budgeted(0);
                 let found = machine.next_match(&filters, from, &portion);
                 assert!(
-                    bench.view.reads.get() < SCAN_BUDGET + 10,
+                    bench.view.reads.get() < SCAN_BUDGET.get() + 10,
                     "{} messages were read",
                     bench.view.reads.get()
                 );

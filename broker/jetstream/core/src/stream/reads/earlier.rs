@@ -13,9 +13,10 @@ use levee_protocol::subject::Filter;
 use super::Reads;
 use crate::stream::index::subjects::SubjectEntry;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// The size of the first chunk, in sequences. Each further chunk is twice as large.
-const CHUNK_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
+const CHUNK_MIN: Threshold<u64> = Threshold::new("earlier.chunk", if cfg!(test) { 4 } else { 1024 }, 2);
 const CHUNK_MAX: u64 = if cfg!(test) { 64 } else { 16 * 1024 };
 
 /// A search for the newest messages of subjects as of an earlier sequence.
@@ -69,7 +70,7 @@ impl StreamMachine {
             wanted: HashMap::default(),
             first: u64::MAX,
             last: up_to.0,
-            chunk_len: CHUNK_MIN,
+            chunk_len: CHUNK_MIN.get(),
         };
         for entry in matching {
             if entry.last <= up_to.0 && self.is_kept(Seq(entry.last)) {

@@ -49,7 +49,7 @@ impl StreamMachine {
         let wanted = self.wanted_tally(std::slice::from_ref(&filter), None)?;
         // A purge stops its search once it has enough subjects for a sweep.
         let subjects = &self.messages.subjects;
-        let first = subjects.branches.candidates(&filter).take(AT_ONCE_MAX);
+        let first = subjects.branches.candidates(&filter).take(AT_ONCE_MAX.get());
         let mut matching = first.filter(|position| filter.matches(subjects.at(*position).subject()));
         matching.nth(self.messages.sweeps.subjects_max()).is_none().then_some(wanted)
     }
@@ -77,7 +77,7 @@ impl StreamMachine {
         split: Option<Seq>,
         look: impl FnOnce(&Tally) -> T,
     ) -> Option<T> {
-        let if_wide = |tally: &Tally| (tally.subjects.len() > AT_ONCE_MAX).then(|| look(tally));
+        let if_wide = |tally: &Tally| (tally.subjects.len() > AT_ONCE_MAX.get()).then(|| look(tally));
         self.messages.subjects.with_tally(self.tallied_as(filters)?, split, if_wide)?
     }
 
@@ -109,7 +109,7 @@ impl StreamMachine {
         }
         self.await_tally(filters, Some(from), view)?;
         let split = self.wide_tally(filters, Some(from), |tally| {
-            let are_few = tally.straddling.len() <= AT_ONCE_MAX;
+            let are_few = tally.straddling.len() <= AT_ONCE_MAX.get();
             are_few.then(|| (tally.later_messages, subjects.entries_at(&tally.straddling)))
         });
         Ok(match split {

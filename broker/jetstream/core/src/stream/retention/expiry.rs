@@ -21,13 +21,14 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::messages::Messages;
 use crate::stream::transactions::{Hold, Transactions};
+use crate::threshold::Threshold;
 
 /// Messages that no request meets are removed up to this much later than they expire.
 const SLOT: Nanos = Nanos::from_millis(250);
 /// Sequences per checkpoint row.
 const PAGE: usize = 512;
 /// The minimum number of entries for a sweep of stale ones.
-const SWEEP_MIN: u64 = 1024;
+const SWEEP_MIN: Threshold<u64> = Threshold::new("expiry.stale", 1024, 4);
 /// Begins a row in which each sequence is followed by its lead. Other rows begin with a sequence, which is never zero.
 const WITH_LEADS: u8 = 0;
 
@@ -167,7 +168,7 @@ impl Expiries {
     /// Drops stale entries once there are at least twice as many entries as live messages. From feature level 6 on, a call stops
     /// after the slot that completes a step, and the next publish or tick continues.
     pub(crate) fn sweep(&mut self, messages: &Messages) {
-        if self.sweep_from.is_none() && (self.count < SWEEP_MIN || self.count / 2 < messages.count) {
+        if self.sweep_from.is_none() && (self.count < SWEEP_MIN.get() || self.count / 2 < messages.count) {
             return;
         }
         let mut left = if messages.sweeps.is_enabled { messages.sweeps.step } else { u64::MAX };

@@ -89,7 +89,7 @@ impl Limits {
 
     /// Whether the subject index should track every message of each subject.
     pub(crate) fn keep_history(&self) -> bool {
-        self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))
+        self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX.get()).contains(&limit))
     }
 
     /// Checks a message against the size limits, in nats-server's order.
@@ -248,9 +248,9 @@ impl Limits {
             && !messages.sweeps.has_removals()
             && messages.count / 2 >= max_msgs
             && !messages.transactions.holds_any(Hold::Brief, now);
-        let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
+        let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT.get());
         if most_leave
-            && max_msgs <= REMOVAL_CHUNK_COUNT
+            && max_msgs <= REMOVAL_CHUNK_COUNT.get()
             && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES
             && !messages.is_slow_below(messages.start_of_newest(max_msgs, messages.last))
         {

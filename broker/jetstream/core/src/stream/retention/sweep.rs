@@ -21,13 +21,14 @@ use crate::stream::reads::Reads;
 use crate::stream::retention::limits::Limits;
 use crate::stream::state::Settings;
 use crate::stream::view::ReadFailed;
+use crate::threshold::Threshold;
 
 /// The most messages that one step removes. Like all sizes here, it is part of the apply rules.
-const STEP: u64 = 16 << 10;
+const STEP: Threshold<u64> = Threshold::new("sweep.step", 16 << 10, 1);
 /// With this many sweeps waiting, a further removal is carried out by its own command.
-const QUEUED_MAX: usize = 64;
-/// The results of this many purges are kept for their proposers.
-const RESULTS_MAX: usize = 4 * QUEUED_MAX;
+const QUEUED_MAX: Threshold<usize> = Threshold::new("sweep.queued", 64, 2);
+/// The results of this many purges are kept for their proposers: four full queues.
+const RESULTS_MAX: usize = 256;
 
 /// Which messages of its range a sweep removes.
 #[derive(Debug)]
@@ -71,7 +72,13 @@ pub(crate) struct Sweeps {
 
 impl Default for Sweeps {
     fn default() -> Self {
-        Self { queue: VecDeque::new(), is_enabled: false, step: STEP, entry: 0, results: VecDeque::new() }
+        Self {
+            queue: VecDeque::new(),
+            is_enabled: false,
+            step: STEP.get(),
+            entry: 0,
+            results: VecDeque::new(),
+        }
     }
 }
 
@@ -88,7 +95,7 @@ impl Sweeps {
 
     /// Queues a sweep of an inclusive range. If this returns false, the caller must remove the messages itself.
     pub(crate) fn begin(&mut self, rule: Rule, (next, last): (u64, u64)) -> bool {
-        if !self.is_enabled || self.queue.len() >= QUEUED_MAX {
+        if !self.is_enabled || self.queue.len() >= QUEUED_MAX.get() {
             return false;
         }
         let at = self.queue.len() - usize::from(self.has_subject_limit());

@@ -14,9 +14,10 @@ use super::Site;
 use crate::stream::carried::Carried;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::{MessageView, ReadFailed};
+use crate::threshold::Threshold;
 
 /// A page is closed at this size.
-const PAGE_BYTES: usize = 256 << 10;
+const PAGE_BYTES: Threshold<usize> = Threshold::new("backup.state_page", 256 << 10, 64);
 
 /// The start of a cut.
 pub struct BackupCut {
@@ -183,7 +184,7 @@ fn add_pages<T: Message>(
     while let Some(item) = items.next() {
         bytes += item.encoded_len();
         list(&mut page).push(item);
-        if bytes >= PAGE_BYTES || items.peek().is_none() {
+        if bytes >= PAGE_BYTES.get() || items.peek().is_none() {
             pages.push(std::mem::take(&mut page).to_response());
             bytes = 0;
         }

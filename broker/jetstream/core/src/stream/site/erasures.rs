@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Site, SiteMut};
 use crate::stream::{Change, Outcome, Reply};
+use crate::threshold::Threshold;
 
 /// Secure deletes whose sequences are kept.
-const RECENT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
+const RECENT_MAX: Threshold<usize> = Threshold::new("feed.erasures", if cfg!(test) { 4 } else { 1024 }, 2);
 
 /// Field names are persisted.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -36,7 +37,7 @@ impl ErasureLog {
     }
 
     fn push(&mut self, seq: u64) {
-        if self.recent.len() == RECENT_MAX {
+        if self.recent.len() == RECENT_MAX.get() {
             self.recent.pop_front();
         }
         self.recent.push_back(seq);

@@ -13,9 +13,10 @@ use levee_protocol::ids::ConsumerName;
 use super::SiteMut;
 use crate::feed::retained::Retained;
 use crate::stream::{Change, Event, MessageView, Outcome};
+use crate::threshold::Threshold;
 
 /// Runs of removed messages that each log keeps: 2 MiB.
-const RUNS_MAX: usize = if cfg!(test) { 8 } else { 128 * 1024 };
+const RUNS_MAX: Threshold<usize> = Threshold::new("feed.journal", if cfg!(test) { 8 } else { 128 * 1024 }, 8);
 
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
@@ -75,7 +76,7 @@ impl RunLog {
     }
 
     fn push(&mut self, run: (u64, u64)) {
-        if self.runs.len() == RUNS_MAX {
+        if self.runs.len() == RUNS_MAX.get() {
             self.runs.pop_front();
             self.dropped += 1;
         }

@@ -5,17 +5,18 @@ use std::ops::ControlFlow;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 
-use super::{LONG_SPAN, SHORT_SPAN, SubjectSpan, SubjectSpans, subject_hash};
+use super::{SHORT_PER_LONG, SHORT_SPAN, SubjectSpan, SubjectSpans, subject_hash};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// A range with fewer live messages gets no span.
-const LIVE_MIN: u64 = 64;
+const LIVE_MIN: Threshold<u64> = Threshold::new("spans.live", 64, 1);
 /// A span is built again once it lists this many times the live messages, which bounds its size by theirs.
 const LISTED_PER_LIVE_MAX: u64 = 4;
 /// The most spans that a plan has built.
 const DRAFTS_MAX: usize = 16;
 /// The most outlines that a draft reads in one step.
-const OUTLINES_PER_STEP: usize = 4096;
+const OUTLINES_PER_STEP: Threshold<usize> = Threshold::new("spans.step", 4096, 2);
 
 /// The next changes to a replica's spans.
 #[derive(Debug, Default)]
@@ -31,8 +32,8 @@ impl StreamMachine {
     #[must_use]
     pub fn span_revision(&self) -> Option<(u64, u64, bool)> {
         let (last, count) = (self.messages.last, self.messages.count);
-        let may_have_spans = self.level >= FeatureLevel::V4 && last >= SHORT_SPAN - 1;
-        may_have_spans.then(|| (last / SHORT_SPAN, (last - count) / LIVE_MIN, self.needs_spans()))
+        let may_have_spans = self.level >= FeatureLevel::V4 && last >= SHORT_SPAN.get() - 1;
+        may_have_spans.then(|| (last / SHORT_SPAN.get(), (last - count) / LIVE_MIN.get(), self.needs_spans()))
     }
 
     /// Compares the stored spans with those that the messages call for.
@@ -45,18 +46,19 @@ impl StreamMachine {
         let stored = std::iter::successors(spans.span_from(0), |span| spans.span_from(span.last + 1));
         let obsolete = stored.filter(|span| {
             let live = messages.live_within(span.first, span.last);
-            live < LIVE_MIN || (!is_needed && is_outdated(*span, live))
+            live < LIVE_MIN.get() || (!is_needed && is_outdated(*span, live))
         });
         let obsolete = obsolete.collect();
         let mut drafts = Vec::new();
         let mut next = messages.next_live(0).filter(|_| is_needed);
         while let Some(seq) = next.filter(|_| drafts.len() < DRAFTS_MAX) {
-            let mut ranges =
-                [LONG_SPAN, SHORT_SPAN].into_iter().map(|len| (seq - seq % len, seq | (len - 1)));
+            let mut ranges = [SHORT_PER_LONG.get() * SHORT_SPAN.get(), SHORT_SPAN.get()]
+                .into_iter()
+                .map(|len| (seq - seq % len, seq | (len - 1)));
             let Some((first, last)) = ranges.find(|(_, last)| *last <= messages.last) else { break };
             let live = messages.live_within(first, last);
             let stored = spans.span_from(first).filter(|span| (span.first, span.last) == (first, last));
-            if live >= LIVE_MIN && stored.is_none_or(|span| is_outdated(span, live)) {
+            if live >= LIVE_MIN.get() && stored.is_none_or(|span| is_outdated(span, live)) {
                 drafts.push(SpanDraft { first, last, next: seq, messages: Vec::new() });
             }
             next = messages.next_live(last + 1);
@@ -86,12 +88,12 @@ impl SpanDraft {
     /// Whether a long span will soon replace this one, if the stream keeps growing.
     #[must_use]
     pub fn is_short(&self) -> bool {
-        self.last - self.first < SHORT_SPAN
+        self.last - self.first < SHORT_SPAN.get()
     }
 
     /// Reads the next messages, from the spans that this one replaces if there are any. Returns whether all are read.
     pub fn advance(&mut self, view: &dyn MessageView) -> Result<bool, ReadFailed> {
-        let until = self.messages.len() + OUTLINES_PER_STEP;
+        let until = self.messages.len() + OUTLINES_PER_STEP.get();
         while self.next <= self.last && self.messages.len() < until {
             let spans = view.subject_spans();
             let span =

@@ -23,11 +23,12 @@ use siphasher::sip128::SipHasher13;
 
 pub use self::build::{SpanDraft, SpanPlan};
 pub(crate) use self::search::{Sought, Stretch};
+use crate::threshold::Threshold;
 
 /// The sequences of a span among the newest messages. A search reads the messages after the last one.
-const SHORT_SPAN: u64 = 1024;
-/// The sequences of a span that replaces short ones.
-const LONG_SPAN: u64 = 64 * SHORT_SPAN;
+const SHORT_SPAN: Threshold<u64> = Threshold::new("spans.short", 1024, 8);
+/// The number of short spans that a long one replaces.
+const SHORT_PER_LONG: Threshold<u64> = Threshold::new("spans.long", 64, 2);
 const MESSAGES_PER_PART: u32 = 1024;
 const PARTS_MAX: u32 = 64;
 

@@ -112,7 +112,7 @@ fn every_query_takes_a_step_for_each_few_subjects_and_the_next_one_takes_none() 
         let bench = stream_of(keys.clone());
         let steps = || (0..1000).position(|_| attempt(&bench, query, &filters, Seq(3)).is_some());
 
-        assert_eq!([steps(), steps()], [Some(2 + 200 / STEP_SUBJECTS), Some(0)]);
+        assert_eq!([steps(), steps()], [Some(2 + 200 / STEP_SUBJECTS.get()), Some(0)]);
     }
 }
 

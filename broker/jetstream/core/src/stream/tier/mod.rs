@@ -23,11 +23,12 @@ use levee_protocol::ids::Seq;
 pub use self::manifest::{Manifest, object_path};
 pub use self::plan::{OBJECT_BYTES, UploadPlan};
 use super::{Change, Event, Outcome, Reply, StreamMachine};
+use crate::threshold::Threshold;
 
 /// An object is rewritten when at most one in this many of its messages is left.
 const SPARSE_DIVISOR: u64 = 4;
 /// A smaller object is not worth the requests.
-const SPARSE_BYTES_MIN: u64 = 1 << 20;
+const SPARSE_BYTES_MIN: Threshold<u64> = Threshold::new("tier.sparse", 1 << 20, 256);
 
 /// What an uploaded object holds, compared with the stream.
 #[derive(Default)]
@@ -164,7 +165,7 @@ impl StreamMachine {
             let live = self.live_between(first, last);
             // The oldest object is exempt, because limits remove the rest of it next.
             let is_sparse = live * SPARSE_DIVISOR <= u64::from(messages)
-                && bytes >= SPARSE_BYTES_MIN
+                && bytes >= SPARSE_BYTES_MIN.get()
                 && first.0 > self.messages.first;
             if live == 0 && !self.site().has_late_within(first, last) {
                 self.drop_object(last, outcome);

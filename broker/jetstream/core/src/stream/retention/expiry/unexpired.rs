@@ -12,9 +12,10 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::stream::reads::Reads;
 use crate::stream::transactions::Hold;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+use crate::threshold::Threshold;
 
 /// Sequences that one step of a backward search covers.
-const STEP_SEQS: u64 = if cfg!(test) { 4 } else { 1024 };
+const STEP_SEQS: Threshold<u64> = Threshold::new("expiry.search", if cfg!(test) { 4 } else { 1024 }, 2);
 
 impl StreamMachine {
     /// The time of the last tick.
@@ -55,7 +56,7 @@ impl StreamMachine {
         if let Some(history) = history {
             candidates.extend(history.iter().map(|held| held.seq).filter(|seq| *seq <= last));
         } else {
-            from = first.max(last.saturating_sub(STEP_SEQS - 1));
+            from = first.max(last.saturating_sub(STEP_SEQS.get() - 1));
             reads.scan(from, &mut |seq, record| {
                 if seq > last {
                     return ControlFlow::Break(());
