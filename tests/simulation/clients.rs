@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::stream::Reply;
-use levee_protocol::api::{MessageDeleteRequest, PurgeRequest, call};
+use futures::future::join_all;
+use levee_protocol::api::{DiscardPolicy, MessageDeleteRequest, PurgeRequest, call};
 use levee_protocol::time::Nanos;
 
 use crate::connection::Client;
@@ -106,10 +106,58 @@ async fn purge(client: &Client, rng: &mut Rng, seq: u64) {
         2 => PurgeRequest { filter: format!("sim.{}", rng.below(12)), ..PurgeRequest::default() },
         _ => PurgeRequest::default(),
     };
+    send_purge(client, &request).await;
+}
+
+async fn send_purge(client: &Client, request: &PurgeRequest) {
     let before = client.world.oracle.last_index();
-    if let Ok(count) = client.call(&call::stream_purge(STREAM, &request)).await {
-        client.world.oracle.replied_after(before, &Reply::Purged(count));
+    if let Ok(count) = client.call(&call::stream_purge(STREAM, request)).await {
+        client.world.oracle.purged_after(before, count);
     }
+}
+
+/// Sends a few purges and lower limits at a time, so that they meet each other's sweeps.
+pub(crate) async fn remover(world: Arc<World>) {
+    let mut rng = Rng::new(world.seed, "remover");
+    loop {
+        tokio::time::sleep(rng.millis(1000, 5000)).await;
+        if world.is_closing() {
+            return;
+        }
+        let requests: Vec<_> =
+            (0..rng.between(1, 4)).map(|_| remove(&world, Rng::new(rng.draw(), "removal"))).collect();
+        join_all(requests).await;
+    }
+}
+
+async fn remove(world: &Arc<World>, mut rng: Rng) {
+    tokio::time::sleep(rng.millis(0, 40)).await;
+    let (client, mut config) = (Client::new(world), world.plan.config(StreamKind::Origin));
+    // The model does not predict what a stream refuses while its subjects exceed their limit.
+    if config.discard == DiscardPolicy::Old && rng.percent(40) {
+        if rng.percent(50) {
+            config.max_msgs = rng.pick(&[5, 15, 30]);
+        }
+        if rng.percent(50) {
+            config.max_msgs_per_subject = rng.pick(&[1, 2, 3]);
+        }
+        let _ = client.call(&call::stream_update(&config)).await;
+        return;
+    }
+    let filter = match rng.below(3) {
+        0 => String::new(),
+        1 => "sim.*".to_owned(),
+        _ => format!("sim.{}", rng.below(12)),
+    };
+    let totals = world.oracle.model().totals();
+    let request = match rng.below(3) {
+        0 => PurgeRequest { filter, seq: 0, keep: 0 },
+        1 => PurgeRequest { filter, seq: 0, keep: rng.pick(&[1, 2, 5, 10]) },
+        _ => {
+            PurgeRequest { filter, seq: rng.between(totals.first.min(totals.last), totals.last + 1), keep: 0 }
+        }
+    };
+    send_purge(&client, &request).await;
 }
 
 /// Reads from a random replica and checks that it has everything acknowledged before the read.

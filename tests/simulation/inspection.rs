@@ -88,6 +88,9 @@ fn advanced(world: &World, which: StreamKind, before: u64) -> Result<Vec<Stream>
         replicas.iter().filter(|stream| stream.leads()).for_each(Stream::tick);
         return Err(format!("{} commits nothing", which.name()));
     }
+    if replica.read(|machine, _| machine.is_sweeping() || machine.is_shrinking()) {
+        return Err(format!("{} does not end its removals", which.name()));
+    }
     Ok(replicas)
 }
 

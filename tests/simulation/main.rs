@@ -1,12 +1,14 @@
 //! Deterministic simulation of the real cluster. Up to seven [servers](node) in two sites run the product's router, peers,
 //! Raft transport, site links and JetStream, in [virtual time](clock). Their disks, their [network] and their [object
-//! store](bucket) are simulated. A seed decides which [features](plan) the clients use, and which [faults] occur.
+//! store](bucket) are simulated. A seed decides which [features](plan) the clients use, which [faults] occur, and which
+//! [thresholds] are so low that small streams reach them.
 //!
 //! ```text
 //! cargo sim                                    the default seeds
 //! LEVEE_SIM_SEEDS=2000 cargo sim               more seeds
 //! LEVEE_SIM_FIRST=5000 cargo sim               other seeds
 //! LEVEE_SIM_SEED=17 cargo sim seeds            one seed; its trace is kept in a file
+//! LEVEE_SIM_THRESHOLDS=sweep.step              lower only these thresholds
 //! LEVEE_SIM_LOG=levee=debug                    more of the servers' logs in the trace
 //! ```
 //!
@@ -76,6 +78,7 @@ mod scripted;
 mod sites;
 mod streams;
 mod subscribers;
+mod thresholds;
 mod trace;
 mod transactions;
 mod world;
@@ -91,6 +94,11 @@ const EXERCISED: &[&str] = &[
     "PubAcks",
     "deliveries",
     "gets",
+    "sweeps of purges",
+    "sweeps of rollups",
+    "sweeps of released messages",
+    "sweeps for a limit per subject",
+    "removals in chunks",
     "snapshots",
     "catch-ups by difference",
     "resumed catch-ups",
@@ -186,7 +194,7 @@ fn run_seeds(test: &str, run_of: fn(u64) -> Run, seeds: u64, exercised: &[&str])
 /// This seed has zero-loss writes in flight while a rejoin sets their stream aside.
 #[test]
 fn a_stream_that_is_set_aside_confirms_nothing() {
-    let ended = many(&[Run { label: "set-aside", ..Run::of(91) }]);
+    let ended = many(&[Run::of(91).pinned("set-aside")]);
     assert!(matches!(&ended[..], [Ended::Kept(summary)] if summary.contains("promotions")), "{ended:?}");
 }
 
@@ -199,13 +207,13 @@ fn seeds_that_found_defects_pass() {
         (1349, "appends-outlive-snapshot"),
         (1727, "retry-of-tiered-original"),
     ];
-    let mut runs = Vec::from(seeds.map(|(seed, label)| Run { label, ..Run::of(seed) }));
+    let mut runs = Vec::from(seeds.map(|(seed, label)| Run::of(seed).pinned(label)));
     let topologies = [
         (739, "promoted-within-a-batch"),
         (1164, "reader-of-a-replaced-standby"),
         (1327, "replica-repeats-an-earlier-fork"),
     ];
-    runs.extend(topologies.map(|(seed, label)| Run { label, ..Run::generated(seed) }));
+    runs.extend(topologies.map(|(seed, label)| Run::generated(seed).pinned(label)));
     let ended = many(&runs);
     assert!(ended.iter().all(|ended| matches!(ended, Ended::Kept(_))), "{ended:?}");
 }

@@ -5,7 +5,9 @@
 //! deletion, counters, atomic batches, schedules, limit changes and expiring duplicate windows. It also
 //! covers work queues with one consumer, which acks explicitly or by flow-control replies, and interest
 //! retention with several consumers, which ack explicitly and are reset, deleted and recreated. Consumer
-//! guarantees are in [`deliveries`](crate::deliveries).
+//! guarantees are in [`deliveries`](crate::deliveries). [`unfinished`] says which removals a command may leave to later ones.
+
+mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -21,6 +23,7 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 
+use self::unfinished::{Applied, Phase, Unfinished};
 use crate::counters;
 use crate::deliveries::Expiry;
 use crate::schedules::Timetable;
@@ -111,6 +114,24 @@ struct Wanting {
     filters: Vec<Filter>,
 }
 
+/// A purge removes the matching messages up to `last`, but for the newest `keep`.
+struct Purge {
+    filter: Filter,
+    last: u64,
+    keep: u64,
+}
+
+impl Purge {
+    /// The messages that it removes from these, which are in ascending order.
+    fn of<'a>(&self, messages: impl Iterator<Item = (&'a u64, &'a Message)>) -> Vec<u64> {
+        let matching =
+            messages.filter(|(seq, message)| **seq <= self.last && self.filter.matches(&message.subject));
+        let mut gone: Vec<u64> = matching.map(|(seq, _)| *seq).collect();
+        gone.truncate(gone.len().saturating_sub(usize::try_from(self.keep).unwrap_or(usize::MAX)));
+        gone
+    }
+}
+
 /// The expected state of the stream.
 #[derive(Default)]
 pub(crate) struct Model {
@@ -133,6 +154,7 @@ pub(crate) struct Model {
     /// First sequence while the stream is empty.
     empty_first: u64,
     last: u64,
+    unfinished: Unfinished,
 }
 
 impl Model {
@@ -156,31 +178,41 @@ impl Model {
         }
     }
 
-    /// Applies the command committed at this index. `Err` if the command itself violates a guarantee.
+    /// Applies a committed command. `Err` if the command itself violates a guarantee, or a sweep does.
     pub(crate) fn apply(
         &mut self,
-        index: u64,
         command: &StreamCommand,
-        clock: Timestamp,
+        applied: &Applied<'_>,
     ) -> Result<Expected, String> {
+        let expected = self.apply_rules(command, applied)?;
+        self.end_entry(command, applied)?;
+        Ok(expected)
+    }
+
+    fn apply_rules(&mut self, command: &StreamCommand, applied: &Applied<'_>) -> Result<Expected, String> {
+        let index = applied.index;
         match command {
             StreamCommand::Configure { config, .. } => {
-                self.configure((**config).clone(), clock);
-                Ok(Expected::Configured)
-            }
-            StreamCommand::Publish(block) => self.publish(block, clock).map(Expected::Publish),
-            StreamCommand::Purge { request, .. } => {
-                if request.seq > 0 && request.keep > 0 {
+                if self.postpones(config) {
                     return Ok(Expected::Refused);
                 }
-                Ok(Expected::Purged(self.purge(&request.filter, request.seq, request.keep)))
+                self.configure((**config).clone(), applied)?;
+                Ok(Expected::Configured)
+            }
+            StreamCommand::Publish(block) => self.publish(block, applied).map(Expected::Publish),
+            StreamCommand::Purge { request, .. } => {
+                if request.keep > 0 && (request.seq > 0 || self.unfinished.is_adopting) {
+                    return Ok(Expected::Refused);
+                }
+                Ok(Expected::Purged(self.purge(&request.filter, request.seq, request.keep, applied)))
             }
             StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
                 Ok(if self.remove(seq.0) { Expected::Deleted } else { Expected::Refused })
             }
             StreamCommand::Tick { .. } => {
-                self.expire(clock);
-                self.enforce(clock);
+                self.expire(applied);
+                self.enforce(applied, Phase::BeforeStep);
+                self.follow_step(applied)?;
                 Ok(Expected::Anything)
             }
             StreamCommand::CreateConsumer { name, config, action, .. } => {
@@ -201,7 +233,7 @@ impl Model {
                 if !self.wanted.contains_key(name) {
                     return Ok(Expected::Refused);
                 }
-                self.release(name, |model| {
+                self.release(name, applied, |model| {
                     model.wanted.remove(name);
                     model.done.retain(|(of, _)| of != name);
                 });
@@ -211,12 +243,12 @@ impl Model {
                 if !self.wanted.contains_key(name) {
                     return Ok(Expected::Refused);
                 }
-                self.release(name, |model| model.begins_again(name, (seq.0, index)));
+                self.release(name, applied, |model| model.begins_again(name, (seq.0, index)));
                 Ok(Expected::Anything)
             }
             StreamCommand::Progress(progress) => {
                 if self.retention() != RetentionPolicy::Limits {
-                    progress.consumers.iter().for_each(|row| self.progress(row));
+                    progress.consumers.iter().for_each(|row| self.progress(row, applied));
                 }
                 Ok(Expected::Anything)
             }
@@ -242,29 +274,40 @@ impl Model {
         }
     }
 
-    fn configure(&mut self, config: StreamConfig, clock: Timestamp) {
+    fn configure(&mut self, config: StreamConfig, applied: &Applied<'_>) -> Result<(), String> {
         let first = self.config.is_none();
         self.config = Some(config);
         if !first {
-            let subjects: Vec<Bytes> = self.live.values().map(|message| message.subject.clone()).collect();
-            for subject in subjects {
-                self.enforce_subject(&subject);
+            if applied.has_sweep_of(applied.index) {
+                // An update that begins a sweep takes a step of the oldest one.
+                self.follow_step(applied)?;
             }
-            self.enforce(clock);
+            self.enforce_subjects(applied);
+            self.enforce(applied, Phase::AfterStep);
         }
+        Ok(())
     }
 
     /// Removes the messages whose TTL has ended.
-    fn expire(&mut self, clock: Timestamp) {
+    fn expire(&mut self, applied: &Applied<'_>) {
+        let clock = applied.clock();
         let due: Vec<u64> = self.ends.iter().filter(|(_, end)| **end <= clock).map(|(seq, _)| *seq).collect();
         for seq in due {
+            if self.leaves_to_next_chunk(seq, applied) {
+                continue;
+            }
             self.ends.remove(&seq);
             self.remove(seq);
         }
     }
 
-    fn publish(&mut self, block: &Block, clock: Timestamp) -> Result<Vec<Verdict>, String> {
-        self.expire(clock);
+    fn publish(&mut self, block: &Block, applied: &Applied<'_>) -> Result<Vec<Verdict>, String> {
+        let clock = applied.clock();
+        self.expire(applied);
+        self.enforce(applied, Phase::BeforeStep);
+        if self.unfinished.suspends_size_limits() {
+            self.follow_step(applied)?;
+        }
         let mut verdicts = Vec::new();
         let window = self.config.as_ref().map_or(Nanos::ZERO, |config| config.duplicate_window);
         if window < WINDOW_BEYOND_RETRIES {
@@ -281,19 +324,19 @@ impl Model {
                 }
                 RecordFlags::CLAIM => {
                     verdicts.push(Verdict::Refused);
-                    verdicts.push(self.fire(block, position)?);
+                    verdicts.push(self.fire(block, position, applied)?);
                     position + 1
                 }
                 _ if flags.contains(RecordFlags::IN_BATCH) => {
                     let last = end_of(block, position);
-                    self.publish_batch(block, position..=last, clock, &mut verdicts)?;
+                    self.publish_batch(block, position..=last, applied, &mut verdicts)?;
                     last
                 }
                 _ => {
                     let message = self.message(block, position);
                     let verdict = match self.judge(&message) {
                         Some(verdict) => verdict,
-                        None => self.store(message, clock)?,
+                        None => self.store(message, clock, applied)?,
                     };
                     if verdict == Verdict::Refused {
                         broken.insert(chain);
@@ -304,7 +347,7 @@ impl Model {
             };
             position = last + 1;
         }
-        self.enforce(clock);
+        self.enforce(applied, Phase::AfterStep);
         Ok(verdicts)
     }
 
@@ -313,26 +356,30 @@ impl Model {
         &mut self,
         block: &Block,
         positions: RangeInclusive<u32>,
-        clock: Timestamp,
+        applied: &Applied<'_>,
         verdicts: &mut Vec<Verdict>,
     ) -> Result<(), String> {
         let messages: Vec<Message> = positions.map(|position| self.message(block, position)).collect();
         let is_stored = messages.iter().all(|message| self.judge(message).is_none());
         for message in messages {
-            verdicts.push(if is_stored { self.store(message, clock)? } else { Verdict::Refused });
+            verdicts.push(if is_stored {
+                self.store(message, applied.clock(), applied)?
+            } else {
+                Verdict::Refused
+            });
         }
         Ok(())
     }
 
     /// Handles a scheduled message and the leader's claim that precedes it.
-    fn fire(&mut self, block: &Block, position: u32) -> Result<Verdict, String> {
+    fn fire(&mut self, block: &Block, position: u32, applied: &Applied<'_>) -> Result<Verdict, String> {
         let live = &self.live;
         let is_live = |seq| live.contains_key(&seq);
         let claim = block.record(position);
         let Some(gone) = self.timetable.claimed(&claim, block.timestamp(), is_live)? else {
             return Ok(Verdict::Refused);
         };
-        let verdict = self.store(self.message(block, position + 1), block.timestamp())?;
+        let verdict = self.store(self.message(block, position + 1), block.timestamp(), applied)?;
         if let Some(seq) = gone {
             self.remove(seq);
         }
@@ -381,7 +428,12 @@ impl Model {
         sum.is_some() && sum == counters::shown(&message.payload)
     }
 
-    fn store(&mut self, message: Message, clock: Timestamp) -> Result<Verdict, String> {
+    fn store(
+        &mut self,
+        message: Message,
+        clock: Timestamp,
+        applied: &Applied<'_>,
+    ) -> Result<Verdict, String> {
         self.last += 1;
         let header = HeaderBlock(&message.header);
         if let Some(id) = header.get_str("Nats-Msg-Id") {
@@ -390,7 +442,7 @@ impl Model {
         let stored = Ok(Verdict::Stored(self.last));
         if self.retention() == RetentionPolicy::Interest && !self.is_wanted(&message.subject) {
             if header.get_str("Nats-Rollup") == Some("all") {
-                self.roll_up(None);
+                self.roll_up(None, applied);
             }
             if self.live.is_empty() {
                 self.empty_first = self.last + 1;
@@ -415,10 +467,10 @@ impl Model {
         let subject = message.subject.clone();
         self.ever.insert(self.last, message.clone());
         self.live.insert(self.last, message);
-        match rollup {
-            None => self.enforce_subject(&subject),
-            Some(scope) => self.roll_up((scope == "sub").then_some(&subject)),
+        if let Some(scope) = rollup {
+            self.roll_up((scope == "sub").then_some(&subject), applied);
         }
+        self.enforce_subject(&subject, applied);
         stored
     }
 
@@ -428,12 +480,14 @@ impl Model {
     }
 
     /// Removes all messages before the last one, or only those on `subject`.
-    fn roll_up(&mut self, subject: Option<&Bytes>) {
+    fn roll_up(&mut self, subject: Option<&Bytes>, applied: &Applied<'_>) {
         let before = self.live.range(..self.last);
         let rolled = before.filter(|(_, message)| subject.is_none_or(|subject| message.subject == *subject));
         let gone: Vec<u64> = rolled.map(|(seq, _)| *seq).collect();
         for seq in gone {
-            self.remove(seq);
+            if !(subject.is_some() && self.leaves_to_rollup(seq, applied)) {
+                self.remove(seq);
+            }
         }
     }
 
@@ -451,6 +505,10 @@ impl Model {
         wants(&wanting.filters, &message.subject) && !self.done.contains(&(name.clone(), seq))
     }
 
+    fn is_needed(&self, seq: u64) -> bool {
+        self.wanted.keys().any(|name| self.needs(name, seq))
+    }
+
     /// Resets a consumer: it needs only the messages from `start` on, or all live ones if `start` is zero.
     fn begins_again(&mut self, name: &ConsumerName, (start, index): (u64, u64)) {
         self.done.retain(|(of, _)| of != name);
@@ -462,12 +520,12 @@ impl Model {
 
     /// Applies a change to a consumer. Under interest retention, removes the messages that no consumer needs
     /// any more.
-    fn release(&mut self, name: &ConsumerName, change: impl FnOnce(&mut Self)) {
+    fn release(&mut self, name: &ConsumerName, applied: &Applied<'_>, change: impl FnOnce(&mut Self)) {
         let needed: Vec<u64> = self.live.keys().copied().filter(|seq| self.needs(name, *seq)).collect();
         change(self);
         if self.retention() == RetentionPolicy::Interest {
             for seq in needed {
-                if !self.wanted.keys().any(|name| self.needs(name, seq)) {
+                if !self.is_needed(seq) && !self.leaves_to_release(seq, applied) {
                     self.remove(seq);
                 }
             }
@@ -475,7 +533,7 @@ impl Model {
     }
 
     /// Removes a message once all interested consumers have finished with it.
-    fn progress(&mut self, row: &ConsumerProgress) {
+    fn progress(&mut self, row: &ConsumerProgress, applied: &Applied<'_>) {
         // Ignore rows from before a reset, or from an earlier consumer of the same name.
         if self.wanted.get(&row.name).is_none_or(|wanting| wanting.incarnation != row.incarnation) {
             return;
@@ -489,7 +547,10 @@ impl Model {
                 self.done.insert((row.name.clone(), seq));
                 let Some(message) = self.live.get(&seq) else { continue };
                 let is_wanted = wants(&self.wanted[&row.name].filters, &message.subject);
-                if is_wanted && !self.wanted.keys().any(|name| self.needs(name, seq)) {
+                if is_wanted
+                    && !self.is_needed(seq)
+                    && !(run.how == Settlement::AckedAll && self.leaves_to_release(seq, applied))
+                {
                     self.remove(seq);
                 }
             }
@@ -511,7 +572,14 @@ impl Model {
         true
     }
 
-    fn enforce_subject(&mut self, subject: &Bytes) {
+    fn enforce_subjects(&mut self, applied: &Applied<'_>) {
+        let subjects: BTreeSet<Bytes> = self.live.values().map(|message| message.subject.clone()).collect();
+        for subject in subjects {
+            self.enforce_subject(&subject, applied);
+        }
+    }
+
+    fn enforce_subject(&mut self, subject: &Bytes, applied: &Applied<'_>) {
         let Some(max) = self.config.as_ref().and_then(|config| limit(config.max_msgs_per_subject)) else {
             return;
         };
@@ -519,36 +587,40 @@ impl Model {
             let mut of_subject = self.live.iter().filter(|(_, message)| message.subject == subject);
             let oldest = of_subject.next().map(|(seq, _)| *seq);
             match oldest {
-                Some(oldest) if of_subject.count() as u64 + 1 > max => self.remove(oldest),
+                Some(oldest)
+                    if of_subject.count() as u64 + 1 > max && !applied.leaves_to_subject_limit(oldest) =>
+                {
+                    self.remove(oldest)
+                }
                 _ => return,
             };
         }
     }
 
-    fn enforce(&mut self, clock: Timestamp) {
-        let config = self.config.clone().unwrap_or_default();
+    fn enforce(&mut self, applied: &Applied<'_>, phase: Phase) {
+        let (config, clock) = (self.config.clone().unwrap_or_default(), applied.clock());
+        let (max_msgs, max_bytes) = self.size_limits(&config, applied, phase);
         let bounded = config.discard == DiscardPolicy::Old;
         while let Some((seq, oldest)) = self.live.first_key_value() {
-            let too_many = limit(config.max_msgs).is_some_and(|max| self.live.len() as u64 > max);
-            let too_large = limit(config.max_bytes).is_some_and(|max| self.bytes > max);
+            let too_many = max_msgs.is_some_and(|max| self.live.len() as u64 > max);
+            let too_large = max_bytes.is_some_and(|max| self.bytes > max);
             let too_old = config.max_age.0 > 0 && oldest.at.plus(config.max_age) <= clock;
             let over = bounded && (too_many || too_large) || too_old;
-            if !over {
+            let seq = *seq;
+            if !over || self.leaves_to_next_chunk(seq, applied) {
                 return;
             }
-            self.remove(*seq);
+            self.remove(seq);
         }
     }
 
-    fn purge(&mut self, filter: &str, below: u64, keep: u64) -> u64 {
+    fn purge(&mut self, filter: &str, below: u64, keep: u64, applied: &Applied<'_>) -> u64 {
         let everything = filter.is_empty() || filter == ">";
         let filter =
             Filter::parse(if everything { ">" } else { filter }).expect("the workload's filters are valid");
         let below = if below > 0 { below } else { u64::MAX };
-        let matching =
-            self.live.iter().filter(|(seq, message)| **seq < below && filter.matches(&message.subject));
-        let mut gone: Vec<u64> = matching.map(|(seq, _)| *seq).collect();
-        gone.truncate(gone.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX)));
+        let purge = Purge { filter, last: self.last.min(below - 1), keep };
+        let gone = self.purge_now(purge, applied);
         for seq in &gone {
             self.remove(*seq);
         }

@@ -275,6 +275,9 @@ impl Oracle {
         if let (Ok(Place::First), Some(Attached { consumer, key, copied })) = (&applied, &self.attached) {
             copied.lock().insert(consumer.clone(), machine.source(key).seq);
         }
+        for event in self.state.lock().model.take_events() {
+            self.trace.count(event);
+        }
         let looked = applied.and_then(|place| match (place, seen.command) {
             (Place::First, StreamCommand::Progress(progress)) => {
                 self.deliveries.lock().progresses(progress, &self.state.lock().model, machine)
@@ -352,10 +355,12 @@ impl Oracle {
         });
     }
 
-    /// Checks that a client's reply is the outcome of an entry after `index`.
-    pub(crate) fn replied_after(&self, index: u64, reply: &Reply) {
-        if !self.state.lock().entries.range(index + 1..).any(|(_, entry)| entry.reply == *reply) {
-            self.violated(format!("{reply:?} was acknowledged, and no entry after {index} has that outcome"));
+    /// Checks a client's response: a purge after `index` has ended, and has removed so many messages.
+    pub(crate) fn purged_after(&self, index: u64, count: u64) {
+        if !self.state.lock().model.has_purged(index, count) {
+            self.violated(format!(
+                "a purge of {count} was acknowledged, and none after {index} has ended so"
+            ));
         }
     }
 }
@@ -469,7 +474,7 @@ impl State {
         } else {
             self.note_handed_over(seen.command);
             let expired = self.model.expired_at_stake(seen.command, expiry);
-            let expected = self.model.apply(index, seen.command, machine.clock());
+            let expected = self.model.apply(seen.command, &self.model.observe(index, machine, expiry));
             for seq in expired {
                 self.model.follow_expired(seq, machine.is_live(Seq(seq)));
             }
@@ -485,7 +490,10 @@ impl State {
         if !self.is_copy && self.model.totals() != totals {
             return Err(format!("the model has {:?}, and the stream {totals:?}", self.model.totals()));
         }
-        Ok(())
+        match self.model.live().keys().find(|seq| !machine.is_live(Seq(**seq))) {
+            Some(seq) => Err(format!("the model has {seq}, and the stream has another in its place")),
+            None => Ok(()),
+        }
     }
 }
 

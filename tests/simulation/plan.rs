@@ -11,7 +11,6 @@ use levee_protocol::api::{
 use levee_protocol::time::Nanos;
 use levee_raft::Config;
 
-use crate::consumers;
 use crate::faults::FaultKind;
 use crate::generated::topology::Topology;
 use crate::host::Site;
@@ -20,6 +19,7 @@ use crate::model::WINDOW_BEYOND_RETRIES;
 use crate::network::Conditions;
 use crate::rng::Rng;
 use crate::streams::StreamKind;
+use crate::{consumers, thresholds};
 
 /// A part of the product that a run may use.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -150,6 +150,8 @@ pub(crate) struct Plan {
     pub(crate) publishers: u64,
     /// Longest pause of a publisher between two batches, in milliseconds.
     pub(crate) publish_pause_ms: u64,
+    /// Whether [thresholds] are lowered, and a client makes large removals.
+    pub(crate) has_low_thresholds: bool,
     /// Timing and limits of the groups.
     pub(crate) raft: Config,
     pub(crate) injected_bug: InjectedBug,
@@ -189,6 +191,7 @@ impl Plan {
             local_retention: rng.pick(&["1s", "4KB"]),
             publishers: rng.between(1, 3),
             publish_pause_ms: rng.pick(&[200, 400, 600]),
+            has_low_thresholds: injected_bug == InjectedBug::None && thresholds::are_drawn(seed),
             injected_bug,
             topology: None,
         };
@@ -208,6 +211,7 @@ impl Plan {
                 link_delay: rng.pick(&[(2, 3), (20, 22)]),
                 link_loss: 0,
             },
+            has_low_thresholds: injected_bug == InjectedBug::None && thresholds::are_drawn(seed),
             injected_bug,
             topology: Some(Topology::draw(seed)),
             ..Self::draw(seed, InjectedBug::None)
@@ -262,6 +266,7 @@ impl Plan {
             faults: Vec::new(),
             network: Conditions { delay: (0, 0), link_delay: (2, 3), link_loss: 0 },
             raft: Config::default(),
+            has_low_thresholds: false,
             ..Self::draw(seed, injected_bug)
         }
     }

@@ -6,10 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::entropy;
 use crate::injected_bug::InjectedBug;
 use crate::plan::Plan;
-use crate::run;
+use crate::{entropy, run, thresholds};
 
 /// Only detects a hang. The longest runs take a few seconds of CPU time, on cores that other tests share.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -28,6 +27,8 @@ pub(crate) struct Run {
     pub(crate) label: &'static str,
     /// Keep the trace even if all goes well.
     pub(crate) keep_trace: bool,
+    /// Lower no thresholds, whatever the seed draws.
+    pub(crate) keeps_thresholds: bool,
 }
 
 /// What a seed draws.
@@ -67,7 +68,14 @@ pub(crate) enum Ended {
 impl Run {
     /// The run of a seed.
     pub(crate) fn of(seed: u64) -> Self {
-        Self { seed, injected_bug: InjectedBug::None, kind: Kind::Features, label: "seed", keep_trace: false }
+        Self {
+            seed,
+            injected_bug: InjectedBug::None,
+            kind: Kind::Features,
+            label: "seed",
+            keep_trace: false,
+            keeps_thresholds: false,
+        }
     }
 
     /// The run of a seed that generates its topology.
@@ -83,6 +91,11 @@ impl Run {
     /// The run of a seed with one lasting fault.
     pub(crate) fn lasting(seed: u64) -> Self {
         Self { kind: Kind::Liveness, ..Self::of(seed) }
+    }
+
+    /// The run of a seed that is known to reach a rare state with the normal thresholds.
+    pub(crate) fn pinned(self, label: &'static str) -> Self {
+        Self { label, keeps_thresholds: true, ..self }
     }
 
     /// The path of its trace.
@@ -108,6 +121,7 @@ impl Run {
             .env("LEVEE_SIM_KIND", self.kind.name())
             .env("LEVEE_SIM_TRACE", self.trace_file())
             .env("LEVEE_SIM_RESULT", self.file("result"))
+            .envs(self.keeps_thresholds.then_some((thresholds::ONLY, "")))
             .current_dir(self.file("files"))
             .stdin(Stdio::null())
             .stdout(output)

@@ -28,7 +28,7 @@ use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
     atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
     fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores, schedules, scripted,
-    subscribers,
+    subscribers, thresholds,
 };
 
 /// How long consumers may take to finish, as long as they make progress.
@@ -43,6 +43,12 @@ pub(crate) fn run(seed: u64, plan: Plan, directory: &Path) -> (String, Result<St
     levee_broker_core::invariants::check_any_size();
     let world = World::new(seed, plan, directory);
     world.trace.capture_logs(&world.scheduler);
+    if world.plan.has_low_thresholds {
+        let trace = Arc::clone(&world.trace);
+        thresholds::lower(seed, move |name, factor| {
+            trace.note(format_args!("the threshold {name} is {factor} times its least value"));
+        });
+    }
     // Servers survive the panic of a task, which a run must not.
     let (oracle, print) = (Arc::clone(&world.oracle), std::panic::take_hook());
     std::panic::set_hook(Box::new(move |panic| {
@@ -204,6 +210,9 @@ fn start_clients(world: &Arc<World>, tasks: &mut JoinSet<()>) {
     }
     tasks.spawn(clients::operator(shared()));
     tasks.spawn(clients::reader(shared()));
+    if world.plan.has_low_thresholds {
+        tasks.spawn(clients::remover(shared()));
+    }
     for feature in &world.plan.features {
         for number in 0..2 {
             match feature {
