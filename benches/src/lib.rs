@@ -28,7 +28,6 @@
 //! | [`report`] | medians, ratios, tables, charts, the results page |
 
 pub mod backup;
-pub mod client;
 pub mod clusters;
 pub mod disk;
 pub mod figures;
@@ -51,3 +50,5 @@ pub mod setup;
 pub mod sites;
 pub mod sweeps;
 pub mod tiering;
+
+pub use levee_tests::blocking as client;

@@ -18,4 +18,3 @@ mod packet;
 pub mod promotion;
 pub mod table;
 pub mod testbed;
-mod tun;

@@ -9,6 +9,7 @@
 
 pub mod archive;
 pub mod base64;
+pub mod blocking;
 pub mod catch_up;
 pub mod checker;
 pub mod client;
@@ -32,6 +33,7 @@ pub mod skip;
 pub mod spawn;
 pub mod tier;
 pub mod tools;
+pub mod tun;
 pub mod upgrade;
 pub mod wait;
 pub mod webhook;

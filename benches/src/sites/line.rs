@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use levee_tests::tun;
 
-use super::{packet, tun};
+use super::packet;
 use crate::messages::mix;
 use crate::pace;
 

@@ -30,7 +30,7 @@ struct InterfaceRequest {
 }
 
 /// Creates the device, which exists until the non-blocking file is closed. Each packet begins with a `virtio_net_hdr`.
-pub(super) fn open(name: &str) -> anyhow::Result<File> {
+pub fn open(name: &str) -> anyhow::Result<File> {
     let file = File::options()
         .read(true)
         .write(true)
