@@ -17,7 +17,7 @@ use crate::place::Dir;
 use crate::ports::Port;
 use crate::program::Program;
 use crate::raw::Raw;
-use crate::spawn;
+use crate::spawn::Starter;
 use crate::wait::{PATIENCE, wait_until};
 
 /// How many lines of each node's log are printed when a test fails.
@@ -201,7 +201,12 @@ impl Cluster {
     /// When the process can not be started.
     pub fn start_with(&mut self, index: usize, variables: &[(&str, &str)]) -> Result<()> {
         let program = self.program.clone();
-        self.nodes[index].start(&program, variables)
+        self.nodes[index].start(&program, variables, Starter::shared())
+    }
+
+    /// Starts a node from the given thread, such as that of an [emulated disk](crate::hardware).
+    pub(crate) fn start_from(&mut self, index: usize, starter: &Starter) -> Result<()> {
+        self.nodes[index].start(&self.program, &[], starter)
     }
 
     /// Starts a node from a different server program than the cluster's, such as another release.
@@ -209,7 +214,7 @@ impl Cluster {
     /// # Errors
     /// When the process can not be started.
     pub fn start_as(&mut self, index: usize, program: &Program) -> Result<()> {
-        self.nodes[index].start(program, &[])
+        self.nodes[index].start(program, &[], Starter::shared())
     }
 
     /// Sends SIGKILL and returns the time at which it was sent.
@@ -549,7 +554,7 @@ impl Node {
         })
     }
 
-    fn start(&mut self, program: &Program, variables: &[(&str, &str)]) -> Result<()> {
+    fn start(&mut self, program: &Program, variables: &[(&str, &str)], starter: &Starter) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
         let serve = program.serve(&self.config);
         let mut command = match self.within.split_first() {
@@ -566,7 +571,7 @@ impl Node {
             .append(true)
             .open(&self.log)
             .with_context(|| format!("open {}", self.log.display()))?;
-        self.child = Some(spawn::start(&command, Some(log))?);
+        self.child = Some(starter.start(&command, Some(log))?);
         Ok(())
     }
 

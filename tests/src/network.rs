@@ -4,11 +4,14 @@
 //! with one address, and the hub forwards between them. A partition drops traffic between two nodes, while
 //! the test can still reach both. All namespaces are anonymous, so they disappear with the processes.
 
+use std::fs::File;
 use std::ops::Range;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::process::{Child, Command};
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::cluster::Host;
 use crate::{skip, spawn};
@@ -111,7 +114,7 @@ impl Network {
             network.homes.push(home);
             wait_for_namespace(&id)?;
             let (outside, inside) = (hub(node), address(node));
-            let link = format!("levee{node}");
+            let link = link(node);
             run(&["ip", "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &id])?;
             run(&["ip", "addr", "add", &format!("{outside}/30"), "dev", &link])?;
             run(&["ip", "link", "set", &link, "up"])?;
@@ -167,6 +170,45 @@ impl Network {
         Ok(hosts)
     }
 
+    /// Runs `work` on a thread in a node's namespace. The sockets that it opens stay there.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn on_host<T: Send>(&self, node: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let namespace = File::open(format!("/proc/{}/ns/net", self.homes[node].id()))?;
+        let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
+        std::thread::scope(|threads| {
+            let thread = threads.spawn(|| enter().context("enter a namespace").and_then(|()| work()));
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Routes the packets between nodes into a device of the hub. Those that come out of it go on to their destination.
+    pub(crate) fn divert(&self, device: &str) -> Result<()> {
+        const TABLE: &str = "100";
+        run(&["ip", "link", "set", device, "txqueuelen", "10000", "up"])?;
+        run(&["ip", "route", "add", "default", "dev", device, "table", TABLE])?;
+        for scope in ["all", device] {
+            std::fs::write(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter"), "0").context("rp_filter")?;
+        }
+        (0..self.homes.len())
+            .try_for_each(|node| run(&["ip", "rule", "add", "iif", &link(node), "table", TABLE]))
+    }
+
+    /// Lets the nodes' TCP connections send a megabyte at once, so that slow start and pacing add no round trips.
+    pub(crate) fn open_tcp_windows(&self) -> Result<()> {
+        (0..self.homes.len()).try_for_each(|node| {
+            self.on_host(node, || {
+                for buffer in ["tcp_rmem", "tcp_wmem"] {
+                    std::fs::write(format!("/proc/sys/net/ipv4/{buffer}"), "4096 4194304 8388608")
+                        .context(buffer)?;
+                }
+                let options = ["congctl", "reno", "initcwnd", "1000", "initrwnd", "1000"];
+                run(&[&["ip", "route", "change", "default", "via", &hub(node)][..], &options].concat())
+            })
+        })
+    }
+
     /// Drops all traffic between this node and the other nodes.
     ///
     /// # Errors
@@ -218,6 +260,10 @@ impl Drop for Network {
             let _ = home.wait();
         }
     }
+}
+
+fn link(node: usize) -> String {
+    format!("levee{node}")
 }
 
 fn hub(node: usize) -> String {

@@ -17,33 +17,46 @@ use anyhow::{Context as _, Result};
 /// # Errors
 /// When it can not be started.
 pub fn start(command: &Command, log: Option<File>) -> Result<Child> {
-    let (done, started) = sync_channel(1);
-    let shown = format!("{command:?}");
-    let mut command = bound(command);
-    match log {
-        Some(log) => command.stdout(log.try_clone().context("log")?).stderr(log),
-        None => command.stdout(Stdio::null()).stderr(Stdio::null()),
-    };
-    let order = Order { command, done };
-    STARTER.send(order).ok().context("the starting thread ended")?;
-    started.recv().context("the starting thread ended")?.with_context(|| format!("start {shown}"))
+    Starter::shared().start(command, log)
 }
 
-struct Order {
-    command: Command,
-    done: std::sync::mpsc::SyncSender<std::io::Result<Child>>,
-}
+/// A thread that starts programs. They inherit its system call filter, and are killed when it is dropped.
+#[derive(Debug)]
+pub struct Starter(Sender<Box<dyn FnOnce() + Send>>);
 
-static STARTER: LazyLock<Sender<Order>> = LazyLock::new(|| {
-    let (sender, orders) = channel::<Order>();
-    std::thread::spawn(move || {
-        for mut order in orders {
-            // The caller waits for the result; if it is gone, the child is dropped unused.
-            let _ = order.done.send(order.command.spawn());
-        }
-    });
-    sender
-});
+impl Starter {
+    pub(crate) fn new() -> Self {
+        let (sender, jobs) = channel::<Box<dyn FnOnce() + Send>>();
+        std::thread::spawn(move || jobs.into_iter().for_each(|job| job()));
+        Self(sender)
+    }
+
+    /// The one that lives as long as the process.
+    pub(crate) fn shared() -> &'static Self {
+        static SHARED: LazyLock<Starter> = LazyLock::new(Starter::new);
+        &SHARED
+    }
+
+    /// Runs `job` on the thread.
+    ///
+    /// # Errors
+    /// When it fails, or an earlier job has panicked.
+    pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+        let (done, result) = sync_channel(1);
+        self.0.send(Box::new(move || drop(done.send(job())))).ok().context("the starting thread ended")?;
+        result.recv().context("the starting thread ended")?
+    }
+
+    pub(crate) fn start(&self, command: &Command, log: Option<File>) -> Result<Child> {
+        let shown = format!("{command:?}");
+        let mut command = bound(command);
+        match log {
+            Some(log) => command.stdout(log.try_clone().context("log")?).stderr(log),
+            None => command.stdout(Stdio::null()).stderr(Stdio::null()),
+        };
+        self.run(move || command.spawn().with_context(|| format!("start {shown}")))
+    }
+}
 
 /// Wraps `command` in `setpriv`, which execs the program and so keeps the process id. Every Debian has it.
 fn bound(command: &Command) -> Command {
