@@ -15,6 +15,7 @@
 //! | [`load`] | the load generators |
 //! | [`rows`] | the rows of the comparison |
 //! | [`sweeps`] | the rows of the charts |
+//! | [`everyday`] | everyday calls on emulated disks and networks, for the `everyday` binary |
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`gateway`] | the event gateway, for the `gateway` binary |
 //! | [`mqtt`] | MQTT, for the `mqtt` binary |
@@ -30,6 +31,7 @@
 pub mod backup;
 pub mod clusters;
 pub mod disk;
+pub mod everyday;
 pub mod figures;
 pub mod gateway;
 pub mod impairments;

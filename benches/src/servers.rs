@@ -79,7 +79,9 @@ impl Binaries {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    pub(crate) fn of(&self, side: Side) -> &Path {
+    /// The binary of a side.
+    #[must_use]
+    pub fn of(&self, side: Side) -> &Path {
         match side {
             Side::Levee => &self.levee,
             Side::Nats | Side::NatsSynced => &self.nats,
