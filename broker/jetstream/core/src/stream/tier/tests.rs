@@ -58,7 +58,8 @@ fn upload(bench: &Bench, first: u64, last: u64) -> Option<UploadedObject> {
     let (first, last, messages) =
         (records.first()?.seq, records.last()?.seq, u32::try_from(records.len()).ok()?);
     let id = ObjectId { epoch: tier.epoch(), nonce: first.0 << 32 | u64::from(messages) };
-    let object = TierObject { id, first, last, messages, bytes: SPARSE_BYTES_MIN, layout: Bytes::new() };
+    let object =
+        TierObject { id, first, last, messages, bytes: SPARSE_BYTES_MIN.get(), layout: Bytes::new() };
     let replaces = tier.objects_from(first).next().map(|old| old.id);
     Some(UploadedObject { object, replaces, erasures: tier.erasures(), summary: pages.finish() })
 }
