@@ -544,7 +544,10 @@ impl Model {
                 _ => (run.first.0..=run.last.0).collect(),
             };
             for seq in settled {
-                self.done.insert((row.name.clone(), seq));
+                // A cumulative ack also covers the messages that an earlier one has left to a sweep.
+                if !self.done.insert((row.name.clone(), seq)) && self.unfinished.is_releasing(seq) {
+                    continue;
+                }
                 let Some(message) = self.live.get(&seq) else { continue };
                 let is_wanted = wants(&self.wanted[&row.name].filters, &message.subject);
                 if is_wanted

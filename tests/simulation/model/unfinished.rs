@@ -70,6 +70,10 @@ impl Unfinished {
     pub(super) fn suspends_size_limits(&self) -> bool {
         self.is_rolling_up || self.is_adopting
     }
+
+    pub(super) fn is_releasing(&self, seq: u64) -> bool {
+        self.sweeps.iter().any(|sweep| sweep.purge.is_none() && sweep.doomed.contains(&seq))
+    }
 }
 
 struct Sweep {
