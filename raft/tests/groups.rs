@@ -921,6 +921,26 @@ async fn nothing_is_acknowledged_before_a_quorum_has_it_on_disk() {
     outcome.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_caller_can_wait_for_the_proposals_in_flight_without_a_write() {
+    let mut cluster = Cluster::new(1, quick());
+    cluster.found(GROUP).await;
+    let node = &cluster.nodes[&cluster.leader(GROUP).await];
+    let group = node.group(GROUP);
+    put(&group, "before").await.unwrap();
+    assert!(group.earlier_proposals_applied().await);
+    node.disk.pause();
+    let proposal = group.propose(INLINE, payload("held back"));
+
+    let mut applied = std::pin::pin!(group.earlier_proposals_applied());
+    assert!(tokio::time::timeout(Duration::from_millis(20), &mut applied).await.is_err());
+    node.disk.resume();
+    while node.storage.step() {}
+
+    assert!(applied.await);
+    assert_eq!(proposal.await.unwrap().0 + 1, group.applied_next());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_for_one_term_is_rejected_in_a_later_one() {
     let mut cluster = Cluster::new(3, quick());

@@ -254,6 +254,20 @@ impl Group {
         ReadIndex::default().confirm(self).await
     }
 
+    /// Waits for the proposals in flight, and returns whether all that were proposed before the call are applied. A reply that
+    /// stands in for a proposal then has the place in the order that the proposal would have had.
+    #[doc(hidden)]
+    pub async fn earlier_proposals_applied(&self) -> bool {
+        // An entry stays in the log when its proposal fails with an unknown outcome.
+        let logged = self.0.log.last();
+        if let Some(applied) = self.0.pending_proposals.watch_newest()
+            && applied.await.is_err()
+        {
+            return false;
+        }
+        logged.is_none_or(|last| last.index < self.applied_next())
+    }
+
     /// Watches the leadership. The watch also fires when a follower learns its leader's position, because
     /// that may change [`is_current`](Self::is_current).
     #[must_use]

@@ -69,6 +69,8 @@ struct Open {
     callback: ProposalCallback,
     stage: ProposalStage,
     proposed_at: Instant,
+    /// Notified if it is applied, and otherwise dropped.
+    watchers: Vec<oneshot::Sender<()>>,
 }
 
 /// The progress of a proposal.
@@ -85,7 +87,12 @@ enum ProposalStage {
 impl PendingProposals {
     /// Registers a proposal, and returns the responder for openraft and a ticket.
     pub(crate) fn register<T>(self: &Arc<Self>, then: ProposalCallback) -> (ProposalResponder<T>, u64) {
-        let open = Open { callback: then, stage: ProposalStage::Offered, proposed_at: Instant::now() };
+        let open = Open {
+            callback: then,
+            stage: ProposalStage::Offered,
+            proposed_at: Instant::now(),
+            watchers: Vec::new(),
+        };
         let mut tickets = self.0.lock();
         tickets.last += 1;
         let ticket = tickets.last;
@@ -97,6 +104,15 @@ impl PendingProposals {
     /// Whether no proposal is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().open.is_empty()
+    }
+
+    /// Returns a receiver that succeeds when the newest pending proposal is applied. `None` if none is pending.
+    pub(crate) fn watch_newest(&self) -> Option<oneshot::Receiver<()>> {
+        let mut tickets = self.0.lock();
+        let (_, newest) = tickets.open.iter_mut().max_by_key(|(ticket, _)| **ticket)?;
+        let (watcher, applied) = oneshot::channel();
+        newest.watchers.push(watcher);
+        Some(applied)
     }
 
     /// Fails all pending proposals with "outcome unknown".
@@ -134,9 +150,13 @@ impl PendingProposals {
     /// Resolves a proposal if it is still pending.
     pub(crate) fn resolve(&self, ticket: u64, outcome: Outcome) {
         let open = self.0.lock().open.remove(&ticket);
-        if let Some(Open { callback: then, proposed_at, .. }) = open {
+        if let Some(Open { callback: then, proposed_at, watchers, .. }) = open {
             match outcome {
-                Ok(_) => metrics::committed(proposed_at),
+                Ok(_) => {
+                    metrics::committed(proposed_at);
+                    // A watcher may have given up.
+                    watchers.into_iter().for_each(|watcher| _ = watcher.send(()));
+                }
                 Err(_) => metrics::proposals_failed(1),
             }
             then(outcome);

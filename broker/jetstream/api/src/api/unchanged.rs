@@ -1,7 +1,8 @@
 //! Answers a create or an update that changes nothing without a write (broker/design/streams.md).
 //!
 //! Such a request is a linearizable read. The rule runs on the applied state once to see whether a quorum round is worth it, and
-//! again after that round. In every other case the command is proposed, also if the round fails, so errors are those of the log.
+//! again after that round and the writes in flight, which it must not overtake. In every other case the command is proposed,
+//! also if the round fails, so errors are those of the log.
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ pub(super) async fn decide_stream(
     if unchanged().is_some()
         && let Some(group) = meta.group()
         && group.read_barrier().await.is_ok()
+        && group.earlier_proposals_applied().await
         && let Some(reply) = unchanged()
     {
         return Ok(reply);
@@ -41,6 +43,7 @@ pub(super) async fn decide_consumer(
 ) -> Result<Reply, ProposeError> {
     if reply_if_unchanged(led, command).is_some()
         && read_queue::barrier(jetstream, led, None).await
+        && led.replica.group().earlier_proposals_applied().await
         && let Some(reply) = reply_if_unchanged(led, command)
     {
         return Ok(reply);
@@ -52,8 +55,7 @@ fn reply_if_unchanged(led: &LeaderHandle, command: &StreamCommand) -> Option<Rep
     let &StreamCommand::CreateConsumer { now, ref name, ref config, action, default_max } = command else {
         return None;
     };
-    // The deletion of an inactive consumer may be in flight. In the log, the create follows it and makes a new one.
-    if sourcing::is_restarted(config) || led.leader.driver(name).is_some_and(|driver| driver.is_inactive()) {
+    if sourcing::is_restarted(config) {
         return None;
     }
     led.replica.read(|machine, _| {
@@ -82,7 +84,9 @@ fn reply_if_unchanged(led: &LeaderHandle, command: &StreamCommand) -> Option<Rep
 mod tests {
     use levee_protocol::api::ApiError;
     use levee_protocol::api::endpoints::Endpoint;
-    use levee_protocol::ids::AccountName;
+    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::ids::{AccountName, ConsumerName};
+    use levee_storage::kind::INLINE;
     use serde_json::json;
 
     use crate::api::tests::{ask, leading};
@@ -106,5 +110,24 @@ mod tests {
         }
         assert_eq!(declare("create", "second").await, (Err(ApiError::consumer_already_exists()), false));
         assert_eq!(declare("update", "second").await, (Ok(()), true));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_declaration_does_not_overtake_a_deletion_in_flight() {
+        let jetstream = leading().await;
+        let group = jetstream.server.directory().group(&AccountName::global(), "S").unwrap();
+        let (replica, name) = (jetstream.host.replica(group).unwrap(), ConsumerName::parse("C").unwrap());
+        let body = json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
+        ask(&jetstream, Endpoint::ConsumerCreate, &body.to_string()).await.unwrap();
+
+        for _ in 0..50 {
+            let now = jetstream.server.clock().now();
+            let delete = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation: None };
+            let deleted = replica.group().propose(INLINE, delete.encode().into_bytes());
+            ask(&jetstream, Endpoint::ConsumerCreate, &body.to_string()).await.unwrap();
+            deleted.await.unwrap();
+
+            assert!(replica.read(|machine, _| machine.consumer(&name).is_some()));
+        }
     }
 }
