@@ -46,7 +46,9 @@ impl RocksEngine {
             self.pad(&db, end);
             return Ok(end.sync(Arc::clone(&db)));
         }
-        *known = WalEnd::open_newest(db.path()).ok().flatten();
+        // RocksDB names its next file before it switches to it, and until then its sync would not cover that file's name.
+        let mut newest = WalEnd::open_newest(db.path()).ok().flatten();
+        *known = newest.take_if(|end| end.follower.reaches(written).unwrap_or(false));
         drop(known);
         Ok(Box::new(move || Ok(db.flush_wal(true)?)))
     }
@@ -135,7 +137,8 @@ mod tests {
         set.put(Table::State, key(index), vec![7; bytes].into());
         engine.write_before_sync(set).unwrap();
         let sync = engine.prepare_sync().unwrap();
-        let is_own = engine.db().wal_end.lock().as_ref().unwrap().descriptors.lock().len() < SYNCS_MAX;
+        let is_own =
+            engine.db().wal_end.lock().as_ref().is_some_and(|end| end.descriptors.lock().len() < SYNCS_MAX);
         sync().unwrap();
         engine.advance_sync_mark(engine.position()).unwrap();
         is_own
@@ -177,6 +180,17 @@ mod tests {
 
             engine.db().flush_all().unwrap();
         }
+    }
+
+    #[test]
+    fn a_file_that_rocksdb_has_not_switched_to_yet_is_not_taken_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), &Options::default());
+        File::create(engine.db().path().join("999999.log")).unwrap();
+
+        write(&engine, 0, 100);
+
+        assert!(engine.db().wal_end.lock().is_none());
     }
 
     #[test]
