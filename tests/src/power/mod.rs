@@ -255,12 +255,20 @@ fn begin(served: &Path, mounted: &Path) -> Result<()> {
     attach.args(["--find", "--show", "--sector-size", "512"]).arg(served.join(fuse::FILE));
     let attached = done("losetup", &mut attach)?;
     let device = String::from_utf8_lossy(&attached.stdout).trim().to_owned();
-    let begun = check(&device).and_then(|()| {
+    let begun = require_flushes(&device).and_then(|()| check(&device)).and_then(|()| {
         done("mount", Command::new("mount").args(["-t", "ext4", &device]).arg(mounted)).map(drop)
     });
     // The loop device is freed at unmount, however this process exits, or immediately if mounting failed.
     done("losetup", Command::new("losetup").args(["--detach", &device]))?;
     begun
+}
+
+/// A loop device keeps this setting from its last user. Without flushes, a cut would lose what the server has synced.
+fn require_flushes(device: &str) -> Result<()> {
+    let setting = format!("/sys/block/{}/queue/write_cache", device.trim_start_matches("/dev/"));
+    let is_off = std::fs::read_to_string(&setting).is_ok_and(|mode| mode.trim() == "write through");
+    ensure!(!is_off, "{device} sends no flushes; write \"write back\" to {setting}");
+    Ok(())
 }
 
 /// Checks the file system, as at boot.
