@@ -210,6 +210,8 @@ pub struct Peers {
     /// In clock ticks.
     started: u64,
     own: Mutex<Identity>,
+    /// Held while the identity is sent, so that an older list of known nodes never follows a newer one.
+    gossiping: Mutex<()>,
     state: Mutex<State>,
     forward_handlers: ArcSwap<BTreeMap<u8, ForwardHandler>>,
     call_handlers: ArcSwap<BTreeMap<u8, CallHandler>>,
@@ -320,6 +322,7 @@ impl Peers {
             instance,
             started: clock::ticks(),
             own: Mutex::new(own),
+            gossiping: Mutex::new(()),
             state: Mutex::new(State::default()),
             forward_handlers: ArcSwap::default(),
             call_handlers: ArcSwap::default(),
@@ -534,6 +537,7 @@ impl Peers {
 
     /// Sends the current identity and known nodes to peers.
     fn send_identity(&self, to: impl Fn(NodeId) -> bool) {
+        let _in_order = self.gossiping.lock();
         let record = self.identity().encode_to_vec();
         let links: Vec<Arc<Link>> = {
             let state = self.state.lock();
@@ -648,7 +652,7 @@ impl Peers {
     }
 
     /// Records a node's identity. `seen_at` is its observed address, in case it advertises a wildcard.
-    fn register_peer(&self, other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
+    fn register_peer(&self, mut other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
         self.agree_on_cluster_name(&other);
         let node = NodeId(other.node);
         names::set_server(node, &other.server_name);
@@ -674,6 +678,10 @@ impl Peers {
         }
         peer.link.set_name(&other.server_name);
         peer.link.set_knows_origins(other.levels().max >= FeatureLevel::V2);
+        // A handshake may be older than the gossip on the peer's own stream, which always brings the current list.
+        if peer.incoming != 0 {
+            other.known.clone_from(&peer.identity.known);
+        }
         peer.update_identity(other);
         Arc::clone(&peer.link)
     }

@@ -77,6 +77,20 @@ async fn a_lost_node_is_no_longer_gossiped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_handshake_does_not_replace_newer_gossip() {
+    let [one, two, _three] = trio().await;
+    let says_so = || {
+        let state = one.peers.state.lock();
+        state.peers[&NodeId(2)].identity.known.iter().any(|known| known.node == 3)
+    };
+    wait_until("the second has told of the third", says_so).await;
+
+    one.peers.register_peer(Identity { known: Vec::new(), ..two.peers.identity() }, None);
+
+    assert!(says_so());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_moved_is_dialed_where_it_is_when_its_link_breaks() {
     let (one, two) = pair().await;
     let elsewhere = "127.0.0.1:1".to_owned();
