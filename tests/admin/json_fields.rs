@@ -93,7 +93,8 @@ async fn commands_keep_their_fields_when_data_is_lost() -> Result<()> {
     let mut server = Cluster::with(Setup { extra: tier.config(), ..Setup::default() }).await?;
     let client = server.client(0).await?;
     create_stream(&client, "LOCAL", 1).await?;
-    client.request("LOCAL", "large ".repeat(50_000).into()).await?;
+    // Large enough to go straight to the value log, also on a slow disk.
+    client.request("LOCAL", "large ".repeat(100_000).into()).await?;
     let config = json!({ "name": "S", "metadata": { "levee.local_retention": "1s" } });
     api_ok(&client, "STREAM.CREATE.S", &config).await?;
     fill(&client, "S", 1).await?;
