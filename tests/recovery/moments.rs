@@ -20,7 +20,8 @@ const MOMENTS: [(&str, u32); 9] = [
     ("segment-begun", 1),
     ("values-appended", 200),
     ("append-synced", 2000),
-    ("vote-synced", 3),
+    // The meta group votes first, and all streams may share the next write.
+    ("vote-synced", 2),
     ("rows-written", 40),
     ("append-answered", 2000),
     ("applied", 2000),
