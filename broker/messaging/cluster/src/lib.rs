@@ -13,6 +13,7 @@
 //! | `outgoing` | turns the queue to a peer into frames |
 //! | `connection` | whether the streams to a peer are still the same |
 //! | `dial` | dials configured and gossiped addresses, with backoff |
+//! | `gossip` | sends this node's identity and known nodes, and dials those of its peers |
 //! | `routes` | the configured routes, and how many nodes they imply |
 //! | `service` | incoming links |
 //! | `urls` | the client URLs of all nodes |
@@ -40,6 +41,7 @@ mod credentials;
 mod dial;
 mod gate;
 pub mod generation;
+mod gossip;
 pub mod kinds;
 mod levels;
 mod outgoing;
@@ -83,8 +85,7 @@ use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, names, tasks};
 use parking_lot::Mutex;
-use prost::Message;
-use proto::{Identity, KnownNode};
+use proto::Identity;
 use tokio::sync::{Notify, broadcast, oneshot};
 
 use self::clock_skew::Clocks;
@@ -535,35 +536,6 @@ impl Peers {
         self.send_identity(|_| true);
     }
 
-    /// Sends the current identity and known nodes to peers.
-    fn send_identity(&self, to: impl Fn(NodeId) -> bool) {
-        let _in_order = self.gossiping.lock();
-        let record = self.identity().encode_to_vec();
-        let links: Vec<Arc<Link>> = {
-            let state = self.state.lock();
-            let peers = state.peers.iter().filter(|(node, _)| to(**node));
-            peers.map(|(_, peer)| Arc::clone(&peer.link)).collect()
-        };
-        for link in links {
-            // One that is not connected gets it when it is.
-            let _ = link.push(peer_frames::IDENTITY, &[&record]);
-        }
-    }
-
-    /// This node's identity, with its known nodes.
-    fn identity(&self) -> Identity {
-        let mut identity = self.own.lock().clone();
-        identity.known = self
-            .state
-            .lock()
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.is_up)
-            .map(|(node, peer)| KnownNode { node: node.0, cluster_address: peer.address.clone() })
-            .collect();
-        identity
-    }
-
     /// The send queue to a peer that has ever connected.
     #[must_use]
     pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
@@ -684,21 +656,6 @@ impl Peers {
         }
         peer.update_identity(other);
         Arc::clone(&peer.link)
-    }
-
-    /// Dials gossiped nodes, and the peer itself, unless a link exists.
-    fn dial_discovered(&self, known: impl IntoIterator<Item = (NodeId, String)>) {
-        for (node, address) in known {
-            if node == self.node
-                || address.is_empty()
-                || self.link(node).is_some_and(|link| link.is_connected())
-            {
-                continue;
-            }
-            if self.state.lock().dialed.insert(address.clone()) {
-                self.spawn_dial(address);
-            }
-        }
     }
 
     fn spawn_dial(&self, address: String) {
