@@ -27,8 +27,11 @@ impl FeatureLevel {
     /// The sixth release, 0.6.0 (store format 7).
     #[doc(hidden)]
     pub const V6: Self = Self(6);
+    /// The seventh release, 0.7.0 (store format 8).
+    #[doc(hidden)]
+    pub const V7: Self = Self(7);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V6;
+    pub const LATEST: Self = Self::V7;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

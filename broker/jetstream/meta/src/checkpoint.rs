@@ -47,6 +47,7 @@ pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<()
         FeatureLevel::V3 => storage.require_format(4),
         FeatureLevel::V4 => storage.require_format(5),
         FeatureLevel::V5 => storage.require_format(6),
-        _ => storage.require_format(7),
+        FeatureLevel::V6 => storage.require_format(7),
+        _ => storage.require_format(8),
     }
 }
