@@ -69,6 +69,12 @@ pub(super) async fn barrier(
     push(jetstream, led, (Read::Waiter(sender), quorum), 0).is_ok() && confirmed.await.is_ok()
 }
 
+/// Like [`barrier`], for a reply that stands in for a proposal. It also waits for the proposals in flight, so that the reply has
+/// that proposal's place in the order.
+pub(super) async fn barrier_for_write(jetstream: &Arc<JetStream>, led: &LeaderHandle) -> bool {
+    barrier(jetstream, led, None).await && led.replica.group().earlier_proposals_applied().await
+}
+
 /// Queues one direct get. If the round fails, it waits for the next leader.
 pub(super) fn push_get(
     jetstream: &Arc<JetStream>,

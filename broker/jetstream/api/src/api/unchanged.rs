@@ -42,8 +42,7 @@ pub(super) async fn decide_consumer(
     command: &StreamCommand,
 ) -> Result<Reply, ProposeError> {
     if reply_if_unchanged(led, command).is_some()
-        && read_queue::barrier(jetstream, led, None).await
-        && led.replica.group().earlier_proposals_applied().await
+        && read_queue::barrier_for_write(jetstream, led).await
         && let Some(reply) = reply_if_unchanged(led, command)
     {
         return Ok(reply);

@@ -254,9 +254,7 @@ async fn execute(
             let mut verdict = check(&cx, led, &name, (*request).clone())?;
             // No entry follows such a verdict, so it must not come from a deposed leader.
             if matches!(verdict, Verdict::Same(_)) {
-                if !(read_queue::barrier(jetstream, led, None).await
-                    && led.replica.group().earlier_proposals_applied().await)
-                {
+                if !read_queue::barrier_for_write(jetstream, led).await {
                     return Err(ApiError::not_available());
                 }
                 verdict = check(&cx, led, &name, *request)?;
