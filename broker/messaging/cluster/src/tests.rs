@@ -60,13 +60,14 @@ async fn trio() -> [Node; 3] {
     [one, two, three]
 }
 
+fn second_tells_of_third(listener: &Node) -> bool {
+    listener.peers.state.lock().peers[&NodeId(2)].identity.known.iter().any(|known| known.node == 3)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_is_no_longer_gossiped() {
     let [one, two, three] = trio().await;
-    let says_so = || {
-        let state = one.peers.state.lock();
-        state.peers[&NodeId(2)].identity.known.iter().any(|known| known.node == 3)
-    };
+    let says_so = || second_tells_of_third(&one);
     wait_until("the second has told of the third", says_so).await;
 
     three.peers.stop();
@@ -79,10 +80,7 @@ async fn a_lost_node_is_no_longer_gossiped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_handshake_does_not_replace_newer_gossip() {
     let [one, two, _three] = trio().await;
-    let says_so = || {
-        let state = one.peers.state.lock();
-        state.peers[&NodeId(2)].identity.known.iter().any(|known| known.node == 3)
-    };
+    let says_so = || second_tells_of_third(&one);
     wait_until("the second has told of the third", says_so).await;
 
     one.peers.register_peer(Identity { known: Vec::new(), ..two.peers.identity() }, None);
