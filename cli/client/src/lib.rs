@@ -46,7 +46,7 @@ pub use crate::remedy::with_remedy;
 
 /// The description by which the connectors' bucket is known, whatever its name. It is stored, and must not change.
 #[doc(hidden)]
-pub const CONNECTOR_BUCKET_DESCRIPTION: &str = "Leases and positions of levee connect";
+pub const CONNECTOR_BUCKET_DESCRIPTION: &str = levee_protocol::api::fsync::CONNECTOR_BUCKET_DESCRIPTION;
 
 /// A connection, and the prefix of its JetStream API. Clones share the connection.
 #[derive(Clone, Debug)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::api::fsync;
 use crate::api::options::{KEEP_KEY, PREFIX};
 
 /// The metadata of a stream or a consumer.
@@ -29,6 +30,7 @@ pub fn is_merged(requested: &Metadata, stored: &Metadata) -> bool {
 /// Turns a request's metadata into that which the server stores.
 pub fn merge(requested: &mut Metadata, stored: &Metadata) {
     if !is_merged(requested, stored) {
+        requested.retain(|key, value| !(key == fsync::KEY && value.is_empty()));
         return;
     }
     let mut omitted = options_of(stored);
@@ -44,10 +46,10 @@ pub fn remove_empty(requested: &mut Metadata) {
 
 /// The reverse of [`merge`]: turns the metadata that a client wants stored into its request.
 pub fn name_removals(wanted: &mut Metadata, stored: &Metadata) {
-    if is_merged(wanted, stored) {
-        for key in options_of(stored).into_keys() {
-            wanted.entry(key).or_default();
-        }
+    let is_merged = is_merged(wanted, stored);
+    // A server whose default is `background` keeps that option in any case.
+    for key in options_of(stored).into_keys().filter(|key| is_merged || key == fsync::KEY) {
+        wanted.entry(key).or_default();
     }
 }
 
@@ -86,7 +88,9 @@ mod tests {
 
     #[test]
     fn a_request_that_names_its_removals_stores_exactly_what_is_wanted() {
-        let all = ["", ".a=1 own=1", ".a=2 .keep=true", ".b=1 .keep=true", ".b=1 .keep=false"].map(metadata);
+        let all =
+            ["", ".fsync=background", ".a=1 own=1", ".a=2 .keep=true", ".b=1 .keep=true", ".b=1 .keep=false"]
+                .map(metadata);
         for stored in &all {
             for wanted in &all {
                 let mut request = wanted.clone();

@@ -68,6 +68,8 @@ pub mod endpoints;
 pub mod envelope;
 pub mod error;
 pub mod fast_batch;
+#[doc(hidden)]
+pub mod fsync;
 mod json_syntax;
 #[doc(hidden)]
 pub mod kept_options;

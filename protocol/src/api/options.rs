@@ -6,7 +6,7 @@
 use crate::api::backup::RESTORING_KEY;
 use crate::api::consumer_extension::{self, DEAD_LETTER, NAK_DELAY_FREES_SLOT};
 use crate::api::site::{DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY};
-use crate::api::{compression, confirmation, consumer_policy, leader_tags, republish, tiering};
+use crate::api::{compression, confirmation, consumer_policy, fsync, leader_tags, republish, tiering};
 use crate::feature_level::FeatureLevel;
 use crate::spelling;
 use crate::topic::{KEY_RULE_KEY, PARTITIONS_KEY};
@@ -87,6 +87,14 @@ const OF_STREAMS: &[Definition] = &[
         values: DELAYS,
         meaning: "The default nak_delays of its durable consumers.",
         level: FeatureLevel::V6,
+        protects_data: false,
+    },
+    Definition {
+        key: fsync::KEY,
+        label: "Sync to disk",
+        values: Values::OneOf(&[fsync::ALWAYS, fsync::BACKGROUND]),
+        meaning: "With background, a publish is acknowledged before it is synced, so a power cut can lose it.",
+        level: FeatureLevel::V7,
         protects_data: false,
     },
     Definition {
