@@ -4,6 +4,7 @@
 //! <dir>/LEVEE    locked while in use; names the holder
 //! <dir>/format   the format version (version.rs)
 //! <dir>/synced   how far the disk was synced (mark.rs)
+//! <dir>/boot     the boot token, once a log has had early appends (boot.rs)
 //! <dir>/db/      RocksDB; after a salvage `db.<n>`, until the next start (engine/rocks/salvage/directories.rs)
 //! <dir>/values/  segments of the value log (values/segment.rs)
 //! <dir>/raft-state   identity, votes and log ends, in case the store is set aside (engine/rocks/state_file.rs)

@@ -4,6 +4,7 @@
 
 mod background;
 mod blocks;
+mod boot;
 mod checksummed;
 #[doc(hidden)]
 pub mod disk_waits;
@@ -41,6 +42,8 @@ pub use failpoints::Failpoint;
 pub use file_scrub::{FileProgress, FileScrub};
 pub use format::streams_of_nats_server;
 pub use gc::cleaning::CleanReport;
+#[doc(hidden)]
+pub use log::early::{UNSYNCED_MESSAGES_MAX, UNSYNCED_SPAN_MAX};
 pub use log::entry_log::EntryLog;
 pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};

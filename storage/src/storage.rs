@@ -18,6 +18,7 @@ use crate::blocks::buffer_pool::BufferPool;
 use crate::blocks::messages::MessageStore;
 use crate::blocks::read_ahead::ReadAhead;
 use crate::blocks::row_cache::RowBudget;
+use crate::boot::Boot;
 use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
@@ -50,6 +51,7 @@ pub type RowVisitor<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;
 /// The store of one node, which holds the data of all its groups.
 pub struct Storage {
     queue: Arc<Queue>,
+    boot: Arc<Boot>,
     writer_mode: WriterMode,
     reclaimer: Option<Reclaimer>,
     flusher: Option<Flusher>,
@@ -110,8 +112,15 @@ impl Storage {
         let reserve_bytes = options.reserve_bytes.max(RESERVE_BYTES_MIN);
         let queue = Arc::new(Queue::new(options.queue_bytes, options.quick_write));
         let written_bytes = Arc::new(AtomicU64::new(0));
-        let writer =
-            Writer::new(Arc::clone(&engine), Arc::clone(&queue), options, Arc::clone(&written_bytes));
+        let boot = Arc::new(match &lock {
+            Some(lock) => Boot::of_directory(lock.dir()),
+            None => Boot::of_memory(inline.clone().unwrap_or_default()),
+        });
+        // The first watcher, because a later one ends the process.
+        let failing = Arc::clone(&boot);
+        queue.health.watch(Box::new(move |_| failing.end()));
+        let (writing, counted) = (Arc::clone(&engine), Arc::clone(&written_bytes));
+        let writer = Writer::new(writing, Arc::clone(&queue), Arc::clone(&boot), options, counted);
         let exports = Arc::new(AtomicUsize::new(0));
         let (pump, reclaimer, flusher, read_ahead) = match inline {
             Some(disk) => (WriterMode::Inline(InlineWriter::new(writer, disk)), None, None, None),
@@ -133,6 +142,7 @@ impl Storage {
         let watchdog = lock.as_ref().map(watch).transpose()?;
         Ok(Arc::new(Self {
             queue,
+            boot,
             writer_mode: pump,
             reclaimer,
             flusher,
@@ -439,6 +449,10 @@ impl Storage {
     /// The group, if it was opened and not removed since.
     pub(crate) fn opened_group(&self, id: GroupId) -> Option<Arc<Group>> {
         self.queue.groups.read().get(&id).and_then(GroupEntry::live).cloned()
+    }
+
+    pub(crate) fn boot(&self) -> &Boot {
+        &self.boot
     }
 
     pub(crate) fn queue(&self) -> &Queue {

@@ -12,7 +12,7 @@
 //! | 5 | log commands and rows of feature level 4; blocks that two generations share; imports that resume; subject spans |
 //! | 6 | log commands and rows of feature level 5 |
 //! | 7 | log commands and rows of feature level 6 |
-//! | 8 | log commands and rows of feature level 7 |
+//! | 8 | log commands and rows of feature level 7; the markers of early appends |
 
 use std::fs::File;
 use std::io::{self, Read, Write};

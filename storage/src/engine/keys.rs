@@ -159,6 +159,8 @@ pub(crate) enum HardItem {
     Lost = 6,
     /// The last entry that was appended. Only among the redundant rows.
     Appended = 7,
+    /// The log has had early appends; see `log/early.rs`. Format 8.
+    Early = 8,
 }
 
 pub(crate) fn entry(group: GroupId, index: u64) -> Vec<u8> {

@@ -39,6 +39,8 @@ struct DiskState {
     volatile: BTreeSet<Vec<u8>>,
     /// Counts crashes: an engine from before a crash is dead.
     era: u64,
+    /// Counts the crashes that are not mere kills, and the failures of a store.
+    boots: u64,
     writes_before_failure: Option<u64>,
     free: Option<u64>,
     /// Writes are held back until `step` or `resume`.
@@ -68,6 +70,26 @@ impl MemoryDisk {
     /// Simulates a power failure in which the oldest `kept` unsynced writes reached the disk, so the
     /// surviving writes are a prefix. Unsynced volatile values are lost regardless.
     pub fn crash_keeping(&self, kept: usize) {
+        self.end_boot();
+        self.end_process(kept);
+    }
+
+    /// Simulates the end of a process on a machine that keeps running, and so writes what the process has not synced.
+    #[doc(hidden)]
+    pub fn kill(&self) {
+        self.state.lock().volatile.clear();
+        self.end_process(usize::MAX);
+    }
+
+    pub(crate) fn boots(&self) -> u64 {
+        self.state.lock().boots
+    }
+
+    pub(crate) fn end_boot(&self) {
+        self.state.lock().boots += 1;
+    }
+
+    fn end_process(&self, kept: usize) {
         let mut state = self.state.lock();
         let unsynced = std::mem::take(&mut state.unsynced);
         for set in unsynced.iter().take(kept) {
@@ -85,12 +107,12 @@ impl MemoryDisk {
     /// An independent disk with what this one would hold after a power failure now.
     #[must_use]
     pub fn image(&self) -> Self {
-        let (synced, volatile) = {
+        let (synced, volatile, boots) = {
             let state = self.state.lock();
-            (state.synced.clone(), state.volatile.clone())
+            (state.synced.clone(), state.volatile.clone(), state.boots)
         };
-        let image =
-            Self { state: Arc::new(Mutex::new(DiskState { synced, volatile, ..DiskState::default() })) };
+        let state = DiskState { synced, volatile, boots, ..DiskState::default() };
+        let image = Self { state: Arc::new(Mutex::new(state)) };
         image.crash();
         image
     }

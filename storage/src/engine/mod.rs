@@ -54,7 +54,7 @@ pub(crate) trait Engine: View + 'static {
     /// are on stable storage. After an error, the state of the disk is unknown.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
-    /// Like an ordered `write`, for a set whose caller waits for the next [`prepare_sync`](Self::prepare_sync).
+    /// Like an ordered `write`, for a set that a client waits for. A later [`prepare_sync`](Self::prepare_sync) covers it.
     fn write_before_sync(&self, set: WriteSet) -> Result<(), Error> {
         self.write(set, Durability::Ordered)
     }

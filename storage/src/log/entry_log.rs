@@ -12,16 +12,16 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::engine::Scan;
-use crate::engine::keys::{self, KeyRange, Table};
+use crate::engine::keys::{self, HardItem, KeyRange, Table};
 use crate::error::Error;
 use crate::log::encoded::EncodedEntry;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
-use crate::log::group::{Group, LogEntry, LogId, Sync, encode_log_id};
+use crate::log::group::{Group, LogEntry, LogId, Sync, encode_log_id, read_hard_row};
 use crate::metrics;
 use crate::snapshot::partial;
 use crate::storage::Storage;
 use crate::write::job::{Done, Job, Work};
-use crate::write::space::SpaceClass;
+use crate::write::space::{SpaceClass, now};
 
 /// Handle to the log of one group. Clones refer to the same log. Appends, truncations and purges must come
 /// from one caller at a time, as they do in Raft. Reads may be concurrent.
@@ -35,6 +35,13 @@ impl EntryLog {
     pub(crate) fn open(storage: &Arc<Storage>, group: Arc<Group>, sync: Sync) -> Result<Self, Error> {
         group.set_sync(sync);
         let recovered = group.recover_log(storage.engine())?;
+        if let Some(row) = read_hard_row(storage.engine(), group.id, HardItem::Early)? {
+            group.early.load(&row, storage.boot(), &storage.queue().syncs, now());
+            // The file's stamp may catch up with the marker's.
+            if group.early.is_suspect() {
+                storage.push(Some(Arc::clone(&group)), Work::SaveSuspicion);
+            }
+        }
         recovered.corrupt_blocks.iter().for_each(|error| storage.report(error));
         if let Some(lost) = recovered.lost_suffix {
             let entries = lost.to - lost.from + 1;
@@ -67,6 +74,20 @@ impl EntryLog {
     /// Like `append`, for a thread that must not block. If the queue is full, `aside` is called with a
     /// closure that blocks until there is capacity.
     pub fn append_with_blocking(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
+        self.append_early(entries, None, done, aside);
+    }
+
+    /// Like `append_with_blocking`. With the number of its messages, the append is early: `done` may be called before the sync,
+    /// within [`UNSYNCED_SPAN_MAX`](crate::UNSYNCED_SPAN_MAX) and [`UNSYNCED_MESSAGES_MAX`](crate::UNSYNCED_MESSAGES_MAX). The
+    /// caller must then call [`sync_early`](Self::sync_early) soon, and [`end_early`](Self::end_early) once the log is idle.
+    #[doc(hidden)]
+    pub fn append_early(
+        &self,
+        entries: Vec<LogEntry>,
+        early_messages: Option<u32>,
+        done: Done,
+        aside: &dyn Fn(&dyn Fn()),
+    ) {
         let bytes: usize = entries.iter().map(LogEntry::memory_bytes).sum();
         if let Err(error) = self.admit(&entries, bytes) {
             return done(Err(error));
@@ -88,7 +109,8 @@ impl EntryLog {
             log.push(entry);
         }
         let committed = log.take_committed().map(encode_log_id);
-        let work = Work::Append { entries: encoded, truncations: log.truncations, committed, mark };
+        let work =
+            Work::Append { entries: encoded, truncations: log.truncations, committed, mark, early_messages };
         // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
         let has_partial_import = log.partial_import.is_some();
@@ -97,6 +119,55 @@ impl EntryLog {
             partial::discard_if_outdated(&self.storage, &self.group);
         }
         self.storage.kick();
+    }
+
+    /// Calls `done` once the earlier appends are synced. Later early appends do not wait for that. Never blocks.
+    #[doc(hidden)]
+    pub fn sync_early(&self, done: Done) {
+        self.storage.push_with_callback(None, Work::SyncEarly(Arc::clone(&self.group)), 0, done);
+    }
+
+    /// Syncs the early appends and records that, so that a power cut does not make the log suspect. Never blocks.
+    #[doc(hidden)]
+    pub fn end_early(&self, done: Done) {
+        self.storage.push_with_callback(Some(Arc::clone(&self.group)), Work::EndEarly, 0, done);
+    }
+
+    /// Whether a power cut now would make the log suspect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_end_early(&self) -> bool {
+        self.group.early.is_marked()
+    }
+
+    /// Whether an entry up to `index` has been reported, and is not synced.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unsynced_through(&self, index: u64) -> bool {
+        let early = &self.group.early;
+        early.is_used() && early.is_unsynced_through(index, &self.storage.queue().syncs)
+    }
+
+    /// Whether the log has ever had an early append, or been suspect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_had_early(&self) -> bool {
+        self.group.early.is_used()
+    }
+
+    /// Whether the log may lack entries that it has reported. That lasts, also through restarts, until the caller ends it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_suspect(&self) -> bool {
+        self.group.early.is_suspect()
+    }
+
+    /// Changes [`is_suspect`](Self::is_suspect). That is stored in order with the appends and truncations, and is not synced.
+    #[doc(hidden)]
+    pub fn set_suspect(&self, is_suspect: bool) {
+        if self.group.early.set_suspect(is_suspect) {
+            self.storage.push(Some(Arc::clone(&self.group)), Work::SaveSuspicion);
+        }
     }
 
     /// Whether the writer's backlog is so large that an append may block.

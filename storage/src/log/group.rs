@@ -17,6 +17,7 @@ use crate::checksummed::{checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::{Engine, Scan};
 use crate::error::Error;
+use crate::log::early::Early;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, kind};
 use crate::log::sizes::Sizes;
 use crate::snapshot::partial::Partial;
@@ -126,6 +127,7 @@ pub(crate) struct Group {
     pub(crate) waits_for_batches: AtomicU64,
     /// The first entry that is still to be applied, or `u64::MAX` if that is not known.
     pub(crate) unapplied_from: AtomicU64,
+    pub(crate) early: Early,
     pub(crate) log: RwLock<LogState>,
     pub(crate) messages: Mutex<Weak<MessageStore>>,
 }
@@ -157,20 +159,7 @@ pub(crate) struct LogState {
 impl Group {
     /// Reads the group's rows in `hard_state`.
     pub(crate) fn load(engine: &dyn Engine, id: GroupId) -> Result<Self, Error> {
-        let item = |item| -> Result<Option<Bytes>, Error> {
-            let Some(value) = engine.read(Table::HardState, &keys::hard_state(id, item))? else {
-                return Ok(None);
-            };
-            match strip_checksum(&value) {
-                Some(value) => Ok(Some(Bytes::copy_from_slice(value))),
-                None => Err(Error::corruption(
-                    id,
-                    Table::HardState,
-                    format!("{item:?}"),
-                    "its checksum does not match",
-                )),
-            }
-        };
+        let item = |item| read_hard_row(engine, id, item);
         let log_id = |name| -> Result<Option<LogId>, Error> {
             item(name)?
                 .map(|value| {
@@ -208,6 +197,7 @@ impl Group {
             unsaved_votes: AtomicU32::new(0),
             waits_for_batches: AtomicU64::new(0),
             unapplied_from: AtomicU64::new(u64::MAX),
+            early: Early::default(),
             log: RwLock::new(log),
             messages: Mutex::new(Weak::new()),
         })
@@ -435,6 +425,18 @@ impl LogState {
             self.tail.shrink_to(2 * needed);
         }
     }
+}
+
+/// The verified value of one of a group's rows in `hard_state`.
+pub(crate) fn read_hard_row(
+    engine: &dyn Engine,
+    id: GroupId,
+    item: HardItem,
+) -> Result<Option<Bytes>, Error> {
+    let Some(row) = engine.read(Table::HardState, &keys::hard_state(id, item))? else { return Ok(None) };
+    let corrupt =
+        || Error::corruption(id, Table::HardState, format!("{item:?}"), "its checksum does not match");
+    strip_checksum(&row).map(|value| Some(Bytes::copy_from_slice(value))).ok_or_else(corrupt)
 }
 
 /// The last index that has a row. `from` must have one.

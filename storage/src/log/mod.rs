@@ -1,5 +1,6 @@
 //! The Raft log of each group: its entries on disk, and its state in memory.
 
+pub(crate) mod early;
 pub(crate) mod encoded;
 pub(crate) mod entry_log;
 pub(crate) mod entry_row;

@@ -150,6 +150,9 @@ impl Completions {
         debug_assert!(!matches!(batch.sync, BatchSync::Awaited { .. }), "no callback precedes its sync");
         state.completed += 1;
         let result = self.queue.health.check();
+        if result.is_ok() && matches!(batch.sync, BatchSync::Returned(_)) {
+            self.queue.syncs.completed.fetch_add(1, Ordering::Release);
+        }
         batch.failpoints.reached();
         let (jobs, room) = (batch.outcomes.len(), batch.outcomes.iter().map(|outcome| outcome.bytes).sum());
         for mut outcome in batch.outcomes.drain(..) {

@@ -37,7 +37,16 @@ pub(crate) enum Work {
         /// The row of the commit position.
         committed: Option<Bytes>,
         mark: Option<Mark>,
+        /// The number of messages, if the append may be reported before its sync.
+        early_messages: Option<u32>,
     },
+    /// Completes when a log's earlier appends are synced. The job names no group, so that it delays none of the log's later
+    /// appends.
+    SyncEarly(Arc<Group>),
+    /// Removes the marker of early appends in a synced write, if the log has one.
+    EndEarly,
+    /// Stores whether the log is suspect.
+    SaveSuspicion,
     Vote {
         vote: Vec<u8>,
         mark: Option<Mark>,
@@ -108,6 +117,9 @@ impl Work {
             | Self::Remove { .. }
             | Self::Reset { .. } => true,
             Self::Append { .. }
+            | Self::SyncEarly(_)
+            | Self::EndEarly
+            | Self::SaveSuspicion
             | Self::Vote { .. }
             | Self::Truncate { .. }
             | Self::DropLostSuffix(_)
@@ -119,6 +131,11 @@ impl Work {
             | Self::Barrier
             | Self::SyncValues => false,
         }
+    }
+
+    /// Whether it syncs early appends, which later ones must not wait for.
+    pub(crate) fn is_background_sync(&self) -> bool {
+        matches!(self, Self::SyncEarly(_) | Self::EndEarly)
     }
 
     /// Syncs everything that was queued earlier, apart from volatile values.

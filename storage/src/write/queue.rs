@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::engine::{Durability, SYNCS_MAX};
 use crate::error::Error;
+use crate::log::early::SyncCounts;
 use crate::log::group::{Group, GroupEntry, LogId};
 use crate::write::batch::Batch;
 use crate::write::caller::{self, StallHook, Turns};
@@ -33,6 +34,7 @@ pub(crate) struct Queue {
     pub(crate) flushing: Rounds,
     /// Likewise, the detached syncs of each of the writer's threads.
     pub(crate) syncing: [Rounds; SYNCS_MAX],
+    pub(crate) syncs: SyncCounts,
     pub(crate) groups: RwLock<BTreeMap<GroupId, GroupEntry>>,
 }
 
@@ -68,6 +70,7 @@ impl Queue {
             writing: Rounds::default(),
             flushing: Rounds::default(),
             syncing: Default::default(),
+            syncs: SyncCounts::default(),
             groups: RwLock::default(),
         }
     }

@@ -19,12 +19,14 @@ use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use parking_lot::Mutex;
 
+use crate::boot::Boot;
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, HardItem, Scope, Table};
 use crate::engine::{Durability, Engine, Position, PreparedSync, ValueDurability, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
+use crate::log::early::Admission;
 use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id};
 use crate::metrics;
 use crate::options::Options;
@@ -40,6 +42,7 @@ use crate::write::space::now;
 pub(crate) struct Writer {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
+    boot: Arc<Boot>,
     completions: Arc<Completions>,
     overlap: Arc<Mutex<Overlap>>,
     batch_bytes: usize,
@@ -74,14 +77,17 @@ pub(crate) struct DetachedSync {
 struct Unsynced {
     since: Instant,
     bytes: usize,
+    /// Whether the sync is also for early appends of any size, so that its time says little about the disk.
+    is_background: bool,
 }
 
 impl DetachedSync {
     /// Waits for the disk, and then completes what it can.
     pub(crate) fn run(self) {
-        let (began, Unsynced { since, bytes }) = (now(), self.unsynced);
+        let (began, Unsynced { since, bytes, is_background }) = (now(), self.unsynced);
         let result = self.sync.and_then(|sync| sync());
-        let sample = Sample { took: began.elapsed(), bytes, is_overlapped: self.is_overlapped };
+        let covered = if is_background { usize::MAX } else { bytes };
+        let sample = Sample { took: began.elapsed(), bytes: covered, is_overlapped: self.is_overlapped };
         {
             let mut overlap = self.overlap.lock();
             overlap.sync_returned();
@@ -96,6 +102,7 @@ impl Writer {
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         queue: Arc<Queue>,
+        boot: Arc<Boot>,
         options: &Options,
         written_bytes: Arc<AtomicU64>,
     ) -> Self {
@@ -103,6 +110,7 @@ impl Writer {
         Self {
             engine,
             queue,
+            boot,
             completions: Arc::new(completions),
             overlap: Arc::new(Mutex::new(Overlap::new(options.quick_write))),
             batch_bytes: options.batch_bytes,
@@ -136,6 +144,7 @@ impl Writer {
         if let Some(rocks) = self.engine.rocks() {
             rocks.set_slow_syncs(is_slow);
         }
+        let is_wanted = is_wanted || jobs.iter().any(|job| job.work.is_background_sync());
         self.write(jobs, if is_wanted { SyncMode::Detached } else { SyncMode::InPlace })
     }
 
@@ -184,11 +193,16 @@ impl Writer {
         let set = &mut batch.set;
         let group = outcome.group.as_deref();
         match (work, group) {
-            (Work::Append { entries, truncations, committed, mark }, Some(group)) => {
+            (Work::Append { entries, truncations, committed, mark, early_messages }, Some(group)) => {
                 let space = group.space();
-                let (keep, needs_sync) = match group.sync() {
-                    Sync::Always => (ValueDurability::Durable, true),
-                    Sync::Never => (ValueDurability::Volatile, false),
+                let early = entries.first().map(|first| first.index).zip(early_messages);
+                let (keep, needs_sync) = match (group.sync(), early) {
+                    (Sync::Always, None) => (ValueDurability::Durable, true),
+                    (Sync::Always, Some(early)) => {
+                        batch.has_early = true;
+                        (ValueDurability::Durable, !self.admit_early(set, group, early))
+                    }
+                    (Sync::Never, _) => (ValueDurability::Volatile, false),
                 };
                 if let Some(last) = entries.last() {
                     let bytes = outcome.bytes;
@@ -203,6 +217,22 @@ impl Writer {
                 batch.failpoints.add(Failpoint::AppendSynced);
                 batch.sync |= needs_sync;
             }
+            (Work::SyncEarly(group), _) => {
+                if group.early.needs_sync(&self.queue.syncs) {
+                    (batch.sync, batch.is_background) = (true, true);
+                }
+                // Keeps the marker's token recent.
+                if group.early.is_marked() && !group.is_removed() {
+                    put_early_row(set, group.id, group.early.row(&self.boot));
+                }
+            }
+            (Work::EndEarly, Some(group)) => {
+                if let Some(row) = group.early.unmark(&self.boot) {
+                    put_early_row(set, group.id, row);
+                    batch.sync = true;
+                }
+            }
+            (Work::SaveSuspicion, Some(group)) => put_early_row(set, group.id, group.early.row(&self.boot)),
             (Work::Vote { vote, mark }, Some(group)) => {
                 put_mark(set, mark);
                 set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
@@ -303,17 +333,35 @@ impl Writer {
         Ok(())
     }
 
+    /// Whether an early append, given as its first index and its number of messages, may be reported before its sync.
+    fn admit_early(&self, set: &mut WriteSet, group: &Group, append: (u64, u32)) -> bool {
+        match group.early.admit(append, &self.boot, &self.queue.syncs, now()) {
+            Admission::Unsynced => true,
+            Admission::Synced => false,
+            Admission::Marked(row) => {
+                put_early_row(set, group.id, row);
+                false
+            }
+        }
+    }
+
     fn finish(&self, batch: Assembled, mode: SyncMode, unsynced: &mut Option<Unsynced>) {
-        let Assembled { set, sync, appends, failpoints, outcomes } = batch;
+        let Assembled { set, sync, is_background, has_early, appends, failpoints, outcomes } = batch;
         if outcomes.is_empty() {
             return;
         }
+        if sync {
+            self.queue.syncs.begun.fetch_add(1, Ordering::Release);
+        }
         let bytes = set.bytes;
         let result = self.queue.health.check().and_then(|()| match (sync, mode) {
-            (false, _) => self.write_unsynced(set),
+            (false, _) => self.write_unsynced(set, has_early),
             (true, SyncMode::InPlace) => self.write_synced(set),
             (true, SyncMode::Detached) => {
-                unsynced.get_or_insert_with(|| Unsynced { since: now(), bytes: 0 }).bytes += bytes;
+                let waiting =
+                    unsynced.get_or_insert_with(|| Unsynced { since: now(), bytes: 0, is_background });
+                waiting.bytes += bytes;
+                waiting.is_background |= is_background;
                 let round = self.round;
                 self.engine.write_before_sync(set).map(|()| BatchSync::Awaited { round })
             }
@@ -326,10 +374,15 @@ impl Writer {
         self.completions.push(Written { sync, outcomes, appends, failpoints });
     }
 
-    fn write_unsynced(&self, set: WriteSet) -> Result<BatchSync, Error> {
+    fn write_unsynced(&self, set: WriteSet, has_early: bool) -> Result<BatchSync, Error> {
         if !set.is_empty() {
             let (began, bytes) = (now(), set.bytes);
-            let result = self.engine.write(set, Durability::Ordered);
+            // A publisher waits for an early append, so its blocks avoid the value log's sync like those of a synced one.
+            let result = if has_early {
+                self.engine.write_before_sync(set)
+            } else {
+                self.engine.write(set, Durability::Ordered)
+            };
             metrics::write_finished(began.elapsed(), bytes, Durability::Ordered);
             result?;
         }
@@ -383,6 +436,10 @@ fn put_committed(set: &mut WriteSet, group: GroupId, row: Option<Bytes>) {
     }
 }
 
+fn put_early_row(set: &mut WriteSet, group: GroupId, row: Vec<u8>) {
+    set.put(Table::HardState, keys::hard_state(group, HardItem::Early), append_checksum(row));
+}
+
 fn put_mark(set: &mut WriteSet, mark: Option<Mark>) {
     if let Some((key, value)) = mark {
         set.put(Table::Node, key, append_checksum(value));
@@ -393,6 +450,9 @@ fn put_mark(set: &mut WriteSet, mark: Option<Mark>) {
 struct Assembled {
     set: WriteSet,
     sync: bool,
+    /// Whether the sync is for earlier batches.
+    is_background: bool,
+    has_early: bool,
     /// Whether log entries are in the set.
     appends: bool,
     /// The failpoints that writing this batch reaches.
