@@ -64,6 +64,15 @@ pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) struct Proposed {
     pub(crate) kind: u8,
     pub(crate) payload: Bytes,
+    /// The number of its messages, if it is to be an [early](crate::early) entry. Not stored.
+    pub(crate) early_messages: Option<u32>,
+}
+
+impl Proposed {
+    /// An entry that commits only when it is synced.
+    pub(crate) const fn synced(kind: u8, payload: Bytes) -> Self {
+        Self { kind, payload, early_messages: None }
+    }
 }
 
 impl fmt::Debug for Proposed {

@@ -79,7 +79,7 @@ fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {
         tracing::error!(group = %group.id, "the group stopped on this server and is unavailable here: {fatal}");
     }
     // The conflicting entries were not yet known to be committed when the leader's entries arrived.
-    if group.is_volatile
+    if group.may_diverge()
         && group.truncated_committed.load(Ordering::Acquire)
         && let Ok(Some(vote)) = stored_vote(group.id, &group.log)
     {

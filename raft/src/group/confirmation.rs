@@ -58,7 +58,7 @@ impl Group {
     pub fn confirmation(&self) -> Option<Confirmation> {
         let core = &self.0;
         // The replica that replaces a closed one may have voted again.
-        if *core.stopping.borrow() != Stopping::No || (core.is_volatile && core.is_diverged()) {
+        if *core.stopping.borrow() != Stopping::No || (core.may_diverge() && core.is_diverged()) {
             return None;
         }
         let vote = stored_vote(core.id, &core.log).ok()?.filter(Vote::is_committed)?;

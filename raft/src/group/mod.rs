@@ -179,7 +179,26 @@ impl Group {
     /// [`propose_in`](Self::propose_in).
     pub fn propose_in_then(&self, raft_term: Option<u64>, kind: u8, payload: Bytes, then: ProposalCallback) {
         let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
-        if let Err((then, error)) = self.try_propose(raft_term, kind, room, payload, then) {
+        if let Err((then, error)) = self.try_propose(raft_term, room, Proposed::synced(kind, payload), then) {
+            then(Err(error));
+        }
+    }
+
+    /// Like [`propose_in_then`](Self::propose_in_then), for an entry with so many messages that may commit before its sync, once
+    /// every voter has received it. It is lost only if a quorum loses unsynced writes, and the next leader then
+    /// [knows that](Self::may_have_lost_entries). Every member must support feature level 7.
+    #[doc(hidden)]
+    pub fn propose_early(
+        &self,
+        raft_term: Option<u64>,
+        (kind, payload): (u8, Bytes),
+        messages: u32,
+        then: ProposalCallback,
+    ) {
+        debug_assert!(!self.0.is_volatile, "a memory group does not wait for syncs anyway");
+        let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
+        let proposed = Proposed { kind, payload, early_messages: Some(messages) };
+        if let Err((then, error)) = self.try_propose(raft_term, room, proposed, then) {
             then(Err(error));
         }
     }
@@ -188,7 +207,7 @@ impl Group {
     #[doc(hidden)]
     pub fn propose_block_from_reserve(&self, raft_term: Option<u64>, payload: Bytes, then: ProposalCallback) {
         if let Err((then, error)) =
-            self.try_propose(raft_term, BLOCK, SpaceClass::ProposedMessages, payload, then)
+            self.try_propose(raft_term, SpaceClass::ProposedMessages, Proposed::synced(BLOCK, payload), then)
         {
             then(Err(error));
         }
@@ -197,12 +216,11 @@ impl Group {
     fn try_propose(
         &self,
         raft_term: Option<u64>,
-        kind: u8,
         room: SpaceClass,
-        payload: Bytes,
+        proposed: Proposed,
         then: ProposalCallback,
     ) -> Result<(), (ProposalCallback, ProposeError)> {
-        let core = &*self.0;
+        let (core, Proposed { kind, payload, .. }) = (&*self.0, &proposed);
         if *core.stopping.borrow() != Stopping::No {
             return Err((then, ProposeError::Stopped));
         }
@@ -211,7 +229,7 @@ impl Group {
         }
         let shortage = if room == SpaceClass::Messages { PROPOSES_NONE } else { ACCEPTS_NONE };
         if core.storage.check_space(room).is_err()
-            || (kind == BLOCK && core.is_quorum_short_of_space(shortage))
+            || (*kind == BLOCK && core.is_quorum_short_of_space(shortage))
         {
             return Err((then, ProposeError::NoSpace));
         }
@@ -225,7 +243,6 @@ impl Group {
             return Err((then, ProposeError::NoSpace));
         }
         let (answer, ticket) = core.pending_proposals.register(then);
-        let proposed = Proposed { kind, payload };
         let leader = raft_term.map(|term| LeaderId { term, node_id: core.node });
         let queue = move |raft: &Arc<Raft>| {
             let queued = match leader {
@@ -433,6 +450,7 @@ impl Group {
         if let Some(gone) = gone {
             let _ = gone.await;
         }
+        self.0.instance.network.early.close().await;
         self.0.transfer.lock().take();
         self.0.mark_stopped();
     }

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::order::{InDoubt, Numbered, Order};
 use crate::group::Group;
-use crate::group::proposals::Outcome;
+use crate::group::proposals::{Outcome, Proposal};
 use crate::machine::Reply;
 
 mod order;
@@ -197,6 +197,20 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         encode: impl Fn(Vec<R>) -> Bytes,
         confirm: impl Fn(Vec<C>, Reply),
     ) {
+        self.run_early(group, raft_term, encode, confirm, || false).await;
+    }
+
+    /// Like [`run`](Self::run). While `is_early` says so, an entry without confirmations [may commit before its
+    /// sync](Group::propose_early).
+    #[doc(hidden)]
+    pub async fn run_early(
+        &self,
+        group: &Group,
+        raft_term: u64,
+        encode: impl Fn(Vec<R>) -> Bytes,
+        confirm: impl Fn(Vec<C>, Reply),
+        is_early: impl Fn() -> bool,
+    ) {
         let mut in_flight = FuturesOrdered::<BoxFuture<'static, (Numbered<Entry<C>>, Outcome)>>::new();
         let mut order = Order::default();
         let mut confirmed_index = 0;
@@ -247,7 +261,12 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 }
             }
             while may_propose && let Some(entry) = order.take() {
-                let mut proposal = group.propose_in(raft_term, INLINE, entry.entry.payload.clone());
+                let ((then, mut proposal), payload) = (Proposal::new(), entry.entry.payload.clone());
+                if entry.entry.confirmations.is_empty() && is_early() {
+                    group.propose_early(Some(raft_term), (INLINE, payload), 0, then);
+                } else {
+                    group.propose_in_then(Some(raft_term), INLINE, payload, then);
+                }
                 match (&mut proposal).now_or_never() {
                     // Later entries must not overtake it.
                     Some(Err(error)) if !error.may_be_committed() => {

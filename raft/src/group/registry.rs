@@ -13,6 +13,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::config::Config;
+use crate::early::EarlyAcks;
+use crate::early::suspicion::Suspicion;
 use crate::election::peers::Peers;
 use crate::election::schedule::campaign_rank;
 use crate::election::state::Election;
@@ -205,6 +207,7 @@ impl Groups {
             dirty: Arc::clone(&self.dirty),
             drop_signal: gone,
         })?;
+        let members = Arc::default();
         let network = Network {
             node: self.node,
             group,
@@ -213,7 +216,9 @@ impl Groups {
             suspects: Arc::clone(&self.suspects),
             peers: Arc::clone(&self.peers),
             applied: Arc::clone(&applied),
-            members: RwLock::default(),
+            early: EarlyAcks::new(self.node, log.clone(), Arc::clone(&self.peers), Arc::clone(&members)),
+            suspicion: Suspicion::new(log.clone()),
+            members,
             catching_up: Mutex::default(),
             is_volatile: volatile,
             is_routine_command,

@@ -1,6 +1,6 @@
 //! Resets a replica that has committed entries which the other replicas lost.
 //!
-//! Memory groups do not sync their logs. If a quorum loses power, it may elect a leader whose log ends before
+//! Memory groups and early entries commit before the sync. If a quorum loses power, it may elect a leader whose log ends before
 //! entries that this replica has applied. Raft assumes that this cannot happen, and openraft does not check:
 //! it takes any entry at a committed index to match the leader's. Such a replica has diverged. It stops
 //! participating, discards everything but its vote, and catches up from the leader like a new member.
@@ -57,7 +57,7 @@ impl Groups {
 
 impl Group {
     /// Whether the leader's log conflicts with entries that are committed here, which can happen in memory
-    /// groups. Nothing is accepted from the leader until [`Groups::reset`].
+    /// groups and after early entries. Nothing is accepted from the leader until [`Groups::reset`].
     #[must_use]
     pub fn is_diverged(&self) -> bool {
         self.0.is_diverged()
@@ -75,7 +75,7 @@ impl GroupCore {
         vote: &Vote,
         ids: impl IntoIterator<Item = &'a LogId>,
     ) -> bool {
-        if !self.is_volatile {
+        if !self.may_diverge() {
             return false;
         }
         if self.is_diverged() {
@@ -107,7 +107,7 @@ impl GroupCore {
             group = %self.id,
             leader = %vote.leader_id().node_id,
             committed = ?self.log.committed().map(|id| id.index),
-            "a quorum lost the log tail of this memory group, and the new leader lacks entries committed here; \
+            "a quorum lost the unsynced end of this group's log, and the new leader lacks entries committed here; \
              resetting this replica and resyncing from the leader"
         );
         self.diverged_groups.add(self.id);

@@ -143,9 +143,10 @@ impl Group {
 
 impl GroupCore {
     /// Whether this voter lets others campaign first. With only a broken link it does not: a transfer after the election
-    /// costs less than a delayed election.
+    /// costs less than a delayed election. A suspect voter does, because another may have the entries that it has lost.
     pub(crate) fn defers_campaign(&self) -> bool {
-        self.judge(self.node, None).must_not_lead()
+        let has_other_voters = || self.configs().iter().flatten().any(|voter| *voter != self.node);
+        (self.log.is_suspect() && has_other_voters()) || self.judge(self.node, None).must_not_lead()
     }
 
     /// The delay of the slowest other disk that the fastest quorum with this voter needs.

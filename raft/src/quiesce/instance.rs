@@ -224,6 +224,7 @@ impl GroupCore {
             self.id,
             Arc::clone(&self.storage),
             self.log.clone(),
+            Arc::clone(&instance.network.early),
             self.config.append_bytes,
             Arc::clone(&self.closing),
             Arc::clone(&self.truncated_committed),

@@ -197,7 +197,7 @@ pub(crate) fn stored_payload(payload: EntryPayload<Proposed, Membership>) -> (u8
 pub(crate) fn entry(id: LogId, kind: u8, payload: Bytes) -> Result<Entry, Malformed> {
     let payload = match kind {
         BLANK => EntryPayload::Blank,
-        INLINE | BLOCK => EntryPayload::Normal(Proposed { kind, payload }),
+        INLINE | BLOCK => EntryPayload::Normal(Proposed::synced(kind, payload)),
         MEMBERSHIP => {
             let mut reader = Reader::new(&payload);
             let membership = reader.membership()?;
@@ -223,7 +223,7 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, Malformed> {
 }
 
 /// Leader state at the time an append is sent, which openraft's request does not carry.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct LeaderView {
     /// Whether the leader counts the receiver as a voter.
     pub(crate) as_voter: bool,
@@ -231,7 +231,16 @@ pub(crate) struct LeaderView {
     /// can be older: it dates from when openraft built the request, which may then have waited for the
     /// receiver to return.
     pub(crate) applied_next: u64,
+    /// The number of messages in the request, if the receiver may respond before its [sync](crate::early).
+    pub(crate) early_messages: Option<u32>,
+    /// Whether the leader is [suspect](crate::early::suspicion).
+    pub(crate) is_suspect: bool,
 }
+
+/// On the wire: the flags after an append's entries. They are absent if none is set, as always below feature level 7. The
+/// number of messages follows the first.
+const EARLY: u8 = 1;
+const SUSPECT: u8 = 2;
 
 /// The `applied_next` of a quiesced leader: its whole log is committed and applied, and every member has it.
 /// On the wire: never change.
@@ -253,6 +262,13 @@ pub(crate) fn encode_append(request: AppendRequest, leader: LeaderView) -> (Byte
         head.put_log_id(&entry.log_id);
         payloads.push(payload);
     }
+    let flags = leader.early_messages.map_or(0, |_| EARLY) | if leader.is_suspect { SUSPECT } else { 0 };
+    if flags != 0 {
+        head.put_u8(flags);
+    }
+    if let Some(messages) = leader.early_messages {
+        head.put_number(messages.into());
+    }
     (head.freeze(), payloads)
 }
 
@@ -261,7 +277,8 @@ pub(crate) fn decode_append(
     payloads: Vec<Bytes>,
 ) -> Result<(AppendRequest, LeaderView), Malformed> {
     let mut reader = Reader::new(head);
-    let leader = LeaderView { as_voter: reader.flag()?, applied_next: reader.number()? };
+    let mut leader =
+        LeaderView { as_voter: reader.flag()?, applied_next: reader.number()?, ..LeaderView::default() };
     let vote = reader.vote()?;
     let prev_log_id = reader.log_id_option()?;
     let leader_commit = reader.log_id_option()?;
@@ -279,8 +296,29 @@ pub(crate) fn decode_append(
         }
         entries.push(entry(id, kind, payload)?);
     }
+    if !reader.is_at_end() {
+        let flags = reader.byte()?;
+        if flags == 0 || flags & !(EARLY | SUSPECT) != 0 {
+            return Err(Malformed("append: flags"));
+        }
+        leader.is_suspect = flags & SUSPECT != 0;
+        if flags & EARLY != 0 {
+            let messages = u32::try_from(reader.number()?).map_err(|_| Malformed("append: messages"))?;
+            leader.early_messages = Some(messages);
+            mark_early(&mut entries, messages);
+        }
+    }
     reader.end()?;
     Ok((AppendRequest { vote, prev_log_id, entries, leader_commit }, leader))
+}
+
+/// The last entry gets all the messages, because openraft leaves out the first ones if the log has them.
+fn mark_early(entries: &mut [Entry], mut messages: u32) {
+    for entry in entries.iter_mut().rev() {
+        if let EntryPayload::Normal(proposed) = &mut entry.payload {
+            proposed.early_messages = Some(std::mem::take(&mut messages));
+        }
+    }
 }
 
 /// Encodes the result of an append, without the positions that its sender knows from the request.

@@ -136,7 +136,7 @@ mod tests {
     fn request(committed: u64, kind: Option<u8>) -> AppendRequest {
         let entry = |kind| Entry {
             log_id: id(committed + 1),
-            payload: EntryPayload::Normal(Proposed { kind, payload: bytes::Bytes::new() }),
+            payload: EntryPayload::Normal(Proposed::synced(kind, bytes::Bytes::new())),
         };
         AppendRequest {
             vote: Vote::new_committed(1, NodeId(1)),

@@ -11,7 +11,7 @@ use crate::transport::Frame;
 pub(crate) enum Kind {
     /// Entries, a heartbeat or a commit position.
     Append = 1,
-    /// A vote request.
+    /// A vote request. The response has a payload if the voter [cannot vouch](crate::early::suspicion) for its log.
     Vote = 2,
     /// A pre-vote request.
     PreVote = 3,

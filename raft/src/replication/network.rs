@@ -17,8 +17,11 @@ use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EmptyNode, OptionalSend, RPCTypes};
 use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::early::suspicion::Suspicion;
+use crate::early::{EarlyAcks, Receipt};
 use crate::election::heartbeat_frame;
 use crate::election::peers::Peers;
 use crate::election::suspects::Suspects;
@@ -45,7 +48,9 @@ pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) applied: Arc<Applied>,
     /// openraft's view of the membership; `None` until the first instance runs.
-    pub(crate) members: RwLock<Option<Members>>,
+    pub(crate) members: Arc<RwLock<Option<Members>>>,
+    pub(crate) early: Arc<EarlyAcks>,
+    pub(crate) suspicion: Suspicion,
     /// The last index of the snapshot that each follower is being sent. The log after it is kept.
     pub(crate) catching_up: Mutex<BTreeMap<NodeId, u64>>,
     /// Whether a power failure may lose a follower's log tail.
@@ -63,7 +68,7 @@ pub(crate) struct Network {
     pub(crate) snapshot_progress: Mutex<BTreeMap<NodeId, SnapshotProgress>>,
 }
 
-type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
+pub(crate) type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
 
 impl Network {
     /// Sets the source of the membership for a new instance.
@@ -158,12 +163,54 @@ impl Link {
     }
 
     /// Starts an append immediately, so that the order of calls is the order on the wire. Resolves to its
-    /// result.
+    /// result, for which the follower syncs the entries.
     pub(crate) fn append(
         &self,
         request: AppendRequest,
     ) -> impl Future<Output = Result<AppendResult, RpcError>> + Send + use<> {
-        let link = self.share();
+        self.append_as(request, None)
+    }
+
+    /// Asks the follower to sync its log up to an entry. The result is a conflict if it has lost that since.
+    pub(crate) fn request_sync(
+        &self,
+        vote: Vote,
+        last: LogId,
+    ) -> impl Future<Output = Result<AppendResult, RpcError>> + Send + use<> {
+        self.append(AppendRequest { vote, prev_log_id: Some(last), leader_commit: None, entries: Vec::new() })
+    }
+
+    /// Like `append`, for openraft. The result of an [early](crate::early) request is held back until it counts.
+    fn replicate(
+        &self,
+        request: AppendRequest,
+    ) -> impl Future<Output = Result<AppendResult, RpcError>> + Send + use<> {
+        let early_messages = self.network.early.early_messages_of(&request);
+        let (vote, early) = (request.vote, early_messages.map(|_| self.share()));
+        let response = self.append_as(request, early_messages);
+        async move {
+            let result = response.await?;
+            let (Some(link), Ok(Some(last))) = (early, &result) else { return Ok(result) };
+            if link.network.early.counts_soon(*vote.leader_id(), link.target, last.index + 1).await {
+                return Ok(result);
+            }
+            match link.request_sync(vote, *last).await? {
+                // openraft must find where the log ends by a request of its own.
+                Err(AppendError::Conflict { .. }) => {
+                    Err(Unreachable::from_string("the follower has lost entries that it had received").into())
+                }
+                synced => Ok(synced),
+            }
+        }
+    }
+
+    fn append_as(
+        &self,
+        request: AppendRequest,
+        early_messages: Option<u32>,
+    ) -> impl Future<Output = Result<AppendResult, RpcError>> + Send + use<> {
+        let (link, leader) = (self.share(), *request.vote.leader_id());
+        let asked_at = self.network.early.has_led().then(Instant::now);
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let sent_from = self.network.sent_from.load(Ordering::Relaxed);
@@ -176,7 +223,9 @@ impl Link {
                 let is_running = applied.running.load(Ordering::Acquire);
                 let applied_next =
                     if is_running { applied.next.load(Ordering::Acquire) } else { LEADER_QUIESCED };
-                let (head, payloads) = codec::encode_append(request, LeaderView { as_voter, applied_next });
+                let is_suspect = self.network.suspicion.is_suspect();
+                let view = LeaderView { as_voter, applied_next, early_messages, is_suspect };
+                let (head, payloads) = codec::encode_append(request, view);
                 self.call(Lane::Log, Kind::Append, head, payloads)
             })
         };
@@ -190,6 +239,10 @@ impl Link {
                 .await?;
             let result = codec::decode_append_result(&head, previous, last).map_err(malformed)?;
             link.report_lost_entries(&result);
+            if let Ok(Some(last)) = &result {
+                let (next, is_synced) = (last.index + 1, early_messages.is_none());
+                link.network.early.record(leader, Receipt { node: link.target, next, is_synced, asked_at });
+            }
             Ok(result)
         }
     }
@@ -209,7 +262,8 @@ impl Link {
             Err(AppendError::Conflict { .. } | AppendError::HigherVote(_)) => return false,
         }
         drop(acknowledged);
-        if self.network.is_volatile || self.network.rebuilding.lock().contains(&self.target) {
+        let may_lose_tail = self.network.is_volatile || self.network.early.has_led();
+        if may_lose_tail || self.network.rebuilding.lock().contains(&self.target) {
             return false;
         }
         tracing::error!(
@@ -251,8 +305,12 @@ impl Link {
         // A vote is synced before its response, like an append. A pre-vote writes nothing.
         let Config { election_max, append_timeout, .. } = *self.network.config;
         let timeout = if kind == Kind::Vote { append_timeout.max(election_max) } else { election_max };
-        let head = self.await_response(answer, RPCTypes::Vote, timeout).await?;
-        codec::decode_vote_response(&head).map_err(malformed)
+        let frame = self.await_frame(answer, RPCTypes::Vote, timeout).await?;
+        let response = codec::decode_vote_response(&frame.head).map_err(malformed)?;
+        if kind == Kind::Vote && response.vote_granted && frame.payloads.is_empty() {
+            self.network.suspicion.end(*request.vote.leader_id());
+        }
+        Ok(response)
     }
 }
 
@@ -272,7 +330,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: AppendRequest,
         _option: RPCOption,
     ) -> Result<AppendResult, RpcError> {
-        self.append(request).await
+        self.replicate(request).await
     }
 
     fn stream_append<'s, S>(
@@ -297,7 +355,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             }
         });
         let sent = admitted.map(move |(request, permit)| {
-            let response = Self::append(&link, request);
+            let response = link.replicate(request);
             let admitted = permit.map(|permit| (permit, Arc::clone(&link.network.windows)));
             async move {
                 let response = response.await;
@@ -360,8 +418,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 mod tests {
     use std::sync::Weak;
 
-    use levee_storage::{MemoryDisk, Storage};
-    use tokio::time::Instant;
+    use levee_storage::{MemoryDisk, Storage, Sync};
 
     use super::*;
     use crate::snapshot::send::NO_SPACE_RETRY;
@@ -372,18 +429,20 @@ mod tests {
     const FOLLOWER: NodeId = NodeId(2);
 
     fn network(transport: Arc<dyn Transport>) -> Arc<Network> {
+        let log = Storage::in_memory(MemoryDisk::new()).entry_log(GROUP, Sync::Always).unwrap();
+        let peers =
+            Arc::new(Peers::new(&Config { election_max: Duration::from_secs(60), ..Config::default() }));
         Arc::new(Network {
             node: NodeId(1),
             group: GROUP,
             transport,
             config: Arc::default(),
             suspects: Arc::default(),
-            peers: Arc::new(Peers::new(&Config {
-                election_max: Duration::from_secs(60),
-                ..Config::default()
-            })),
+            early: EarlyAcks::new(NodeId(1), log.clone(), Arc::clone(&peers), Arc::default()),
+            suspicion: Suspicion::new(log),
+            peers,
             applied: Arc::new(Applied::new()),
-            members: RwLock::default(),
+            members: Arc::default(),
             catching_up: Mutex::default(),
             is_volatile: false,
             is_routine_command: |_| false,

@@ -22,6 +22,7 @@ use crate::group::reset::stored_vote;
 use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader};
 use crate::replication::messages::{Failure, Kind, response_frame};
 use crate::snapshot::receive as snapshot;
+use crate::store::state_machine::write_completion;
 use crate::transport::{Frame, HandlerFuture, PeerTransition, Receiver};
 use crate::types::{AppendRequest, Entry, Raft, Vote, VoteResponse, has_later_commit, log_id};
 
@@ -154,6 +155,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
         }
         group.initialize_log(&request.vote, request.leader_commit);
     }
+    let ends_suspicion = group.judge_suspicion(&request, &leader).then(|| *request.vote.leader_id());
     let ids = request.entries.iter().map(|entry| &entry.log_id);
     if group.detect_divergence(&request.vote, request.prev_log_id.iter().chain(ids)) {
         return Err(Refused::Diverged);
@@ -172,16 +174,30 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
         return Ok(ready(response_frame(group.id, Kind::Append, agreed)));
     }
     let id = group.id;
-    let filling = contact.has_vote_floor.then(|| Arc::clone(group));
+    let follower = Arc::clone(group);
     Ok(in_order(group, move |raft| async move {
         let appended = raft.append_entries(request).await;
-        if let Some(group) = filling {
-            group.clear_vote_floor_if_reached();
+        if contact.has_vote_floor {
+            follower.clear_vote_floor_if_reached();
         }
-        match appended {
-            Ok(result) => response_frame(id, Kind::Append, codec::encode_append_result(&result)),
-            Err(error) => Failure::frame(id, &error),
+        let result = match appended {
+            Ok(result) => result,
+            Err(error) => return Failure::frame(id, &error),
+        };
+        if let Some(evidence_of) = ends_suspicion.filter(|_| result.is_ok()) {
+            follower.instance.network.suspicion.end(evidence_of);
         }
+        // openraft takes the entries of earlier requests for synced.
+        if let (None, Ok(Some(last))) = (leader.early_messages, &result)
+            && follower.log.is_unsynced_through(last.index)
+        {
+            let (done, synced) = write_completion();
+            follower.log.sync_early(done);
+            if let Err(error) = synced.await {
+                return Failure::frame(id, &error);
+            }
+        }
+        response_frame(id, Kind::Append, codec::encode_append_result(&result))
     }))
 }
 
@@ -236,7 +252,8 @@ fn vote(
                 if response.vote_granted {
                     group.record_granted_vote(candidate);
                 }
-                response_frame(id, Kind::Vote, codec::encode_vote_response(&response))
+                let payloads = if group.can_vouch() { Vec::new() } else { vec![Bytes::from_static(&[1])] };
+                Frame { payloads, ..response_frame(id, Kind::Vote, codec::encode_vote_response(&response)) }
             }
             Err(error) => Failure::frame(id, &error),
         }
@@ -448,8 +465,10 @@ mod tests {
             leader_commit,
             entries: (1..=last).map(blank).collect(),
         };
-        let (head, payloads) =
-            codec::encode_append(request, codec::LeaderView { as_voter: true, applied_next: 1 });
+        let (head, payloads) = codec::encode_append(
+            request,
+            codec::LeaderView { as_voter: true, applied_next: 1, ..Default::default() },
+        );
         send(groups, Kind::Append, head, payloads)
     }
 
@@ -458,8 +477,10 @@ mod tests {
         let groups = follower(&MemoryDisk::new()).await;
         let vote = Vote::new_committed(LEADER.term + 1, NodeId(3));
         let request = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
-        let (head, payloads) =
-            codec::encode_append(request, codec::LeaderView { as_voter: true, applied_next: 1 });
+        let (head, payloads) = codec::encode_append(
+            request,
+            codec::LeaderView { as_voter: true, applied_next: 1, ..Default::default() },
+        );
 
         let response = send(&groups, Kind::Append, head, payloads).await;
 

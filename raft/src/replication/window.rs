@@ -92,7 +92,7 @@ mod tests {
     fn old_and_new_entries_have_a_window_each_and_small_new_ones_pass() {
         let windows = Windows::default();
         let admit = |node, index, bytes| {
-            let payload = EntryPayload::Normal(Proposed { kind: INLINE, payload: vec![0; bytes].into() });
+            let payload = EntryPayload::Normal(Proposed::synced(INLINE, vec![0; bytes].into()));
             let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
             let (vote, entries) = (Vote::new_committed(1, NodeId(1)), vec![Entry { log_id, payload }]);
             let request = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries };

@@ -4,6 +4,8 @@
 //! preserves the order of one group's appends, votes and truncations, so a vote never overtakes an append or
 //! vice versa. Reads are served from the log's in-memory tail unless a follower is far behind.
 //!
+//! An [early](crate::early) append is reported once it is written, and on the leader once that counts.
+//!
 //! Unsynced groups report an append once it is written, unless it changes the membership: a replica that lost
 //! such a change would count votes and acknowledgements against a quorum that no longer exists.
 //!
@@ -26,6 +28,7 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 
+use crate::early::EarlyAcks;
 use crate::replication::codec;
 use crate::runtime::tasks::run_blocking;
 use crate::store::state_machine::{read_applied_row, write_completion};
@@ -37,6 +40,7 @@ pub(crate) struct LogStore {
     group: GroupId,
     storage: Arc<Storage>,
     log: EntryLog,
+    early: Arc<EarlyAcks>,
     /// Bytes of entries that one read returns, give or take one entry.
     read_bytes: usize,
     closing: Arc<AtomicBool>,
@@ -60,26 +64,38 @@ impl LogStore {
         group: GroupId,
         storage: Arc<Storage>,
         log: EntryLog,
+        early: Arc<EarlyAcks>,
         read_bytes: usize,
         closing: Arc<AtomicBool>,
         taken_back: Arc<AtomicBool>,
     ) -> Self {
-        Self { group, storage, log, read_bytes, closing, truncated_committed: taken_back }
+        Self { group, storage, log, early, read_bytes, closing, truncated_committed: taken_back }
+    }
+
+    /// A store outside any group.
+    #[cfg(test)]
+    pub(crate) fn alone(group: GroupId, storage: &Arc<Storage>, log: EntryLog, read_bytes: usize) -> Self {
+        let peers = Arc::new(crate::election::peers::Peers::new(&crate::Config::default()));
+        let early = EarlyAcks::new(levee_protocol::ids::NodeId(1), log.clone(), peers, Arc::default());
+        Self::new(group, Arc::clone(storage), log, early, read_bytes, Arc::default(), Arc::default())
     }
 
     /// Appends, and waits first if the disk is full.
     async fn append_when_space(
         &self,
         entries: Vec<LogEntry>,
+        early_messages: Option<u32>,
         callback: impl Written,
     ) -> Result<(), io::Error> {
-        let Err(mut callback) = self.append_if_space(entries.clone(), callback) else { return Ok(()) };
+        let Err(mut callback) = self.append_if_space(entries.clone(), early_messages, callback) else {
+            return Ok(());
+        };
         // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
         // here. The group stalls meanwhile, and another node takes over leadership if it can.
         tracing::warn!(group = %self.group, "the disk is full; log appends wait for space");
         while !self.closing.load(Ordering::Acquire) {
             tokio::time::sleep(DISK_FULL_RETRY).await;
-            match self.append_if_space(entries.clone(), callback) {
+            match self.append_if_space(entries.clone(), early_messages, callback) {
                 Ok(()) => return Ok(()),
                 Err(back) => callback = back,
             }
@@ -100,12 +116,18 @@ impl LogStore {
     }
 
     /// Appends unless the disk is full, in which case it returns the callback.
-    fn append_if_space<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
+    fn append_if_space<F: Written>(
+        &self,
+        entries: Vec<LogEntry>,
+        early_messages: Option<u32>,
+        callback: F,
+    ) -> Result<(), F> {
         let refused = Arc::new(Mutex::new(None));
         let when_refused = Arc::clone(&refused);
         // A slow disk must block only this group, not the others.
-        self.log.append_with_blocking(
+        self.log.append_early(
             entries,
+            early_messages,
             Box::new(move |result| match result {
                 Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
                 // A group is removed after its instance has stopped, which cancels the appends that are still queued.
@@ -333,6 +355,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let entries = Vec::from_iter(entries);
+        let (appending, early) = (self.early.begin_append(&entries), Arc::clone(&self.early));
         let entries = entries
             .into_iter()
             .map(|entry| {
@@ -343,16 +367,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // The initial membership entry is synced by the vote that follows it.
         let changes_members = |entry: &LogEntry| entry.kind == MEMBERSHIP && entry.id.index > 0;
         if self.log.sync() == Sync::Always || !entries.iter().any(changes_members) {
-            return self
-                .append_when_space(entries, move |written| {
-                    callback.io_completed(written.map_err(io::Error::other))
-                })
-                .await;
+            let report = move |written: Result<(), Error>| match written {
+                Ok(()) => early.end_append(appending, callback),
+                Err(error) => callback.io_completed(Err(io::Error::other(error))),
+            };
+            return self.append_when_space(entries, appending.early_messages, report).await;
         }
         // openraft takes a reported append to cover all earlier ones, so no later one may start before this
         // is durable.
         let (done, written) = write_completion();
-        self.append_when_space(entries, done).await?;
+        self.append_when_space(entries, None, done).await?;
         written.await.map_err(io::Error::other)?;
         self.sync().await.map_err(io::Error::other)?;
         callback.io_completed(Ok(()));
@@ -361,6 +385,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         tracing::debug!(group = %self.group, after = ?last.as_ref().map(|id| id.index), "truncating conflicting log entries");
+        self.early.on_truncation();
         let truncated = self.log.truncate_after(last.map(|id| id.index));
         if matches!(truncated, Err(Error::Committed { .. })) {
             self.truncated_committed.store(true, Ordering::Release);
@@ -389,15 +414,14 @@ mod tests {
     fn entry(index: u64, payload: &'static [u8]) -> Entry {
         let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
         let payload = Bytes::from_static(payload);
-        Entry { log_id, payload: EntryPayload::Normal(Proposed { kind: INLINE, payload }) }
+        Entry { log_id, payload: EntryPayload::Normal(Proposed::synced(INLINE, payload)) }
     }
 
     #[tokio::test]
     async fn a_replication_read_of_purged_entries_is_empty_and_does_not_fail() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
-        let mut store =
-            LogStore::new(GROUP, Arc::clone(&storage), log, 1 << 20, Arc::default(), Arc::default());
+        let mut store = LogStore::alone(GROUP, &storage, log, 1 << 20);
         store.append((0..10).map(|index| entry(index, b"x")), IOFlushed::noop()).await.unwrap();
 
         store.purge(entry(5, b"x").log_id).await.unwrap();
@@ -412,7 +436,7 @@ mod tests {
         let storage = Storage::open_memory(MemoryDisk::new(), options).unwrap();
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
         let closing = Arc::new(AtomicBool::new(true));
-        let mut store = LogStore::new(GROUP, Arc::clone(&storage), log, 1 << 20, closing, Arc::default());
+        let mut store = LogStore { closing, ..LogStore::alone(GROUP, &storage, log, 1 << 20) };
         store.append((0..10).map(|index| entry(index, b"x")), IOFlushed::noop()).await.unwrap();
 
         storage.remove_group(GROUP).unwrap();
@@ -420,7 +444,7 @@ mod tests {
         assert!(store.limited_get_log_entries(3, 8).await.unwrap().is_empty());
         assert!(storage.corrupt_groups().is_empty());
         let reported = |result: Result<(), Error>| panic!("a cancelled append reported {result:?}");
-        store.append_when_space(Vec::new(), reported).await.unwrap();
+        store.append_when_space(Vec::new(), None, reported).await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -429,8 +453,7 @@ mod tests {
         let options = Options { queue_bytes: 1000, ..Options::default() };
         let storage = Storage::open_memory(disk.clone(), options).unwrap();
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
-        let mut store =
-            LogStore::new(GROUP, Arc::clone(&storage), log.clone(), 1 << 20, Arc::default(), Arc::default());
+        let mut store = LogStore::alone(GROUP, &storage, log.clone(), 1 << 20);
         let (first, second) = (entry(0, &[0; 1000]), entry(1, &[0; 1000]));
         disk.pause();
         store.append([first], IOFlushed::noop()).await.unwrap();

@@ -578,8 +578,7 @@ mod tests {
         let id = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
         // Entry 0 of a log is its first membership.
         for log_id in (machine.applied.get_or_insert_with(|| id(0)).index + 1..=last).map(id) {
-            let payload =
-                EntryPayload::Normal(Proposed { kind: 0, payload: bytes::Bytes::from_static(b"x") });
+            let payload = EntryPayload::Normal(Proposed::synced(0, bytes::Bytes::from_static(b"x")));
             machine.apply_one((Entry { log_id, payload }, None)).unwrap();
             machine.checkpoint_if_much_changed().await.unwrap();
         }
@@ -697,7 +696,7 @@ mod tests {
         disk.fail_after(Some(0));
 
         let id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, 3);
-        let payload = EntryPayload::Normal(Proposed { kind: 0, payload: bytes::Bytes::from_static(b"x") });
+        let payload = EntryPayload::Normal(Proposed::synced(0, bytes::Bytes::from_static(b"x")));
         machine.apply_one((Entry { log_id: id, payload }, None)).unwrap();
         machine.checkpoint_if_much_changed().await.unwrap();
 

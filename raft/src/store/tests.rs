@@ -67,8 +67,7 @@ impl StoreBuilder<TypeConfig, GaplessLog, GaplessMachine, TempDir> for Builder {
             drop_signal: oneshot::channel().0,
         });
         let machine = MachineGuard(Arc::new(Mutex::new(machine.unwrap())).lock_owned().await);
-        let log =
-            LogStore::new(GROUP, Arc::clone(&storage), log, self.read_bytes, Arc::default(), Arc::default());
+        let log = LogStore::alone(GROUP, &storage, log, self.read_bytes);
         Ok((dir, GaplessLog(log), GaplessMachine { machine, storage, shared }))
     }
 }
