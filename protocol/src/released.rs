@@ -256,7 +256,7 @@ macro_rules! conversions {
                     Entry::Return { now, name, incarnation, seq } => {
                         Some(Self::Progress(Progress::of_return(now, name, incarnation, seq)))
                     }
-                    Entry::RequestGap { .. } => None,
+                    Entry::RequestGap { .. } | Entry::SkipUnsynced { .. } => None,
                     Entry::RenewLease { now, registration } => {
                         Some(Self::Site { now, command: SiteCommand::AddStandby(registration.standby) })
                     }

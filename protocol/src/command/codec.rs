@@ -55,6 +55,7 @@ mod number {
     pub(super) const ADVANCE_CONSUMER: u8 = 91;
     pub(super) const END_TRANSACTION: u8 = 92;
     pub(super) const REQUEST_GAP: u8 = 104;
+    pub(super) const SKIP_UNSYNCED: u8 = 112;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -112,6 +113,9 @@ impl StreamCommand {
             Self::SkipLost { now, ranges } => {
                 let bounds = ranges.iter().flat_map(|(first, last)| [first.0, last.0]).collect();
                 framed(number::SKIP_LOST, &SkipLostBody { now: now.0, bounds })
+            }
+            Self::SkipUnsynced { now, messages_max } => {
+                framed(number::SKIP_UNSYNCED, &SkipUnsyncedBody { now: now.0, messages_max: *messages_max })
             }
             Self::RequestGap { now } => framed(number::REQUEST_GAP, &TickBody { now: now.0 }),
             Self::Tick { now } => framed(number::TICK, &TickBody { now: now.0 }),
@@ -225,6 +229,10 @@ impl StreamCommand {
                 let SkipLostBody { now, bounds } = message(body)?;
                 let ranges = bounds.chunks_exact(2).map(|range| (Seq(range[0]), Seq(range[1]))).collect();
                 Ok(Self::SkipLost { now: Timestamp(now), ranges })
+            }
+            number::SKIP_UNSYNCED => {
+                let SkipUnsyncedBody { now, messages_max } = message(body)?;
+                Ok(Self::SkipUnsynced { now: Timestamp(now), messages_max })
             }
             number::REQUEST_GAP => {
                 message(body).map(|TickBody { now }| Self::RequestGap { now: Timestamp(now) })
@@ -435,6 +443,14 @@ struct DeleteMessageBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     seq: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SkipUnsyncedBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(uint64, tag = "2")]
+    messages_max: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

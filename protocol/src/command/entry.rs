@@ -223,6 +223,13 @@ pub enum StreamCommand {
         /// The leader's time.
         now: Timestamp,
     },
+    /// Skip the sequences of the messages that were acknowledged before their sync, and may be lost. Feature level 7.
+    SkipUnsynced {
+        /// The leader's time.
+        now: Timestamp,
+        /// How many there can have been.
+        messages_max: u64,
+    },
 }
 
 impl StreamCommand {
@@ -255,6 +262,7 @@ impl StreamCommand {
             | Self::Return { now, .. }
             | Self::RenewLease { now, .. }
             | Self::RequestGap { now }
+            | Self::SkipUnsynced { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }

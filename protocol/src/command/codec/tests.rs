@@ -295,6 +295,7 @@ fn bytes_of_each_stream_command_are_pinned() {
         Publish Configure Purge DeleteMessage EraseMessage SkipLost Tick CreateConsumer DeleteConsumer Progress
         PauseConsumer RestoreBegin RestoreConsumer Restore RestoreEnd ResetConsumer RaiseLevel Site Tier
         UnconfirmedCopies Compact CopyConsumer AdvanceConsumer EndTransaction Return RenewLease RequestGap
+        SkipUnsynced
     );
 }
 
@@ -402,6 +403,7 @@ fn plain_commands() -> Vec<(StreamCommand, String)> {
         "150901000000000000001201631805",
     );
     pinned(&StreamCommand::RequestGap { now }, "68090100000000000000");
+    pinned(&StreamCommand::SkipUnsynced { now, messages_max: 10_000 }, "7009010000000000000010904e");
     pinned(
         &StreamCommand::RenewLease { now, registration: Registration { standby, contact_seq: 0 } },
         "4109010000000000000032060a01771201537800",

@@ -93,6 +93,9 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
     });
     let (head, cursor) =
         begun.await.map_err(|error| unavailable::because("reading a stream for a backup", error))??;
+    // The next backup could not build on messages that the stream has lost.
+    let synced = replica.group().sync_committed().await;
+    synced.map_err(|error| unavailable::because("syncing a stream for a backup", error))?;
     let (sender, receiver) = mpsc::channel(PAGES_AHEAD);
     let (cuts, key, id) = (transfers.cuts.clone(), (replica.group_id(), request.reader.clone()), request.cut);
     cuts.0.lock().insert(key.clone(), OpenCut { id, next_page: 0, pages: Arc::new(receiver.into()) });

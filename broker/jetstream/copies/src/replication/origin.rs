@@ -303,6 +303,10 @@ async fn send_updates(
                 if sender.lock().accepts_compression() {
                     update.answer.block = led.replica.compressed(&update.answer.block);
                 }
+                // A standby that is ahead of its origin would have to stop.
+                if led.replica.group().sync_committed().await.is_err() {
+                    return Ended::NotLeader;
+                }
                 if ends.updates.send(update.encode_to_vec().into()).await.is_err() {
                     return Ended::Closed;
                 }

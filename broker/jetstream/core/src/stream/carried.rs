@@ -54,6 +54,7 @@ impl StreamMachine {
             ticked: _,
             restoring: _,
             restored_to: _,
+            possible_loss: _,
             // Not replicated.
             losses: _,
             left_some_due: _,

@@ -20,6 +20,7 @@
 //! | `site_commands`, `site_queries` | how the state machine calls those rules |
 //! | `carried` | how a standby and a backup get each part of the state |
 //! | `gap` | the sequences that a new history skips |
+//! | `possible_loss` | the gap after a power cut in a stream that acknowledges before the sync |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
 //! | [`topic`] | idempotent producers, record times and compaction |
 //! | `transactions` | open transactions, their end, and the last stable sequence |
@@ -70,6 +71,7 @@ mod losses;
 pub(crate) mod messages;
 pub mod mirror;
 pub mod outcome;
+mod possible_loss;
 pub mod publish;
 mod query;
 mod read_error;
@@ -94,6 +96,8 @@ mod tests;
 #[doc(hidden)]
 pub use losses::{Loss, LossCount};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
+#[doc(hidden)]
+pub use possible_loss::PossibleLoss;
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
 #[doc(hidden)]
@@ -167,6 +171,7 @@ pub struct StreamMachine {
     has_foreign_subjects: bool,
     consumers: Consumers,
     losses: losses::Losses,
+    possible_loss: Option<possible_loss::StoredLoss>,
     /// The stream is being restored from an archive.
     restoring: bool,
     /// The last sequence of the restored archive, or 0 if the stream was not restored.
@@ -302,6 +307,9 @@ impl StreamMachine {
             StreamCommand::RequestGap { .. } => {
                 self.site_mut().request_gap();
                 Ok(Outcome::reply(Reply::None))
+            }
+            StreamCommand::SkipUnsynced { messages_max, .. } => {
+                Ok(self.skip_unsynced(&settings, *messages_max))
             }
             StreamCommand::RenewLease { registration, .. } => {
                 self.site_mut().add_standby(&registration.standby);

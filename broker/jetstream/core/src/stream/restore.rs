@@ -78,6 +78,7 @@ impl StreamMachine {
             | StreamCommand::Progress(_)
             | StreamCommand::Return { .. }
             | StreamCommand::RequestGap { .. }
+            | StreamCommand::SkipUnsynced { .. }
             | StreamCommand::RenewLease { .. }
             | StreamCommand::PauseConsumer { .. }
             | StreamCommand::ResetConsumer { .. }

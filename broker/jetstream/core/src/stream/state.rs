@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::tiering::LocalRetention;
-use levee_protocol::api::{StreamConfig, StreamSource};
+use levee_protocol::api::{StreamConfig, StreamSource, fsync};
 use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
@@ -16,6 +16,7 @@ use prost::Message;
 
 use super::StreamMachine;
 use super::mirror::Sources;
+use super::possible_loss::StoredLoss;
 use super::site::SiteState;
 use super::topic::{LogStart, Producers, StoredSteps};
 use crate::consumer::rows::{StoredProgress, ledger_row, name_of_key};
@@ -48,6 +49,7 @@ pub(crate) struct Settings {
     pub(crate) is_frozen: bool,
     pub(crate) local_retention: Option<LocalRetention>,
     pub(crate) codec: Option<Codec>,
+    pub(crate) acks_early: bool,
     /// Between two steps of the log's start.
     pub(crate) step_interval: Nanos,
     pub(crate) consumer_defaults: Option<Arc<ConsumerDefaults>>,
@@ -69,6 +71,7 @@ impl Settings {
             is_frozen: false,
             local_retention: LocalRetention::of(config),
             codec: config.codec(),
+            acks_early: fsync::is_background(config),
             step_interval: LogStart::step_interval(config),
             consumer_defaults: ConsumerDefaults::of(config).map(Arc::new),
         };
@@ -208,6 +211,9 @@ struct StateValue {
     /// Feature level 6.
     #[prost(sint64, optional, tag = "41")]
     expiries_sweep_from: Option<i64>,
+    /// Feature level 7.
+    #[prost(message, optional, tag = "50")]
+    possible_loss: Option<StoredLoss>,
 }
 
 impl StreamMachine {
@@ -284,6 +290,7 @@ impl StreamMachine {
         self.has_foreign_subjects = state.has_foreign_subjects;
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
+        self.possible_loss = state.possible_loss;
         self.unconfirmed_copies =
             state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
         self.site_mut().load_role(&config);
@@ -357,6 +364,7 @@ impl StreamMachine {
             aged_time: self.messages.aged_time.0,
             restoring: self.restoring,
             restored_to: self.restored_to,
+            possible_loss: self.possible_loss,
             revision: self.revision,
             sweeps: self.messages.sweeps.stored(),
             expiries_sweep_from: self.expiries.sweep_from,
@@ -488,6 +496,7 @@ impl Default for StreamMachine {
             losses: super::losses::Losses::default(),
             restoring: false,
             restored_to: 0,
+            possible_loss: None,
             dirty: false,
             dirty_level: false,
         }

@@ -136,15 +136,15 @@ impl StreamMachine {
                 "they need feature level 4; upgrade all servers, then run `levee upgrade finalize`",
             ));
         }
-        self.config().map_or(Ok(()), transaction::check)
+        self.config().map_or(Ok(()), |config| transaction::check_at(config, self.level))
     }
 
     /// Whether a configuration must wait for the end of the open transactions, because it would act on their records, or for
     /// a large removal. A failover or a recovery never waits, since no transaction can end without it.
     #[must_use]
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
-        let refuses =
-            || transaction::check(config).is_err() && !self.is_frozen() && config.standby_of().is_none();
+        let takes_none = || transaction::check_at(config, self.level).is_err();
+        let refuses = || takes_none() && !self.is_frozen() && config.standby_of().is_none();
         let awaits_transactions = self.has_unstable() && (refuses() || self.site().becomes_mirror(config));
         (awaits_transactions || self.sweeps_before(config)) && !self.missed_recovery(revision)
     }

@@ -95,6 +95,12 @@ pub trait StreamReplica: Send + Sync + 'static {
     /// The timestamp for a command.
     fn now(&self, clock: &Clock) -> Timestamp;
 
+    /// Whether progress that no client waits for may commit before its sync.
+    #[doc(hidden)]
+    fn acks_early(&self) -> bool {
+        false
+    }
+
     /// Runs `look` on the state machine and the stored messages. No entry is applied meanwhile.
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T;
 

@@ -195,7 +195,7 @@ pub(super) async fn run<H: Host>(
             confirm(&cx, &confirmations);
         }
     };
-    collector.outbox.run(replica.group(), raft_term, encode, confirm).await;
+    collector.outbox.run_early(replica.group(), raft_term, encode, confirm, || replica.acks_early()).await;
 }
 
 /// Whether the stream existed and was not fenced when an entry was applied. If not, there is nothing to confirm.

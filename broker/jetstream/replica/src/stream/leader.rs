@@ -35,7 +35,7 @@ use crate::consumer::progress::Collector;
 use crate::stream::duty::Duty;
 use crate::stream::ingest::{Ingest, PubAckStream};
 use crate::stream::read_queue::ReadQueue;
-use crate::stream::{Replica, StreamHost, adoption, announce, ticker};
+use crate::stream::{Replica, StreamHost, adoption, announce, early_acks, ticker};
 
 /// Delay before the leader state is rebuilt within one leadership.
 const REBUILD_PAUSE: Duration = Duration::from_millis(50);
@@ -79,7 +79,7 @@ pub struct Leader {
 
 /// Tracks the group's leadership while the replica is open. A leader serves only once it knows that the
 /// stream still exists: a node that was down learns of deletions from meta. Until then the stream counts as
-/// leaderless. After a recovery it first begins the new history, because any of its tasks could use a lost sequence again.
+/// leaderless. After a power cut or a recovery it first records the loss, because any of its tasks could use a lost sequence again.
 pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
     let mut caught_up = host.nodes.meta().caught_up();
     let host = Arc::downgrade(host);
@@ -90,7 +90,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
         let mut announced = 0;
         loop {
             let mut pause = None;
-            let (is_held_back, new_history);
+            let (is_held_back, preparation);
             {
                 let (Some(host), Some(replica)) = (host.upgrade(), replica.upgrade()) else {
                     return;
@@ -102,8 +102,12 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 now.leading &= !is_held_back && !host.replicas().is_stopping();
                 let is_new =
                     now.leading && leader.as_ref().is_none_or(|leader| leader.leadership_number != now.epoch);
-                new_history = is_new.then(|| adoption::record_recovery(&host.server, &replica)).flatten();
-                now.leading &= new_history.is_none();
+                let first_duty = || {
+                    early_acks::record_loss(&host.server, &replica, now.raft_term)
+                        .or_else(|| adoption::record_recovery(&host.server, &replica))
+                };
+                preparation = is_new.then(first_duty).flatten();
+                now.leading &= preparation.is_none();
                 let stays = leader.as_ref().is_some_and(|leader| {
                     now.leading
                         && leader.leadership_number == now.epoch
@@ -149,7 +153,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 () = rebuild_requested.notified(), if pause.is_none() => {}
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 Ok(()) = caught_up.changed(), if is_held_back => {}
-                Some(()) = OptionFuture::from(new_history) => {}
+                Some(()) = OptionFuture::from(preparation) => {}
             }
         }
     });

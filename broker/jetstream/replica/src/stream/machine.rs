@@ -248,6 +248,7 @@ const fn is_routine(command: &StreamCommand) -> bool {
         | StreamCommand::DeleteMessage { .. }
         | StreamCommand::EraseMessage { .. }
         | StreamCommand::SkipLost { .. }
+        | StreamCommand::SkipUnsynced { .. }
         | StreamCommand::CreateConsumer { .. }
         | StreamCommand::DeleteConsumer { .. }
         | StreamCommand::PauseConsumer { .. }

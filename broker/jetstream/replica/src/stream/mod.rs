@@ -10,6 +10,7 @@ mod announcements;
 mod cold_reads;
 mod compression;
 pub mod duty;
+mod early_acks;
 pub mod forward;
 pub mod forwarder;
 mod host;
@@ -86,6 +87,7 @@ pub struct Replica {
     /// Whether it has a sweep to continue, readable without the lock.
     is_sweeping: AtomicBool,
     codec: compression::ActiveCodec,
+    early_acks: early_acks::EarlyAckOption,
     /// The index after that of the last command, set under the state machine's lock. 0 if there was none since the state
     /// was loaded.
     applied_next: AtomicU64,
@@ -116,6 +118,7 @@ impl Replica {
         Ok(Arc::new(Self {
             group_id,
             group: OnceLock::new(),
+            early_acks: early_acks::EarlyAckOption::new(&assignment, &loaded),
             assignment: ArcSwap::from_pointee(assignment),
             bytes: AtomicU64::new(loaded.local_bytes()),
             memory_bytes: AtomicU64::new(loaded.memory_bytes() as u64),
@@ -181,6 +184,7 @@ impl Replica {
 
     /// Replaces the assignment.
     pub fn assign(&self, assignment: StreamAssignment) {
+        self.early_acks.on_assigned(&assignment);
         self.assignment.store(Arc::new(assignment));
     }
 
@@ -227,6 +231,7 @@ impl Replica {
         self.is_sweeping.store(machine.is_sweeping(), Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
         self.codec.set(machine.codec());
+        self.early_acks.on_applied(machine);
     }
 
     /// Whether standbys in other sites follow the stream. Never waits for it.

@@ -14,6 +14,7 @@
 //! | republished | by the composer | yes | yes | yes | |
 //! | waits for the zero-loss standby | in the ingest | in the appender | yes | | |
 //! | counted in the server's bytes in flight | yes | yes | yes | yes | |
+//! | may commit before its sync, if the stream asks for that | yes | yes | | | |
 //! | publish and commit spans | yes | yes | | | |
 //!
 //! Every block is charged its [`Cost`] and compressed. Apply checks the role again on every replica.
@@ -207,6 +208,9 @@ impl Admitted<'_> {
         let payload = replica.compressed(block.as_bytes());
         if uses_reserve {
             replica.group().propose_block_from_reserve(raft_term, payload, then);
+        } else if matches!(writer, Writer::Publishes(_) | Writer::Runs(_)) && replica.acks_block_early(block)
+        {
+            replica.group().propose_early(raft_term, (BLOCK, payload), block.count(), then);
         } else {
             replica.group().propose_in_then(raft_term, BLOCK, payload, then);
         }

@@ -175,6 +175,7 @@ impl SiteMut<'_> {
             | StreamCommand::Restore(_)
             | StreamCommand::Return { .. }
             | StreamCommand::RequestGap { .. }
+            | StreamCommand::SkipUnsynced { .. }
             | StreamCommand::RenewLease { .. } => {}
         }
     }

@@ -45,6 +45,9 @@ struct Producer {
     /// Oldest first.
     #[prost(message, repeated, tag = "3")]
     batches: Vec<StoredBatch>,
+    /// A power cut may have taken later batches. Feature level 7.
+    #[prost(bool, tag = "4")]
+    may_have_lost: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -90,10 +93,11 @@ impl Producer {
         sequence.wrapping_sub(self.next_sequence()) & SEQUENCE_MASK
     }
 
-    /// Whether a promotion, recovery or restore since its last batch may have lost later ones.
+    /// Whether a promotion, recovery, restore or power cut since its last batch may have lost later ones.
     fn may_be_behind(&self, lineage: Option<&Lineage>) -> bool {
         let seq = self.batches.last().map_or(0, |last| last.first_seq);
-        lineage.is_some_and(|lineage| lineage.promotions.iter().any(|fork| fork.after_seq >= seq))
+        self.may_have_lost
+            || lineage.is_some_and(|lineage| lineage.promotions.iter().any(|fork| fork.after_seq >= seq))
     }
 }
 
@@ -154,7 +158,7 @@ impl Producers {
             producer.batches.remove(0);
         }
         producer.batches.push(stored);
-        (producer.epoch, producer.used_at) = (epoch, now.0);
+        (producer.epoch, producer.used_at, producer.may_have_lost) = (epoch, now.0, false);
         self.by_use.insert((now.0, id));
         self.dirty.insert(id);
         while let Some((used_at, oldest)) = self.next_evicted(now, transactions) {
@@ -188,6 +192,12 @@ impl Producers {
     pub(crate) fn unfinished_at(&self, seq: u64) -> Option<Range<u64>> {
         let mut batches = self.batches().map(|(first, batch)| first..first + u64::from(batch.count));
         batches.find(|batch| batch.start <= seq && seq + 1 < batch.end)
+    }
+
+    /// Lets each producer continue behind batches that are lost.
+    pub(crate) fn note_possible_loss(&mut self) {
+        self.by_id.values_mut().for_each(|producer| producer.may_have_lost = true);
+        self.dirty.extend(self.by_id.keys());
     }
 
     /// Forgets the batches that begin after `seq`.

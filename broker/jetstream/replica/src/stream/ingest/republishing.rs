@@ -83,7 +83,7 @@ pub(super) struct CopyCheck<'a> {
 
 /// Who sent a message.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(super) enum Sender {
+pub(crate) enum Sender {
     /// Another stream, which has stored it already. A drain must let it pass.
     Republisher,
     /// A client or the server, which can retry.
@@ -295,7 +295,7 @@ impl CopyCheck<'_> {
 }
 
 impl Sender {
-    pub(super) fn of(header: &[u8]) -> Self {
+    pub(crate) fn of(header: &[u8]) -> Self {
         if HeaderBlock(header).get("Nats-Stream").is_some() { Self::Republisher } else { Self::Other }
     }
 }

@@ -159,6 +159,10 @@ impl StreamReplica for Replica {
         self.assignment().config.name.clone()
     }
 
+    fn acks_early(&self) -> bool {
+        Self::acks_early(self)
+    }
+
     fn group(&self) -> &Group {
         Self::group(self)
     }

@@ -1,0 +1,81 @@
+//! What a stream does when it may have lost messages that it acknowledged before their sync (broker/design/early-acks.md).
+//! Feature level 7.
+//!
+//! It skips every sequence that those can have had, and remembers that. This begins no history: no sequence gets a second
+//! message, so the position of a reader that has some of the lost ones stays valid.
+
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::Seq;
+use levee_protocol::time::Timestamp;
+use prost::Message;
+
+use super::state::Settings;
+use super::{Outcome, Reply, StreamMachine, gap};
+
+/// The stream's last recovery from a power cut that may have taken acknowledged messages.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct PossibleLoss {
+    /// When the stream came back.
+    pub at: Timestamp,
+    /// Nothing up to this sequence was lost.
+    pub last_certain: Seq,
+    /// When that sequence was assigned.
+    pub last_certain_at: Timestamp,
+    /// The last sequence that was skipped.
+    pub skipped_to: Seq,
+}
+
+/// A field of the state row. Fields are pinned: never renumber, add at the end.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct StoredLoss {
+    #[prost(sint64, tag = "1")]
+    at: i64,
+    #[prost(uint64, tag = "2")]
+    last_certain: u64,
+    #[prost(sint64, tag = "3")]
+    last_certain_at: i64,
+    #[prost(uint64, tag = "4")]
+    skipped_to: u64,
+}
+
+impl StreamMachine {
+    /// Whether the stream's configuration lets it acknowledge publishes before their sync.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn acks_early(&self) -> bool {
+        self.level >= FeatureLevel::V7 && self.settings.as_ref().is_some_and(|settings| settings.acks_early)
+    }
+
+    /// The last time that the stream may have lost acknowledged messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn possible_loss(&self) -> Option<PossibleLoss> {
+        self.possible_loss.map(|stored| PossibleLoss {
+            at: Timestamp(stored.at),
+            last_certain: Seq(stored.last_certain),
+            last_certain_at: Timestamp(stored.last_certain_at),
+            skipped_to: Seq(stored.skipped_to),
+        })
+    }
+
+    pub(super) fn skip_unsynced(&mut self, settings: &Settings, messages_max: u64) -> Outcome {
+        let mut outcome = Outcome::reply(Reply::None);
+        // Such a stream stores no publish. The entry that made it so was synced, and so were all before it.
+        if settings.is_frozen || settings.config.sealed || settings.config.mirror.is_some() {
+            return outcome;
+        }
+        let last = self.messages.last;
+        outcome.events.extend(gap::leave(&mut self.messages, last.saturating_add(messages_max)));
+        self.producers.note_possible_loss();
+        // A second gap directly behind the first makes no skipped sequence certain.
+        let earlier = self.possible_loss.filter(|earlier| earlier.skipped_to == last);
+        self.possible_loss = Some(StoredLoss {
+            at: self.clock.0,
+            last_certain: earlier.map_or(last, |earlier| earlier.last_certain),
+            last_certain_at: self.messages.last_time.0,
+            skipped_to: self.messages.last,
+        });
+        outcome
+    }
+}
