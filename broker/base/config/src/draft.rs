@@ -132,6 +132,7 @@ impl Draft {
         config.validate()?;
         config.notes.extend(config.missing_domain());
         config.notes.extend(config.unexpanded_permissions());
+        config.notes.extend(config.fsync_advice());
         Ok(config)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use levee_protocol::api::envelope::Strictness;
 
 use crate::Config;
-use crate::levee::AccountGrant;
+use crate::levee::{AccountGrant, FsyncPolicy};
 
 /// Kept in [`Config::frontends`], which has private fields.
 #[doc(hidden)]
@@ -14,6 +14,11 @@ use crate::levee::AccountGrant;
 pub struct LaterOptions {
     /// `levee { account_access }`: the users of the system account that may act in other accounts. Default: none.
     pub account_access: Vec<AccountGrant>,
+    /// `levee { default_fsync, require_fsync }`. Default: a stream syncs before each ack unless it has the option, and any
+    /// stream may have it. Set them equally on all nodes, because the meta leader decides.
+    pub fsync: FsyncPolicy,
+    /// Whether the file gives `jetstream { sync_interval }` a duration.
+    pub(crate) has_sync_interval: bool,
     /// `levee { low_memory_refuses_subjects }`: whether leaders refuse new subjects while the streams' state is near the limit of
     /// the server's memory. Default: no.
     pub low_memory_refuses_subjects: bool,

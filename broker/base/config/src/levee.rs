@@ -3,6 +3,7 @@
 mod account_access;
 mod console;
 mod event_gateway;
+mod fsync;
 mod links;
 mod metrics;
 mod opentelemetry;
@@ -18,6 +19,8 @@ pub use levee_tier::Settings as Tiering;
 pub use self::account_access::AccountGrant;
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
+#[doc(hidden)]
+pub use self::fsync::FsyncPolicy;
 pub use self::links::{Links, Remote};
 pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
@@ -104,6 +107,7 @@ impl Levee {
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
         config.later().account_access.iter().try_for_each(|grant| grant.validate(config))?;
+        config.later().fsync.validate(config)?;
         self.rate_limits.iter().try_for_each(|limit| limit.validate(config))
     }
 
@@ -153,6 +157,7 @@ fn read_key(
         "catch_up_log_size" => catch_up_log_bytes(entry).map(|bytes| levee.catch_up_log_bytes = bytes),
         "catch_up_snapshot_rate" => snapshot_rate(entry).map(|rate| levee.catch_up_snapshot_rate = rate),
         "console" => console::read(entry).map(|mode| levee.console = mode),
+        "default_fsync" => config.later_mut().fsync.read_default(entry),
         "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
         "log_format" => text(entry)
             .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
@@ -176,6 +181,7 @@ fn read_key(
             return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
         }
         "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
+        "require_fsync" => config.later_mut().fsync.read_required(entry),
         "require_store_marker" => boolean(entry).map(|on| config.later_mut().require_store_marker = on),
         "tiering" => return tiering::read(config, entry, levee),
         _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {

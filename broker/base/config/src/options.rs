@@ -359,8 +359,10 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
                     jetstream.sync_interval = SyncInterval::Always;
                     Ok(())
                 }
-                _ => duration(&mut draft.config.warnings, entry, key)
-                    .map(|every| jetstream.sync_interval = SyncInterval::Every(every)),
+                _ => duration(&mut draft.config.warnings, entry, key).map(|every| {
+                    jetstream.sync_interval = SyncInterval::Every(every);
+                    draft.config.later_mut().has_sync_interval = true;
+                }),
             },
             "limits" => match limits(draft, &mut jetstream.limits, entry) {
                 Ok(batches) => {

@@ -165,6 +165,7 @@ impl Config {
             ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
             ("levee.account_access", self.later().account_access != new.later().account_access),
+            ("levee.default_fsync or levee.require_fsync", self.later().fsync != new.later().fsync),
             ("mappings", self.mappings != new.mappings),
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),

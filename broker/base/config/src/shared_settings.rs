@@ -92,6 +92,7 @@ impl Fingerprints {
         self.add("jetstream.unique_tag", jetstream.unique_tag.as_ref());
         self.add("jetstream.limits", [jetstream.limits]);
         self.add("jetstream.strict", [&config.later().strictness]);
+        self.add("levee.default_fsync or levee.require_fsync", [&config.later().fsync]);
         // Each leader sends its own streams, so every server needs the links. Their addresses may differ.
         let links = config.levee.links.iter().map(|links| {
             (
