@@ -490,6 +490,7 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="account_limit_reached", account="A"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="publishes_refused", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="unread_messages_removed", account="A", stream="S"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="messages_possibly_lost", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="consumer_dead_lettering", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="dead_letters_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="copies_waiting", account="A", stream="S"}', values: 1x6}
@@ -516,6 +517,7 @@ tests:
           - {labels: '{alertname="LeveeAccountLimitReached", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveePublishesRefused", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeUnreadMessagesRemoved", job="levee", account="A", stream="S"}', value: 1}
+          - {labels: '{alertname="LeveeMessagesPossiblyLost", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeConsumerDeadLettering", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeDeadLettersWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesWaiting", job="levee", account="A", stream="S"}', value: 1}

@@ -419,6 +419,14 @@ groups:
           summary: "The limits of stream {{ $labels.stream }} have removed unread messages."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeunreadmessagesremoved
 
+      - alert: LeveeMessagesPossiblyLost
+        expr: max by (job, account, stream) (levee_problem{kind="messages_possibly_lost"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Stream {{ $labels.stream }} may have lost acknowledged messages that were not synced."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemessagespossiblylost
+
       - alert: LeveeConsumerDeadLettering
         expr: max by (job, account, stream) (levee_problem{kind="consumer_dead_lettering"})
         for: 1m

@@ -51,6 +51,31 @@ async fn options_are_kept_only_when_no_older_server_can_return() -> Result<()> {
 }
 
 #[tokio::test]
+async fn acks_before_the_sync_and_their_default_wait_for_the_end_of_the_upgrade() -> Result<()> {
+    let (old, new) = (Release::SIXTH.program()?, Program::subject()?);
+    let extra = "levee { balance_leaders: true }".to_owned();
+    let mut cluster =
+        Cluster::with(Setup { nodes: 1, program: Some(old), extra, ..Setup::default() }).await?;
+    api_ok(&cluster.client(0).await?, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
+    ensure!(option(&cluster, "set S fsync=background").await.is_err(), "this release would ignore it");
+
+    cluster.reword(0, &[("balance_leaders: true", "default_fsync: background")])?;
+    crate::replace(&mut cluster, 0, &new).await?;
+    let client = cluster.client(0).await?;
+    let update = json!({ "name": "S", "metadata": { "levee.fsync": "background" } });
+    let response = api(&client, "STREAM.UPDATE.S", &update).await?;
+    ensure!(response["error"]["err_code"] == 60010, "{response}");
+    let early = api_ok(&client, "STREAM.CREATE.EARLY", &json!({ "name": "EARLY" })).await?;
+    ensure!(early["config"]["metadata"]["levee.fsync"].is_null(), "{early}");
+
+    upgrade::finalize(&cluster.node(0).url(), Release::SIXTH).await?;
+    api_ok(&client, "STREAM.UPDATE.S", &update).await?;
+    let late = api_ok(&client, "STREAM.CREATE.LATE", &json!({ "name": "LATE" })).await?;
+    ensure!(late["config"]["metadata"]["levee.fsync"] == "background", "{late}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_console_of_a_server_without_jetstream_offers_the_options_of_the_clusters_level() -> Result<()> {
     let (old, new, plain) = (Release::FOURTH.program()?, Program::subject()?, 3);
     let mut cluster =

@@ -3,6 +3,7 @@
 
 mod clients;
 mod dropped_options;
+mod fsync;
 mod list;
 mod machines;
 mod memory;

@@ -7,6 +7,7 @@ use arc_swap::{ArcSwap, Guard};
 use levee_cluster::site::Links;
 use levee_config::Config;
 use levee_config::account::Accounts;
+use levee_config::levee::FsyncPolicy;
 use levee_config::stream_limits::{BatchLimits, Limits};
 use levee_protocol::api::ServerLimits;
 use levee_protocol::api::envelope::Strictness;
@@ -39,6 +40,7 @@ pub struct Server {
     /// `jetstream { limits }`, as of the last reload.
     stream_limits: ArcSwap<(ServerLimits, BatchLimits)>,
     strictness: ArcSwap<Strictness>,
+    fsync_policy: ArcSwap<FsyncPolicy>,
     permits: Permits,
     distances: Distances,
 }
@@ -57,6 +59,7 @@ impl Server {
         Arc::new(Self {
             links: Links::new(nodes.domain(), &nodes.identity().name, nodes.peers()),
             strictness: ArcSwap::default(),
+            fsync_policy: ArcSwap::default(),
             stream_limits: ArcSwap::from_pointee((nodes.identity().limits, limits.batches)),
             nodes: Arc::new(nodes),
             clock,
@@ -176,6 +179,19 @@ impl Server {
     #[doc(hidden)]
     pub fn set_strictness(&self, config: &Config) {
         self.strictness.store(Arc::new(config.later().strictness));
+    }
+
+    /// Which streams may acknowledge publishes before the sync, and which do so by default.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fsync_policy(&self) -> Arc<FsyncPolicy> {
+        self.fsync_policy.load_full()
+    }
+
+    /// Applies `levee { default_fsync, require_fsync }`.
+    #[doc(hidden)]
+    pub fn set_fsync_policy(&self, config: &Config) {
+        self.fsync_policy.store(Arc::new(config.later().fsync.clone()));
     }
 
     /// Applies the reloaded limits other than storage.

@@ -117,6 +117,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
         Limits::of(config),
     );
     jetstream.server.set_strictness(config);
+    jetstream.server.set_fsync_policy(config);
     jetstream.host.memory.configure(config);
     if let Some(tier) = tier {
         tracing::info!("tiered streams keep their older messages in {}", tier.location());

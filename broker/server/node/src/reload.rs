@@ -24,6 +24,9 @@ impl Node {
     /// reloadable, or certificates that can't be used.
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.active_config.load().config.may_become(&config)?;
+        if let Some(jetstream) = &self.jetstream {
+            jetstream.check_fsync_policy(&config.later().fsync).map_err(ConfigError::Invalid)?;
+        }
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })
     }
@@ -67,6 +70,7 @@ impl Reload<'_> {
             jetstream.host.change_accounts(Accounts::of(&config));
             jetstream.server.change_limits(&config);
             jetstream.server.set_strictness(&config);
+            jetstream.server.set_fsync_policy(&config);
             jetstream.host.memory.configure(&config);
             jetstream.nodes.set_tags(&config.server_tags);
             if let Some(links) = &config.levee.links {

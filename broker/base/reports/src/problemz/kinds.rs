@@ -81,6 +81,8 @@ pub const DISK_OUTLIER: Kind = warning("disk_outlier", "LeveeDiskSlow");
 pub const CONNECTIONS_REFUSED: Kind = warning("connections_refused", "LeveeConnectionsRefused");
 #[doc(hidden)]
 pub const STREAM_TIME_AHEAD: Kind = warning("stream_time_ahead", "LeveeStreamTimeAhead");
+#[doc(hidden)]
+pub const MESSAGES_POSSIBLY_LOST: Kind = warning("messages_possibly_lost", "LeveeMessagesPossiblyLost");
 
 // What happens to the clients of one stream. None of these makes a cluster unhealthy.
 #[doc(hidden)]

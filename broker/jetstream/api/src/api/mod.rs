@@ -24,6 +24,7 @@ mod direct_get;
 mod dry_run;
 mod forwarded_get;
 pub mod frontends;
+mod fsync;
 mod get_pacing;
 pub(crate) mod internal;
 mod message;

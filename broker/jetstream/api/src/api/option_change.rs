@@ -10,7 +10,7 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, options_of};
 use levee_protocol::api::options::{CLEANUP_POLICY_KEY, INTERNAL, KEEP_KEY, Scope, Values};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
-use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
+use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig, fsync};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_protocol::topic::PartitionName;
@@ -41,6 +41,8 @@ pub(super) struct OptionChange<'a> {
     after: Metadata,
     /// The options that the request removes without naming them.
     dropped: Metadata,
+    /// Whether the request names `levee.fsync`.
+    names_fsync: bool,
 }
 
 impl<'a> OptionChange<'a> {
@@ -56,6 +58,9 @@ impl<'a> OptionChange<'a> {
             kept.retain(|key, _| !OF_STANDBYS.contains(&key.as_str()));
         }
         kept_options::merge(&mut config.metadata, &kept);
+        if !requested.contains_key(fsync::KEY) {
+            super::fsync::add_default(cx, config);
+        }
         if let Some(value) =
             config.metadata.get(KEEP_KEY).filter(|value| before.get(KEEP_KEY) != Some(*value))
         {
@@ -113,7 +118,20 @@ impl<'a> OptionChange<'a> {
             let is_on = !value.trim().is_empty() && (key != CLEANUP_POLICY_KEY || value.as_str() != "delete");
             is_option && is_on && !requested.contains_key(key) && !merged.contains_key(key)
         });
-        Self { consumer, before, after: options_of(merged), dropped }
+        Self {
+            consumer,
+            before,
+            after: options_of(merged),
+            dropped,
+            names_fsync: requested.contains_key(fsync::KEY),
+        }
+    }
+
+    /// Whether the request turns acks before the sync off, or may be the retry of one that did.
+    pub(super) fn ends_background_fsync(&self) -> bool {
+        let is_on =
+            |options: &Metadata| options.get(fsync::KEY).is_some_and(|value| value == fsync::BACKGROUND);
+        (self.names_fsync || is_on(&self.before)) && !is_on(&self.after)
     }
 
     /// Keeps other requests from changing the options. Hold the guard until the proposal is applied. If they have changed

@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::option_change::OptionChange;
-use crate::api::{partitioned, unchanged};
+use crate::api::{fsync, partitioned, unchanged};
 
 /// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;
@@ -75,8 +75,11 @@ pub(super) fn checked_config(
         check_partial_overlap(cx, &filters)?;
     }
     // An archive can not be corrected before it is restored.
-    if cx.request.endpoint != Endpoint::StreamRestore {
+    if cx.request.endpoint == Endpoint::StreamRestore {
+        fsync::drop_if_forbidden(cx, &mut config);
+    } else {
         check_new_keys(cx, &config)?;
+        fsync::check(cx, &mut config)?;
         cx.jetstream
             .nodes
             .meta()

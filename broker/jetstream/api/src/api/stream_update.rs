@@ -17,7 +17,7 @@ use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::stream_create::Shortage;
-use crate::api::{self, partitioned, stream_create, unchanged};
+use crate::api::{self, fsync, partitioned, stream_create, unchanged};
 use crate::homes;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -31,6 +31,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (command, shortage) = command(cx, config)?;
     let decided = unchanged::decide_stream(cx.jetstream, &command).await;
     drop((turn, guard));
+    let must_sync = options.ends_background_fsync();
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
@@ -45,7 +46,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             if let Some(first) = partitions.first() {
                 options.report(cx, first.group);
             }
-            let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await?;
+            let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await;
+            if must_sync {
+                Box::pin(fsync::confirm_synced(cx, &partitions)).await?;
+            }
+            let info = info?;
             return Ok(cx.request.endpoint.success(&info));
         }
         Ok(MetaReply::Rejected(error)) => return Err(shortage.explain(error)),
@@ -53,6 +58,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Err(error) => return Err(cx.failed(&error)),
     };
     let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
+    if must_sync {
+        Box::pin(fsync::confirm_synced(cx, std::slice::from_ref(&assignment))).await?;
+    }
     Ok(cx.request.endpoint.success(&info))
 }
 

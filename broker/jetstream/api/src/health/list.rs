@@ -15,7 +15,7 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, dropped_options, memory, partitions,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, dropped_options, fsync, memory, partitions,
     replica_failure, server_failure, sites, tier,
 };
 use crate::JetStream;
@@ -44,6 +44,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     found.extend(memory::problem(&jetstream.host));
     add_replicas(jetstream, &connectivity, &mut found);
     dropped_options::add(jetstream, &mut found);
+    fsync::add_forbidden(jetstream, &mut found);
     tier::add_server(&jetstream.host, &mut found);
     sites::add_server(jetstream, &mut found);
     for replica in jetstream.host.replicas().all() {
@@ -57,6 +58,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));
         found.extend(time_ahead(jetstream, &led, &stream));
+        found.extend(fsync::possible_loss(jetstream, &led, &stream));
         clients::add_stream(jetstream, &led.replica, &stream, &mut found);
         tier::add_stream(&jetstream.host, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);

@@ -182,6 +182,7 @@ fn validate(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError>
         config.subjects.clear();
     }
     cx.jetstream.nodes.meta().read(|meta| meta.check_wildcards(cx.account, config))?;
+    super::fsync::drop_if_forbidden(cx, config);
     config.store_metadata();
     Ok(())
 }
