@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 pub(crate) use levee_kafka_wire::encoding::{NULL, decode_value, encode_value};
+use levee_protocol::api::fsync;
 use levee_protocol::api::publish::EXPECTED_IN_WINDOW;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
@@ -49,8 +50,10 @@ impl Headers {
 
     /// The header block of a publish. Its size counts toward `max_payload`.
     pub(crate) fn for_publish(&self, id: &str, previous_id: Option<&str>) -> Vec<u8> {
-        let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 96));
+        let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 128));
         lines.0.extend(["NATS/1.0\r\nNats-Msg-Id: ", id, &self.0]);
+        // The connector saves its position after the PubAck.
+        lines.append(fsync::HEADER, fsync::ALWAYS);
         if let Some(previous_id) = previous_id {
             lines.append("Nats-Expected-Last-Msg-Id", previous_id);
             lines.append(EXPECTED_IN_WINDOW, "1");

@@ -8,7 +8,7 @@ use levee_events::codec::stored;
 use levee_events::resource::Bus;
 pub(super) use levee_events::resource::Schedule;
 use levee_protocol::api::call::Call;
-use levee_protocol::api::{ApiError, MessageSelector, StoredMessage, StreamInfoRequest, call};
+use levee_protocol::api::{ApiError, MessageSelector, StoredMessage, StreamInfoRequest, call, fsync};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde_json::{Map, Value, json};
 
@@ -83,6 +83,7 @@ pub(super) async fn write(
     header.set("Nats-Schedule-Target", bus.template.subject(&event));
     // The schedule must outlive the bus's `max_age`.
     header.set("Nats-TTL", "never");
+    header.set(fsync::HEADER, fsync::ALWAYS);
     if let Some(zone) = &schedule.time_zone {
         header.set(TIME_ZONE, zone.as_str());
     }

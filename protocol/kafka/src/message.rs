@@ -9,6 +9,7 @@ mod attribute;
 #[cfg(test)]
 mod tests;
 
+use levee_protocol::api::fsync;
 use memchr::{memchr, memchr_iter};
 
 use crate::batch::{BatchWriter, HeadersBuilder, Record};
@@ -142,7 +143,10 @@ impl Scratch {
                 fields.key.get_or_insert(value);
             } else if name == TOMBSTONE.as_bytes() {
                 fields.tombstone.get_or_insert(value);
-            } else if !has_prefix(name, "Nats-") && !has_prefix(name, "Kafka-") {
+            } else if !has_prefix(name, "Nats-")
+                && !has_prefix(name, "Kafka-")
+                && name != fsync::HEADER.as_bytes()
+            {
                 let (name, value) = if has_prefix(name, attribute::NATS_PREFIX) {
                     (
                         attribute::read_name(name, &mut self.name),

@@ -11,7 +11,9 @@
 
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
-use levee_protocol::api::{ConsumerConfig, ConsumerInfo, DiscardPolicy, RetentionPolicy, StreamConfig, code};
+use levee_protocol::api::{
+    ConsumerConfig, ConsumerInfo, DiscardPolicy, RetentionPolicy, StreamConfig, code, fsync,
+};
 use levee_protocol::ids::{ConsumerName, Seq, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -24,7 +26,7 @@ const CONSUMER: &str = "Levee-Dead-Consumer";
 /// Marks a trigger's dead letter. No other trigger takes such a message.
 const TRIGGER: &str = "Levee-Trigger";
 /// The starts of the names of the headers that a dead letter adds to the original message, in any case.
-const ADDED: [&str; 2] = ["Levee-Dead-", "Nats-"];
+const ADDED: [&str; 3] = ["Levee-Dead-", "Nats-", fsync::HEADER];
 /// The code of a refused reset.
 const INVALID_RESET: u16 = 10204;
 
@@ -282,7 +284,7 @@ impl<'a> DeadLetter<'a> {
     #[must_use]
     pub fn header(&self, id: &str, origin: Option<&StreamName>) -> Vec<u8> {
         let mut header = HeaderBuilder::new();
-        header.push("Nats-Msg-Id", id);
+        header.push("Nats-Msg-Id", id).push(fsync::HEADER, fsync::ALWAYS);
         if let Some(origin) = origin {
             header.push("Nats-Expected-Stream", origin.as_str());
         }
@@ -348,7 +350,7 @@ mod tests {
 
         let header = DeadLetter::parse(&stored).unwrap().header("id", Some(&origin));
 
-        let expected = b"Nats-Msg-Id: id\r\nNats-Expected-Stream: S\r\nZ: 1\r\nN\xe4me:Jos\xe9 \r\nZ:  2\r\n";
+        let expected = b"Nats-Msg-Id: id\r\nLevee-Fsync: always\r\nNats-Expected-Stream: S\r\nZ: 1\r\nN\xe4me:Jos\xe9 \r\nZ:  2\r\n";
         assert_eq!(header, block(expected));
     }
 

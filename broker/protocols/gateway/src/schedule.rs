@@ -11,7 +11,7 @@ use levee_events::codec::stored;
 use levee_events::resource::Schedule;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::{
-    AckPolicy, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, MessageSelector, call,
+    AckPolicy, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, MessageSelector, call, fsync,
 };
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
@@ -147,7 +147,7 @@ impl Timer {
             let mut draft =
                 store::draft(bus.rules.template.subject(&event), &event, &stored::message_id(&event));
             // `levee site republish` leaves it out, because the other site runs the schedule too.
-            draft.header.push("Levee-Schedule", name);
+            draft.header.push("Levee-Schedule", name).push(fsync::HEADER, fsync::ALWAYS);
             store::one(&client, draft.finish()).await?;
         }
         let next = schedule.times()?.next(due, sessions.now());

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use levee_client::CONNECTOR_BUCKET_DESCRIPTION;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
-use levee_protocol::api::{DiscardPolicy, StoredMessage, StreamConfig, StreamInfo};
+use levee_protocol::api::{DiscardPolicy, StoredMessage, StreamConfig, StreamInfo, fsync};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -141,11 +141,12 @@ pub(super) fn precedes(last: &StoredMessage, message: &Record, fork: u64) -> boo
 pub(super) fn header(message: &Record, id: &[u8], stream: &str, last_of_key: Option<u64>) -> Vec<u8> {
     let mut added = HeaderBuilder::new();
     added.push(ID, id).push("Nats-Expected-Stream", stream).push(TIME, message.timestamp.to_string());
+    added.push(fsync::HEADER, fsync::ALWAYS);
     if let Some(seq) = last_of_key {
         added.push_number(EXPECTED_OF_SUBJECT, seq);
     }
     let mut own = HeaderBuilder::from_block(&message.header);
-    own.remove(ID).remove(TIME);
+    own.remove(ID).remove(TIME).remove(fsync::HEADER);
     for prefix in DROPPED {
         own.remove_prefix(prefix);
     }

@@ -3,7 +3,7 @@
 use http::{HeaderMap, StatusCode};
 use levee_events::Event;
 use levee_events::codec::stored;
-use levee_protocol::api::code;
+use levee_protocol::api::{code, fsync};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_stream_handle::{Appended, AtomicBatch, Draft, Error, Message};
 use serde::Serialize;
@@ -41,6 +41,8 @@ pub(crate) struct Carried {
     expectations: Vec<(&'static str, u64)>,
     /// What the destination deduplicates a trigger's event by, in place of its source and id.
     id: Option<String>,
+    /// A trigger acknowledges the original afterwards, so the copy must be synced in any stream.
+    is_synced: bool,
 }
 
 impl Carried {
@@ -58,7 +60,10 @@ impl Carried {
 
     /// The trace of a stored event: that of its request, or else that of its attributes.
     pub(crate) fn of_message(header: &[u8], event: &Event) -> Self {
-        Self::of_trace(|name| HeaderBlock(header).get_str(name).or_else(|| event.get(name)))
+        Self {
+            is_synced: true,
+            ..Self::of_trace(|name| HeaderBlock(header).get_str(name).or_else(|| event.get(name)))
+        }
     }
 
     fn of_trace<'a>(find: impl Fn(&str) -> Option<&'a str>) -> Self {
@@ -82,6 +87,9 @@ impl Carried {
     pub(crate) fn add_to(&self, header: &mut HeaderBuilder, is_first: bool) {
         for (name, value) in &self.trace {
             header.push(name, value);
+        }
+        if self.is_synced {
+            header.push(fsync::HEADER, fsync::ALWAYS);
         }
         for (name, seq) in self.expectations.iter().filter(|_| is_first) {
             header.push_number(name, *seq);

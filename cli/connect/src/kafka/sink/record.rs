@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use levee_events::codec::binary;
 use levee_events::event::CONTENT_TYPE;
+use levee_protocol::api::fsync;
 use levee_protocol::wire::headers::HeaderBlock;
 use percent_encoding::percent_decode;
 use rdkafka::message::{Header, OwnedHeaders};
@@ -51,7 +52,7 @@ impl<'m> Record<'m> {
             let name = std::str::from_utf8(name).map_or_else(|_| headers::encode_name(name), Cow::Borrowed);
             let is_for_server = headers::strip_prefix(&name, "nats-").is_some_and(|rest| rest != "Msg-Id");
             if !(is_for_server
-                || [KEY, TOMBSTONE, PRODUCER_BATCH].contains(&&*name)
+                || [KEY, TOMBSTONE, PRODUCER_BATCH, fsync::HEADER].contains(&&*name)
                 || (name == TIMESTAMP && is_own_time))
             {
                 all = all
