@@ -24,7 +24,7 @@ from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
-JOBS |= {"application": 1, "replica": 3}
+JOBS |= {"application": 1, "replica": 3, "power": 1}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -369,6 +369,31 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
         lambda: succeeds(first, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "num_replicas": 2})
     )
     await watcher.sees_end("stream_degraded", "quorum_at_risk", "tier_settings_differ", "kafka_failing")
+
+
+async def test_a_possible_loss_is_shown_for_a_day(scraped, tmp_path, page):
+    watcher, node = scraped("power")
+    await run(node)
+    await node.api.create_stream("METRICS", "metrics", metadata={"levee.fsync": "background"})
+    await fill(node, "metrics", 100, size=20)
+
+    # Without this file, the server cannot tell the kill from a power cut.
+    node.kill()
+    (boot,) = node.store.rglob("boot")
+    boot.unlink()
+    await run(node)
+
+    await watcher.sees(messages_possibly_lost="the last certain sequence is")
+    await page.goto(node.console + "#/streams")
+    await expect(page.get_by_text("Background sync")).to_be_visible()
+    node.kill(signal.SIGTERM)
+    await run(node)
+    await watcher.lists(messages_possibly_lost="stream METRICS: acknowledged messages may have been lost")
+
+    node.kill(signal.SIGTERM)
+    node.launcher = preloading("clock_ahead", tmp_path, f"-DAHEAD_S={25 * 3600}")
+    await run(node)
+    await watcher.sees_end("messages_possibly_lost")
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from support.harness import Node, free_port
 PACKET_BYTES_MAX = 1400
 
 
-def preloading(name: str, directory: Path) -> list[str]:
+def preloading(name: str, directory: Path, *flags: str) -> list[str]:
     """A launcher that loads the C file of this name into a server. Variables can be appended to it."""
     library, source = directory / f"{name}.so", Path(__file__).with_name(f"{name}.c")
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    subprocess.run(["cc", "-shared", "-fPIC", *flags, "-o", library, source], check=True)
     return ["env", f"LD_PRELOAD={library}"]
 
 

@@ -8,7 +8,7 @@ use levee_protocol::api::site::{
     IMPORT_SITE, InfoRequest, Replication, Role, SiteStatus, StatusRequest, promoted_config, standby_config,
 };
 use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
-use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, call, code};
+use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, call, code, fsync};
 use levee_protocol::feed::Lineage;
 use levee_protocol::topic::is_or_partition_of;
 
@@ -185,7 +185,8 @@ async fn examine(
     examine_target((&sides.target, servers), &sides.options, (&info.config, &lineage(&info)), &mut stream)
         .await?;
 
-    let mut warnings = Vec::new();
+    let mut warnings =
+        Vec::from_iter(fsync::advice(&info.config).map(|advice| format!("{advice} after the cut-over")));
     let is_ephemeral = |consumer: &&ConsumerInfo| {
         consumer.config.as_ref().is_some_and(|config| !config.is_durable())
             && !consumer.name.starts_with(NAME_PREFIX)

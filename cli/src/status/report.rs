@@ -34,7 +34,7 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
     };
     let mut text = problems(&summary.problem_details);
     if shown > 0 {
-        let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "PROBLEMS"];
+        let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "FSYNC", "PROBLEMS"];
         text += &table::render(
             header,
             summary.streams.iter().take(shown).flat_map(|stream| stream_rows(stream, listed)),
@@ -106,7 +106,7 @@ fn verdict(summary: &Summary, unhealthy: usize) -> String {
 }
 
 /// The row of a stream, and below it those of its partitions.
-fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 6]> {
+fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 7]> {
     let partitions: Vec<&Stream> = match listed {
         Streams::All => stream.partitions.iter().collect(),
         Streams::Unhealthy => stream
@@ -120,7 +120,7 @@ fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 6]> {
     [stream_row(stream, stream.name.clone())].into_iter().chain(below).collect()
 }
 
-fn stream_row(stream: &Stream, name: String) -> [String; 6] {
+fn stream_row(stream: &Stream, name: String) -> [String; 7] {
     let leaders = stream.partitions.iter().chain([stream]).filter_map(|one| one.leader.as_deref());
     let leaders = Vec::from_iter(BTreeSet::from_iter(leaders));
     [
@@ -129,6 +129,7 @@ fn stream_row(stream: &Stream, name: String) -> [String; 6] {
         if leaders.is_empty() { NONE.to_owned() } else { leaders.join(",") },
         Vec::from_iter(stream.replicas.iter().map(String::as_str)).join(","),
         stream.messages.map_or_else(|| NONE.to_owned(), |messages| HumanCount(messages).to_string()),
+        stream.fsync.unwrap_or_default().to_owned(),
         stream.problems.join("; "),
     ]
 }

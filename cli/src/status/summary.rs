@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_kafka_wire::report as kafka;
-use levee_protocol::api::StreamConfig;
+use levee_protocol::api::{StreamConfig, fsync};
 use levee_protocol::topic;
 use levee_reports::jsz::{self, OfflineStream};
 use levee_reports::problemz::{self, Affected, Problem, Problemz, inferred, kinds};
@@ -54,6 +54,9 @@ pub(super) struct Stream {
     pub(super) replicas: BTreeSet<String>,
     /// `None` if no replica responded, of the stream or of one of its partitions.
     pub(super) messages: Option<u64>,
+    /// `background` if it acknowledges publishes before the sync.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) fsync: Option<&'static str>,
     pub(super) problems: Vec<String>,
     /// By index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -214,6 +217,7 @@ impl Stream {
         let (cluster, messages) = (replica.cluster.as_ref(), replica.state.messages);
         let followers = cluster.map(|cluster| cluster.replicas.as_slice()).unwrap_or_default();
         self.config = self.config.take().or_else(|| replica.config.clone());
+        self.fsync = self.config.as_ref().is_some_and(fsync::is_background).then_some(fsync::BACKGROUND);
         self.replicas.insert(server.to_owned());
         self.replicas.extend(followers.iter().map(|follower| follower.name.clone()));
         if cluster.is_none_or(|cluster| cluster.leader != server) {
@@ -228,6 +232,7 @@ impl Stream {
         let all = &self.partitions;
         self.leader = first.leader.clone().filter(|_| all.iter().all(|one| one.leader.is_some()));
         self.replicas.extend(all.iter().flat_map(|one| one.replicas.iter().cloned()));
+        self.fsync = all.iter().find_map(|one| one.fsync);
         self.messages = all.iter().map(|one| one.messages).sum();
         let unhealthy = all.iter().filter(|one| !one.problems.is_empty()).count();
         self.problems

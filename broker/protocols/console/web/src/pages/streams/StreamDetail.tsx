@@ -18,6 +18,7 @@ import { StreamCharts } from "./history";
 import { Partitions } from "./Partitions";
 import { ReplicaTable } from "./Replicas";
 import { frozenReason, RoleBadge, RoleNotice } from "./role";
+import { FsyncBadge } from "./status";
 import { StreamForm } from "./StreamForm";
 
 export function StreamDetail({ name }: { name: string }) {
@@ -40,6 +41,7 @@ export function StreamDetail({ name }: { name: string }) {
             </Badge>
           )}
           <RoleBadge stream={query.data} />
+          <FsyncBadge stream={query.data} />
         </>
       }
       actions={query.data && <Actions stream={query.data} />}

@@ -12,7 +12,7 @@ import { bytes, count, plural, rate } from "../../lib/format";
 import { replaceParams, useRoute } from "../../lib/router";
 import { ReplicaBadges } from "./Replicas";
 import { RoleBadge } from "./role";
-import { StreamStatus } from "./status";
+import { FsyncBadge, StreamStatus } from "./status";
 import { StreamDetail } from "./StreamDetail";
 import { StreamForm } from "./StreamForm";
 
@@ -38,6 +38,7 @@ function StreamList() {
         <span class="inline">
           <StreamStatus stream={stream} />
           <RoleBadge stream={stream} />
+          <FsyncBadge stream={stream} />
         </span>
       ),
     },

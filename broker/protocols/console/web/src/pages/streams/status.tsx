@@ -15,3 +15,17 @@ export function StreamStatus({
     </Badge>
   );
 }
+
+/** Marks a stream that acknowledges publishes before they are synced. A standby only keeps the option for its promotion. */
+export function FsyncBadge({ stream }: { stream: Stream | undefined }) {
+  if (stream?.config.metadata?.["levee.fsync"] !== "background") return null;
+  if (stream.config.mirror || stream.config.storage === "memory") return null;
+  return (
+    <Badge
+      tone="info"
+      title="Publishes are acknowledged before they are synced, so a power cut can lose the newest."
+    >
+      Background sync
+    </Badge>
+  );
+}
