@@ -66,11 +66,13 @@ pub(crate) enum InjectedBug {
     OnePartitionAborts,
     /// Processors leave their offsets out of their transactions.
     OffsetsAreNotSent,
+    /// Leaders do not wait for a voter that is cut off, so an early entry commits once a quorum has received it.
+    QuorumOfReceiptsCommits,
 }
 
 impl InjectedBug {
     /// All variants.
-    pub(crate) const ALL: [Self; 30] = [
+    pub(crate) const ALL: [Self; 31] = [
         Self::None,
         Self::AckBeforeSync,
         Self::RetryWithoutId,
@@ -101,6 +103,7 @@ impl InjectedBug {
         Self::FetchesReadUncommitted,
         Self::OnePartitionAborts,
         Self::OffsetsAreNotSent,
+        Self::QuorumOfReceiptsCommits,
     ];
 
     /// The features that a run needs to show the bug. It has no others.
@@ -115,7 +118,8 @@ impl InjectedBug {
             | Self::ChecksumsAreIgnored
             | Self::FetchesReadUncommitted
             | Self::OnePartitionAborts
-            | Self::OffsetsAreNotSent => &[],
+            | Self::OffsetsAreNotSent
+            | Self::QuorumOfReceiptsCommits => &[],
             Self::LeaderReadsAlone => &[Feature::Gets],
             Self::AcksAreForgotten
             | Self::DeliveriesAreSkipped
@@ -142,6 +146,7 @@ impl InjectedBug {
         match self {
             Self::AckBeforeSync => &[FaultKind::LostSyncs],
             Self::DiskForgetsBlocks => &[FaultKind::LostBlock],
+            Self::QuorumOfReceiptsCommits => &[],
             Self::LeaderReadsAlone => &[FaultKind::IsolateLeader],
             _ => &[FaultKind::PowerCut, FaultKind::Isolate, FaultKind::SlowNetwork],
         }
@@ -180,6 +185,7 @@ impl InjectedBug {
             Self::FetchesReadUncommitted => "fetches-read-uncommitted",
             Self::OnePartitionAborts => "one-partition-aborts",
             Self::OffsetsAreNotSent => "offsets-are-not-sent",
+            Self::QuorumOfReceiptsCommits => "quorum-of-receipts-commits",
         }
     }
 }

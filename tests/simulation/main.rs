@@ -28,8 +28,8 @@
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
 //!
 //! In [`generated`] runs, the seed draws the streams and their edges too, and takes them through the site and backup commands.
-//! Runs of a third kind have Kafka [`transactions`], and those of a fourth check [`liveness`] while a fault stays. A [`scripted`]
-//! run takes its steps from another program.
+//! Runs of a third kind have Kafka [`transactions`], and those of a fourth check [`liveness`] while a fault stays. A fifth
+//! kind cuts the power of streams with [`early_acks`]. A [`scripted`] run takes its steps from another program.
 //!
 //! The tests named `the_oracle_notices_*` [inject a bug](injected_bug) that these checks must find. [`sites`] is a separate,
 //! much faster simulation of the replication protocol alone.
@@ -48,6 +48,7 @@ mod copies;
 mod counters;
 mod deliveries;
 mod dispatcher;
+mod early_acks;
 mod entropy;
 mod failover;
 mod fast_batches;
@@ -156,6 +157,17 @@ fn transactions_stay_whole() {
 #[test]
 fn streams_serve_while_a_fault_stays() {
     run_seeds("streams_serve_while_a_fault_stays", Run::lasting, 14, &["PubAcks during a fault"]);
+}
+
+#[test]
+fn early_acks_are_lost_only_with_a_quorum() {
+    let exercised = ["lost messages", "reported gaps", "interrupted recoveries", "options turned off"];
+    run_seeds("early_acks_are_lost_only_with_a_quorum", Run::early, 24, &exercised);
+}
+
+#[test]
+fn the_oracle_notices_early_acks_from_a_mere_quorum() {
+    must_notice_in(Run::early, InjectedBug::QuorumOfReceiptsCommits, &["has lost the acknowledged", "twice"]);
 }
 
 /// Runs the seeds that the environment selects, or else the first `seeds`.

@@ -265,6 +265,9 @@ impl Model {
                 Err("a site command in a stream without a standby".to_owned())
             }
             StreamCommand::Compact { .. } => Err("a compaction of a stream that is not compacted".to_owned()),
+            StreamCommand::SkipUnsynced { .. } => {
+                Err("a gap in a stream that syncs every message".to_owned())
+            }
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
             // A restored stream has no model.
             StreamCommand::RestoreBegin { .. }

@@ -70,6 +70,8 @@ pub(crate) enum Feature {
     Transactions,
     /// The [liveness check](crate::liveness) takes the place of all clients and faults. Only [`Plan::lasting`] has it.
     Liveness,
+    /// Streams with [early acks](crate::early_acks) take the place of all clients. Only [`Plan::early`] has it.
+    EarlyAcks,
     /// A [script](crate::scripted) takes the place of all clients and faults. Only [`Plan::scripted`] has it.
     Script,
     /// There is a second site, with an [application](crate::failover). The remaining features belong to it.
@@ -256,6 +258,18 @@ impl Plan {
         (plan.faults, plan.consumers, plan.attached) = (Vec::new(), Vec::new(), Vec::new());
         plan.stream = plan.draw_stream(&mut Rng::new(seed, "stream without features"));
         plan.raft = Config { quiesce_after: plan.raft.quiesce_after, ..Config::default() };
+        plan
+    }
+
+    /// The plan of a seed with early acks.
+    pub(crate) fn early(seed: u64, injected_bug: InjectedBug) -> Self {
+        let mut plan = Self::draw(seed, injected_bug);
+        plan.features.retain(|feature| matches!(feature, Feature::FourServers | Feature::Sites));
+        plan.features.insert(Feature::EarlyAcks);
+        // A stream with one replica would survive neither.
+        plan.faults.retain(|kind| !matches!(kind, FaultKind::BitRot | FaultKind::EmptyDisk));
+        (plan.consumers, plan.attached, plan.has_low_thresholds) = (Vec::new(), Vec::new(), false);
+        plan.stream = plan.draw_stream(&mut Rng::new(seed, "stream without features"));
         plan
     }
 

@@ -42,6 +42,8 @@ pub(crate) enum Kind {
     Transactions,
     /// One [lasting fault](crate::liveness).
     Liveness,
+    /// The power cuts of streams with [early acks](crate::early_acks).
+    EarlyAcks,
 }
 
 impl Kind {
@@ -52,6 +54,7 @@ impl Kind {
             Self::Topology => "topologies",
             Self::Transactions => "transactions",
             Self::Liveness => "liveness",
+            Self::EarlyAcks => "early-acks",
         }
     }
 }
@@ -91,6 +94,11 @@ impl Run {
     /// The run of a seed with one lasting fault.
     pub(crate) fn lasting(seed: u64) -> Self {
         Self { kind: Kind::Liveness, ..Self::of(seed) }
+    }
+
+    /// The run of a seed with early acks.
+    pub(crate) fn early(seed: u64) -> Self {
+        Self { kind: Kind::EarlyAcks, ..Self::of(seed) }
     }
 
     /// The run of a seed that is known to reach a rare state with the normal thresholds.
@@ -208,6 +216,7 @@ pub(crate) fn one_run() {
         name if name == Kind::Topology.name() => Plan::generate,
         name if name == Kind::Transactions.name() => Plan::transactional,
         name if name == Kind::Liveness.name() => Plan::lasting,
+        name if name == Kind::EarlyAcks.name() => Plan::early,
         name if name == "scripted" => Plan::scripted,
         _ => Plan::draw,
     };

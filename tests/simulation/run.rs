@@ -27,8 +27,8 @@ use crate::transactions::Pipeline;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
     atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
-    fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores, schedules, scripted,
-    subscribers, thresholds,
+    early_acks, fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores,
+    schedules, scripted, subscribers, thresholds,
 };
 
 /// How long consumers may take to finish, as long as they make progress.
@@ -80,6 +80,9 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     in_time("the start", bootstrap(world)).await?;
     if plan.has(Feature::Liveness) {
         return liveness::run(world).await;
+    }
+    if plan.has(Feature::EarlyAcks) {
+        return on_this_thread(Box::pin(early_acks::run(Arc::clone(world)))).await;
     }
     if plan.has(Feature::Transactions) {
         return transactions(world).await;

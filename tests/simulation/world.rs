@@ -15,6 +15,7 @@ use crate::bit_rot::BitRot;
 use crate::bucket::Bucket;
 use crate::counters::Increments;
 use crate::deliveries::{Copied, Deliveries, Letters};
+use crate::early_acks::checks::{LogEnds, Record};
 use crate::fast_batches::Responses;
 use crate::generated::histories::Histories;
 use crate::host::{Host, Site};
@@ -48,6 +49,7 @@ pub(crate) struct World {
     pub(crate) increments: Increments,
     pub(crate) restore: Restore,
     pub(crate) bit_rot: BitRot,
+    pub(crate) early_acks: Record,
     pub(crate) network: Arc<Network>,
     pub(crate) fault_rates: Arc<SharedFaultRates>,
     pub(crate) bucket: Bucket,
@@ -84,6 +86,7 @@ impl World {
             increments: Increments::default(),
             restore: Restore::default(),
             bit_rot: BitRot::default(),
+            early_acks: Record::default(),
             network: Network::new(seed, plan.network),
             fault_rates: Arc::default(),
             bucket: Bucket::new(seed, Arc::clone(&trace), runtime.clone()),
@@ -183,6 +186,7 @@ impl World {
     /// Ends a host's process without warning.
     pub(crate) fn crash(&self, host: &Host, loss: Loss) {
         let Some(process) = host.running.lock().take() else { return };
+        let log_ends = LogEnds::of(&process);
         process.executor.kill();
         let unsynced = host.disk().unsynced_writes();
         let kept = match loss {
@@ -193,7 +197,13 @@ impl World {
             }
         };
         self.trace.note(format_args!("{host} ends, {kept} of {unsynced} unsynced writes stay"));
-        host.disk().crash_keeping(kept);
+        match loss {
+            Loss::Nothing => host.disk().kill(),
+            Loss::AllBut(_) => {
+                host.disk().crash_keeping(kept);
+                self.early_acks.note_power_cut(host, log_ends);
+            }
+        }
     }
 
     /// Shuts a host's process down gracefully.

@@ -18,7 +18,15 @@ use crate::rng::Rng;
 
 /// The current message fault rates, shared by all nodes.
 #[derive(Default)]
-pub(crate) struct SharedFaultRates(Mutex<FaultRates>);
+pub(crate) struct SharedFaultRates {
+    rates: Mutex<FaultRates>,
+    /// The node whose appends are answered without reaching it.
+    forged: Mutex<Option<NodeId>>,
+}
+
+/// On the wire: the kind of an append, and the response that accepts it.
+const APPEND: u8 = 1;
+const ACCEPTED: &[u8] = &[0];
 
 /// Probabilities, per thousand messages.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,7 +44,12 @@ pub(crate) struct FaultRates {
 impl SharedFaultRates {
     /// Sets the rates for subsequent messages.
     pub(crate) fn set(&self, rates: FaultRates) {
-        *self.0.lock() = rates;
+        *self.rates.lock() = rates;
+    }
+
+    /// Makes a node seem to accept every append. Used only to test that the checks notice.
+    pub(crate) fn forge_receipts_of(&self, node: Option<NodeId>) {
+        *self.forged.lock() = node;
     }
 }
 
@@ -62,7 +75,7 @@ impl FaultyTransport {
     }
 
     fn fate(&self, to: NodeId, lane: Lane) -> Fate {
-        let rates = *self.fault_rates.0.lock();
+        let rates = *self.fault_rates.rates.lock();
         let bulk = lane == Lane::Bulk;
         let mut rngs = self.rngs.lock();
         let rng = rngs
@@ -99,6 +112,13 @@ impl Transport for FaultyTransport {
     }
 
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
+        if frame.kind == APPEND && *self.fault_rates.forged.lock() == Some(to) {
+            return Box::pin(std::future::ready(Ok(Frame {
+                head: ACCEPTED.into(),
+                payloads: Vec::new(),
+                ..frame
+            })));
+        }
         match self.fate(to, lane) {
             Fate::Arrives => self.inner.call(to, lane, frame),
             Fate::Lost => Box::pin(std::future::pending()),
