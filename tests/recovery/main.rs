@@ -2,6 +2,7 @@
 
 mod corrupt_table;
 mod damage;
+mod early_acks;
 mod encryption;
 mod facts;
 mod file_limit;

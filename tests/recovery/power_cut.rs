@@ -112,7 +112,7 @@ fn cuts(otherwise: usize) -> Result<usize> {
 }
 
 /// The disks of a test of Levee's durability; `None` if the test is skipped.
-fn disks_for(name: &str, nodes: usize) -> Result<Option<Vec<Disk>>> {
+pub(crate) fn disks_for(name: &str, nodes: usize) -> Result<Option<Vec<Disk>>> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed(name, "nats-server acknowledges before it syncs, unless told otherwise");
         return Ok(None);

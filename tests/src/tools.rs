@@ -36,6 +36,12 @@ pub fn history_checker() -> Option<PathBuf> {
     find("LEVEE_HISTORY_CHECKER", "check-history")
 }
 
+/// kcat, a Kafka client on librdkafka.
+#[must_use]
+pub fn kcat() -> Option<PathBuf> {
+    find("LEVEE_KCAT", "kcat")
+}
+
 /// The Prometheus server.
 #[must_use]
 pub fn prometheus() -> Option<PathBuf> {
