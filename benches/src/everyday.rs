@@ -82,6 +82,9 @@ pub fn row_name(call: Call) -> &'static str {
     match call {
         Call::Publish => "publish, one caller",
         Call::PacedPublish => "publish, 500 a second",
+        Call::BackgroundPublish => "publish, one caller, `fsync=background`",
+        Call::BackgroundPacedPublish => "publish, 500 a second, `fsync=background`",
+        Call::BackgroundPut => "key-value put, `fsync=background`",
         Call::LargePublish => "publish of 200 KB",
         Call::Get => "key-value get",
         Call::GetOnFollower => "key-value get on a follower",
@@ -94,8 +97,8 @@ pub fn row_name(call: Call) -> &'static str {
 /// Repeats a call for `length`, and returns the time of each.
 pub fn time(caller: &mut Caller, call: Call, length: Duration) -> Result<Vec<Duration>> {
     let mut run = |length| {
-        if call == Call::PacedPublish {
-            open_loop(caller, length)
+        if matches!(call, Call::PacedPublish | Call::BackgroundPacedPublish) {
+            open_loop(caller, call, length)
         } else {
             repeat(length, || caller.call(call))
         }
@@ -110,9 +113,9 @@ pub fn count(testbed: &mut Testbed, hardware: &Hardware, call: Call, wait: Wait)
 }
 
 /// A publish is timed from when it was due, so that a stall shows in all that it delays.
-fn open_loop(caller: &mut Caller, length: Duration) -> Result<Vec<Duration>> {
+fn open_loop(caller: &mut Caller, call: Call, length: Duration) -> Result<Vec<Duration>> {
     let publishes = (PACED_PER_SECOND * length.as_secs_f64()).ceil() as u64;
-    let ((writer, publish), pace) = (caller.publisher(), Pace::start(PACED_PER_SECOND).offset(1.0));
+    let ((writer, publish), pace) = (caller.publisher(call), Pace::start(PACED_PER_SECOND).offset(1.0));
     std::thread::scope(|threads| {
         let sender = threads.spawn(|| {
             pace::sleep_exactly();

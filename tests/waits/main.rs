@@ -23,6 +23,8 @@ fn syncs_on_one_server() -> Result<()> {
     let expected = [
         (Call::Publish, 1),
         (Call::PacedPublish, 1),
+        (Call::BackgroundPublish, 0),
+        (Call::BackgroundPut, 0),
         (Call::LargePublish, 1),
         (Call::Get, 0),
         // The create and the delete of a consumer.
@@ -40,6 +42,8 @@ fn syncs_on_three_servers() -> Result<()> {
     }
     let expected = [
         (Call::Publish, 1),
+        (Call::BackgroundPublish, 0),
+        (Call::BackgroundPut, 0),
         (Call::LargePublish, 1),
         (Call::Get, 0),
         (Call::GetOnFollower, 0),
@@ -58,6 +62,7 @@ fn round_trips_on_three_servers() -> Result<()> {
     }
     let round_trips = [
         (Call::Publish, 1),
+        (Call::BackgroundPublish, 1),
         (Call::LargePublish, 1),
         (Call::Get, 1),
         (Call::GetOnFollower, 1),

@@ -21,6 +21,12 @@ pub enum Call {
     Publish,
     /// The same, while earlier publishes are in flight. It is counted together with one whose sync has just begun.
     PacedPublish,
+    /// Like `Publish`, to a stream with `levee.fsync=background`.
+    BackgroundPublish,
+    /// Like `PacedPublish`, to that stream.
+    BackgroundPacedPublish,
+    /// Overwrites a key of a bucket with that option.
+    BackgroundPut,
     /// Gets a key of a bucket.
     Get,
     /// The same, on a follower's server.
@@ -37,9 +43,12 @@ pub enum Call {
 
 impl Call {
     /// All calls. The one that leaves the most work for the disk is the last.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 11] = [
         Self::Publish,
         Self::PacedPublish,
+        Self::BackgroundPublish,
+        Self::BackgroundPacedPublish,
+        Self::BackgroundPut,
         Self::Get,
         Self::GetOnFollower,
         Self::ListKeys,
@@ -47,6 +56,12 @@ impl Call {
         Self::Redeclare,
         Self::LargePublish,
     ];
+
+    /// Whether its stream has `levee.fsync=background`.
+    #[must_use]
+    pub const fn is_background(self) -> bool {
+        matches!(self, Self::BackgroundPublish | Self::BackgroundPacedPublish | Self::BackgroundPut)
+    }
 }
 
 /// A connection that makes calls.
@@ -55,6 +70,8 @@ pub struct Caller {
     inbox: String,
     consumers: u64,
     publish: Vec<u8>,
+    background_publish: Vec<u8>,
+    background_put: Vec<u8>,
     large_publish: Vec<u8>,
     update_stream: Vec<u8>,
     update_consumer: Vec<u8>,
@@ -74,6 +91,8 @@ impl Caller {
         let (endpoint, consumer) = durable_consumer();
         Ok(Self {
             publish: frame("events", &inbox, &random(SMALL_BYTES)),
+            background_publish: frame("metrics", &inbox, &random(SMALL_BYTES)),
+            background_put: frame("$KV.CACHE.key", &inbox, &random(SMALL_BYTES)),
             large_publish: frame("events", &inbox, &random(LARGE_BYTES)),
             update_stream: api("STREAM.UPDATE.JOBS", &stream("JOBS", &["jobs"], replicas)),
             update_consumer: api(endpoint, &consumer),
@@ -97,6 +116,10 @@ impl Caller {
     pub fn call(&mut self, call: Call) -> Result<()> {
         let done = match call {
             Call::Publish | Call::PacedPublish => request(&mut self.client, &self.publish),
+            Call::BackgroundPublish | Call::BackgroundPacedPublish => {
+                request(&mut self.client, &self.background_publish)
+            }
+            Call::BackgroundPut => request(&mut self.client, &self.background_put),
             Call::LargePublish => request(&mut self.client, &self.large_publish),
             Call::Get | Call::GetOnFollower => self.get("$JS.API.DIRECT.GET.KV_B.$KV.B.key0"),
             Call::ListKeys => self.read(|caller| &caller.keys),
@@ -109,10 +132,11 @@ impl Caller {
         done.with_context(|| format!("{call:?}"))
     }
 
-    /// A handle with which another thread can send the small publish that comes with it.
+    /// A handle with which another thread can send the publish of a paced call, which comes with it.
     #[must_use]
-    pub fn publisher(&self) -> (Writer, Vec<u8>) {
-        (self.client.writer(), self.publish.clone())
+    pub fn publisher(&self, call: Call) -> (Writer, Vec<u8>) {
+        let publish = if call.is_background() { &self.background_publish } else { &self.publish };
+        (self.client.writer(), publish.clone())
     }
 
     /// Waits for the next PubAck.
@@ -187,13 +211,16 @@ impl Reader {
     }
 }
 
-/// The configurations of the streams that the calls use.
-pub(super) fn streams(replicas: usize) -> [Value; 4] {
+/// The configurations of the streams that the calls use. nats-server keeps `levee.fsync` as plain metadata.
+pub(super) fn streams(replicas: usize) -> [Value; 6] {
+    let background = json!({ "metadata": { "levee.fsync": "background" } });
     let bucket = json!({ "allow_direct": true, "allow_rollup_hdrs": true, "discard": "new" });
     let keys = json!({ "max_msgs_per_subject": 1, "deny_delete": true });
     [
         stream("EVENTS", &["events"], replicas),
         stream("JOBS", &["jobs"], replicas),
+        merged(stream("METRICS", &["metrics"], replicas), &background),
+        merged(merged(merged(stream("KV_CACHE", &["$KV.CACHE.>"], replicas), &bucket), &keys), &background),
         merged(merged(stream("KV_B", &["$KV.B.>"], replicas), &bucket), &keys),
         merged(stream("OBJ_O", &["$O.O.C.>", "$O.O.M.>"], replicas), &bucket),
     ]

@@ -4,10 +4,11 @@ mod calls;
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 
 pub use self::calls::{Call, Caller};
-use crate::client::{api_ok, lead, replicas_current};
+use crate::client::{api, api_ok, lead, replicas_current};
 use crate::cluster::{Cluster, Setup};
 use crate::hardware::{Delay, Disk, Hardware};
 use crate::network::Network;
@@ -103,6 +104,10 @@ impl Testbed {
         hardware.syncs.wait_until_idle()?;
 
         let (caller, counted) = (self.caller(call), wait.delay(hardware));
+        if call.is_background() {
+            // The first publish after a pause is synced.
+            caller.call(call)?;
+        }
         counted.count(|| {
             if call != Call::PacedPublish || wait == Wait::Hops || publish_syncs == 0 {
                 return caller.call(call);
@@ -131,7 +136,15 @@ async fn create_streams(cluster: &Cluster, leader: usize) -> Result<()> {
     let configs = calls::streams(replicas);
     let names = configs.iter().filter_map(|config| config["name"].as_str());
     for (name, config) in names.clone().zip(&configs) {
-        api_ok(&client, &format!("STREAM.CREATE.{name}"), config).await?;
+        let endpoint = format!("STREAM.CREATE.{name}");
+        let refusal = api(&client, &endpoint, config).await?["error"].take();
+        if !refusal.is_null() {
+            // A baseline from before the option gets the stream without it.
+            ensure!(refusal.to_string().contains("levee.fsync"), "{refusal}");
+            let mut config = config.clone();
+            config["metadata"] = json!({});
+            api_ok(&client, &endpoint, &config).await?;
+        }
     }
     let mut jetstream = async_nats::jetstream::new(client.clone());
     jetstream.set_timeout(PATIENCE);
