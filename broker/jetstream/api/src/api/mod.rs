@@ -421,7 +421,7 @@ fn encode_outcome(
 }
 
 /// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
-/// another node can handle the request. A purge or update may take long, provided that the peer responds and still leads.
+/// another node can handle the request. A request that waits for a sweep may take long, provided that the peer responds and still leads.
 async fn relay_to_peer(
     jetstream: &JetStream,
     node: NodeId,
@@ -439,9 +439,8 @@ async fn relay_to_peer(
             HandlerNode::Unknown => false,
         })
     };
-    let may_sweep = parse(jetstream, subject)
-        .is_some_and(|request| matches!(request.endpoint, Endpoint::StreamPurge | Endpoint::StreamUpdate));
-    let timeout = if may_sweep { peer_call::SWEEP_CALL_TIMEOUT } else { peer_call::CALL_TIMEOUT };
+    let timeout = parse(jetstream, subject)
+        .map_or(peer_call::CALL_TIMEOUT, |request| peer_call::timeout(request.endpoint));
     let begun = clock::monotonic();
     let mut answer = pin!(call(jetstream, node, caller, subject, body, hops, timeout));
     loop {
@@ -843,21 +842,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_relayed_purge_is_awaited_until_its_leader_falls_silent() {
+    async fn a_relayed_request_that_waits_for_a_sweep_is_awaited_until_its_leader_falls_silent() {
+        for request in ["STREAM.PURGE.S", "STREAM.SNAPSHOT.S", "CONSUMER.DELETE.S.C", "CONSUMER.CREATE.S.C"] {
+            outlasts_the_usual_timeout(&format!("$JS.API.{request}")).await;
+        }
+    }
+
+    async fn outlasts_the_usual_timeout(subject: &str) {
         let (jetstream, leader) = (lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
         let stream = create(&jetstream.host, "S", leader);
         jetstream.server.directory().adopt(stream.group, Some(&stream));
         jetstream.server.directory().leads(stream.group, 1, leader);
         jetstream.nodes.peers().meet_silent(leader, "n2", Bytes::new());
         let (account, client) = (AccountName::global(), ClientInfo::default());
-        let mut purge = internal::exchange(&jetstream, (&account, &client), "$JS.API.STREAM.PURGE.S", b"");
+        let mut request = internal::exchange(&jetstream, (&account, &client), subject, b"");
 
         for _ in 0..10 {
             jetstream.nodes.peers().link(leader).unwrap().mark_received();
-            assert!(tokio::time::timeout(Duration::from_secs(1), &mut purge).await.is_err());
+            assert!(tokio::time::timeout(Duration::from_secs(1), &mut request).await.is_err(), "{subject}");
         }
 
-        let response = tokio::time::timeout(peer_call::CALL_TIMEOUT, purge).await.unwrap();
+        let response = tokio::time::timeout(peer_call::CALL_TIMEOUT, request).await.unwrap();
         assert!(envelope::is_failure(&response.unwrap()));
     }
 

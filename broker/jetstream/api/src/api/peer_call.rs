@@ -19,7 +19,21 @@ use crate::api::{Caller, HOPS_MAX, forwarded_get, parse, try_once, waiting_get};
 
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a request whose response may follow a sweep. It is longer than an update waits for one.
-pub(super) const SWEEP_CALL_TIMEOUT: Duration = Duration::from_secs(330);
+const SWEEP_CALL_TIMEOUT: Duration = Duration::from_secs(330);
+
+/// How long a peer that responds to heartbeats may take for a request.
+pub(super) const fn timeout(endpoint: Endpoint) -> Duration {
+    match endpoint {
+        Endpoint::StreamPurge
+        | Endpoint::StreamUpdate
+        | Endpoint::StreamSnapshot
+        | Endpoint::ConsumerCreate
+        | Endpoint::ConsumerDurableCreate
+        | Endpoint::ConsumerReset
+        | Endpoint::ConsumerDelete => SWEEP_CALL_TIMEOUT,
+        _ => CALL_TIMEOUT,
+    }
+}
 
 /// An API request. The response is the one for the client, or empty if the peer can't handle the request now.
 struct ApiRpc;
