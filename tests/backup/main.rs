@@ -11,3 +11,4 @@ mod readers;
 mod repository;
 mod restore;
 mod stores;
+mod sweeps;

@@ -1,16 +1,13 @@
 //! Removals that take several log entries: whoever gets the response sees the finished result.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use async_nats::{Client, HeaderMap, Request};
 use bytes::Bytes;
-use futures::StreamExt as _;
 use levee_tests::cluster::Cluster;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
-/// The messages that one log entry removes.
-const SWEEP_STEP: u64 = 16 << 10;
+const NO_MESSAGE_FOUND: u64 = 10037;
 
 async fn send(client: &Client, subject: String, request: Request) -> Result<Value> {
     let response = client.send_request(subject, request.timeout(Some(PATIENCE))).await?;
@@ -39,58 +36,71 @@ async fn messages(client: &Client) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limit_that_is_lowered_during_a_purge_takes_effect_after_it() -> Result<()> {
-    // Nothing can hold a sweep back. So a purge that ends too early proves nothing, and a longer one follows.
-    for thousands in [150, 300, 600, 1200] {
-        if lower_limit_during_purge(thousands).await? > 3 * SWEEP_STEP {
-            return Ok(());
-        }
-    }
-    bail!("each purge was almost over before the update was decided")
-}
-
-/// Returns how many messages the purge had yet to remove once the update was decided.
-async fn lower_limit_during_purge(thousands: u64) -> Result<u64> {
+async fn a_limit_that_is_lowered_during_a_purge_does_not_count_the_purged_messages() -> Result<()> {
     let cluster = Cluster::one().await?;
     let client = cluster.any_client().await?;
     let mut config = json!({ "name": "S", "subjects": ["s.*"] });
     api(&client, "STREAM.CREATE.S", &config).await?;
     fill(&client, "s.kept", 1).await?;
-    fill(&client, "s.purged", thousands).await?;
+    fill(&client, "s.purged", 300).await?;
     config["max_msgs"] = json!(900);
-    let mut decisions = client.subscribe("$JS.EVENT.ADVISORY.STREAM.UPDATED.S").await?;
 
     let purge = json!({ "filter": "s.purged" });
     let update = async {
-        let has_begun = async || Ok((messages(&client).await? != 1000 * (1 + thousands)).then_some(()));
-        wait_until("the purge has begun", PATIENCE, has_begun).await?;
+        purge_has_begun(&client, "s.purged").await?;
         let update = async || Ok(api(&client, "STREAM.UPDATE.S", &config).await.ok());
         wait_until("the update is confirmed", PATIENCE, update).await
     };
-    let watch = async {
-        timeout(PATIENCE, decisions.next()).await?;
-        timeout(PATIENCE, unpurged_under_the_old_limit(&client)).await?
-    };
-    let (purged, info, left) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), update, watch)?;
+    let (purged, info) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), update)?;
 
-    assert_eq!(purged["purged"], 1000 * thousands);
+    assert_eq!(purged["purged"], 300_000);
     assert_eq!(info["config"]["max_msgs"], 900);
     assert_eq!(info["state"]["first_seq"], 101);
-    Ok(left)
+    Ok(())
 }
 
-/// Requires that the stream has no limit and evicts nothing until the purge ends. Returns how many messages that had left at first.
-async fn unpurged_under_the_old_limit(client: &Client) -> Result<u64> {
-    let mut most = 0;
-    loop {
-        let info = api(client, "STREAM.INFO.S", &Value::Null).await?;
-        let left = info["state"]["messages"].as_u64().context("a count")?.saturating_sub(1000);
-        if left == 0 {
-            return Ok(most);
+/// Returns when a get no longer finds the last message of a subject.
+async fn purge_has_begun(client: &Client, subject: &str) -> Result<()> {
+    let get = json!({ "last_by_subj": subject });
+    wait_until("the purge has begun", PATIENCE, async || {
+        let response = levee_tests::client::api(client, "STREAM.MSG.GET.S", &get).await?;
+        Ok((response["error"]["err_code"] == NO_MESSAGE_FOUND).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_that_is_purged_among_increments_starts_again() -> Result<()> {
+    let cluster = Cluster::one().await?;
+    let client = cluster.any_client().await?;
+    api(&client, "STREAM.CREATE.S", &json!({ "name": "S", "subjects": ["s.*"], "allow_msg_counter": true }))
+        .await?;
+    let mut headers = HeaderMap::new();
+    headers.insert("Nats-Incr", "+1");
+    let increment = async || -> Result<u64> {
+        let ack = send(&client, "s.hits".into(), Request::new().headers(headers.clone())).await?;
+        Ok(ack["val"].as_str().context("a sum")?.parse()?)
+    };
+    for _ in 0..40 {
+        for _ in 1..1000 {
+            client.publish_with_headers("s.hits", headers.clone(), Bytes::new()).await?;
         }
-        ensure!(info["config"]["max_msgs"] == -1 && info["state"]["first_seq"] == 1, "{info}");
-        most = most.max(left);
+        increment().await?;
     }
+
+    let purger = client.clone();
+    let purge =
+        tokio::spawn(async move { api(&purger, "STREAM.PURGE.S", &json!({ "filter": "s.hits" })).await });
+    let mut sent = 1;
+    while !purge.is_finished() {
+        increment().await?;
+        sent += 1;
+    }
+
+    let (purged, sum) = (purge.await??["purged"].as_u64().context("a count")?, increment().await?);
+    assert!(sum <= sent, "it stands at {sum} after {sent} increments");
+    assert_eq!(purged + sum, 40_000 + sent);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +121,10 @@ async fn a_large_removal_has_ended_for_the_client_that_got_its_response() -> Res
     let mut rollup = HeaderMap::new();
     rollup.insert("Nats-Rollup", "sub");
     send(&client, "s.rolled".into(), Request::new().headers(rollup)).await?;
-    assert_eq!(messages(&client).await?, 80_001);
+    let first = api(&client, "STREAM.MSG.GET.S", &json!({ "seq": 1, "next_by_subj": "s.rolled" })).await?;
+    assert_eq!(first["message"]["seq"], 150_001);
+    let are_exact = async || Ok((messages(&client).await? == 80_001).then_some(()));
+    wait_until("the counts have followed", PATIENCE, are_exact).await?;
 
     let purged = api(&client, "STREAM.PURGE.S", &json!({ "filter": "s.purged", "keep": 10 })).await?;
     assert_eq!(purged["purged"], 19_990);
@@ -122,5 +135,24 @@ async fn a_large_removal_has_ended_for_the_client_that_got_its_response() -> Res
 
     api(&client, "CONSUMER.DELETE.S.C", &Value::Null).await?;
     assert_eq!(messages(&client).await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archive_begins_after_a_purge_has_ended() -> Result<()> {
+    let cluster = Cluster::one().await?;
+    let client = cluster.any_client().await?;
+    api(&client, "STREAM.CREATE.S", &json!({ "name": "S", "subjects": ["s.*"] })).await?;
+    fill(&client, "s.kept", 1).await?;
+    fill(&client, "s.purged", 300).await?;
+
+    let purge = json!({ "filter": "s.purged" });
+    let archive = async {
+        purge_has_begun(&client, "s.purged").await?;
+        api(&client, "STREAM.SNAPSHOT.S", &json!({ "deliver_subject": "archive" })).await
+    };
+    let (_, begun) = tokio::try_join!(api(&client, "STREAM.PURGE.S", &purge), archive)?;
+
+    assert_eq!(begun["state"]["messages"], 1000);
     Ok(())
 }

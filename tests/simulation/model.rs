@@ -5,8 +5,10 @@
 //! deletion, counters, atomic batches, schedules, limit changes and expiring duplicate windows. It also
 //! covers work queues with one consumer, which acks explicitly or by flow-control replies, and interest
 //! retention with several consumers, which ack explicitly and are reset, deleted and recreated. Consumer
-//! guarantees are in [`deliveries`](crate::deliveries). [`unfinished`] says which removals a command may leave to later ones.
+//! guarantees are in [`deliveries`](crate::deliveries). It carries out purges and rollups [at once](purged).
+//! [`unfinished`] says which other removals a command may leave to later ones.
 
+mod purged;
 mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +25,7 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 
+use self::purged::Purged;
 use self::unfinished::{Applied, Phase, Unfinished};
 use crate::counters;
 use crate::deliveries::Expiry;
@@ -84,8 +87,8 @@ pub(crate) struct Totals {
 pub(crate) enum Expected {
     /// One per record.
     Publish(Vec<Verdict>),
-    /// This many messages were removed.
-    Purged(u64),
+    /// About this many messages were removed.
+    Purged(RangeInclusive<u64>),
     /// The message was removed.
     Deleted,
     /// The configuration took effect.
@@ -114,24 +117,6 @@ struct Wanting {
     filters: Vec<Filter>,
 }
 
-/// A purge removes the matching messages up to `last`, but for the newest `keep`.
-struct Purge {
-    filter: Filter,
-    last: u64,
-    keep: u64,
-}
-
-impl Purge {
-    /// The messages that it removes from these, which are in ascending order.
-    fn of<'a>(&self, messages: impl Iterator<Item = (&'a u64, &'a Message)>) -> Vec<u64> {
-        let matching =
-            messages.filter(|(seq, message)| **seq <= self.last && self.filter.matches(&message.subject));
-        let mut gone: Vec<u64> = matching.map(|(seq, _)| *seq).collect();
-        gone.truncate(gone.len().saturating_sub(usize::try_from(self.keep).unwrap_or(usize::MAX)));
-        gone
-    }
-}
-
 /// The expected state of the stream.
 #[derive(Default)]
 pub(crate) struct Model {
@@ -154,6 +139,7 @@ pub(crate) struct Model {
     /// First sequence while the stream is empty.
     empty_first: u64,
     last: u64,
+    purged: Purged,
     unfinished: Unfinished,
 }
 
@@ -170,10 +156,11 @@ impl Model {
 
     /// The counters.
     pub(crate) fn totals(&self) -> Totals {
+        let purged = &self.purged.counted;
         Totals {
-            messages: self.live.len() as u64,
-            bytes: self.bytes,
-            first: self.live.keys().next().copied().unwrap_or(self.empty_first),
+            messages: (self.live.len() + purged.len()) as u64,
+            bytes: self.bytes + purged.values().sum::<u64>(),
+            first: self.live.keys().take(1).chain(purged.keys()).min().copied().unwrap_or(self.empty_first),
             last: self.last,
         }
     }
@@ -185,7 +172,8 @@ impl Model {
         applied: &Applied<'_>,
     ) -> Result<Expected, String> {
         let expected = self.apply_rules(command, applied)?;
-        self.end_entry(command, applied)?;
+        self.end_entry(command, applied);
+        self.compare_purged(applied)?;
         Ok(expected)
     }
 
@@ -193,18 +181,15 @@ impl Model {
         let index = applied.index;
         match command {
             StreamCommand::Configure { config, .. } => {
-                if self.postpones(config) {
-                    return Ok(Expected::Refused);
-                }
                 self.configure((**config).clone(), applied)?;
                 Ok(Expected::Configured)
             }
             StreamCommand::Publish(block) => self.publish(block, applied).map(Expected::Publish),
             StreamCommand::Purge { request, .. } => {
-                if request.keep > 0 && (request.seq > 0 || self.unfinished.is_adopting) {
+                if request.keep > 0 && request.seq > 0 {
                     return Ok(Expected::Refused);
                 }
-                Ok(Expected::Purged(self.purge(&request.filter, request.seq, request.keep, applied)))
+                Ok(self.purge(&request.filter, request.seq, request.keep, applied))
             }
             StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
                 Ok(if self.remove(seq.0) { Expected::Deleted } else { Expected::Refused })
@@ -293,6 +278,9 @@ impl Model {
 
     /// Removes the messages whose TTL has ended.
     fn expire(&mut self, applied: &Applied<'_>) {
+        if self.unfinished.suspends_limits() {
+            return;
+        }
         let clock = applied.clock();
         let due: Vec<u64> = self.ends.iter().filter(|(_, end)| **end <= clock).map(|(seq, _)| *seq).collect();
         for seq in due {
@@ -308,7 +296,7 @@ impl Model {
         let clock = applied.clock();
         self.expire(applied);
         self.enforce(applied, Phase::BeforeStep);
-        if self.unfinished.suspends_size_limits() {
+        if self.unfinished.suspends_limits() {
             self.follow_step(applied)?;
         }
         let mut verdicts = Vec::new();
@@ -445,7 +433,7 @@ impl Model {
         let stored = Ok(Verdict::Stored(self.last));
         if self.retention() == RetentionPolicy::Interest && !self.is_wanted(&message.subject) {
             if header.get_str("Nats-Rollup") == Some("all") {
-                self.roll_up(None, applied);
+                self.roll_up(None);
             }
             if self.live.is_empty() {
                 self.empty_first = self.last + 1;
@@ -471,7 +459,7 @@ impl Model {
         self.ever.insert(self.last, message.clone());
         self.live.insert(self.last, message);
         if let Some(scope) = rollup {
-            self.roll_up((scope == "sub").then_some(&subject), applied);
+            self.roll_up((scope == "sub").then_some(&subject));
         }
         self.enforce_subject(&subject, applied);
         stored
@@ -483,15 +471,11 @@ impl Model {
     }
 
     /// Removes all messages before the last one, or only those on `subject`.
-    fn roll_up(&mut self, subject: Option<&Bytes>, applied: &Applied<'_>) {
+    fn roll_up(&mut self, subject: Option<&Bytes>) {
         let before = self.live.range(..self.last);
         let rolled = before.filter(|(_, message)| subject.is_none_or(|subject| message.subject == *subject));
         let gone: Vec<u64> = rolled.map(|(seq, _)| *seq).collect();
-        for seq in gone {
-            if !(subject.is_some() && self.leaves_to_rollup(seq, applied)) {
-                self.remove(seq);
-            }
-        }
+        self.take(&gone, subject.is_none());
     }
 
     fn retention(&self) -> RetentionPolicy {
@@ -611,8 +595,9 @@ impl Model {
             let too_many = max_msgs.is_some_and(|max| self.live.len() as u64 > max);
             let too_large = max_bytes.is_some_and(|max| self.bytes > max);
             let too_old = config.max_age.0 > 0 && oldest.at.plus(config.max_age) <= clock;
-            let over = bounded && (too_many || too_large) || too_old;
             let seq = *seq;
+            let is_large = bounded && (too_many || too_large);
+            let over = too_old || (is_large && !self.leaves_to_purge(seq, &config, applied));
             if !over || self.leaves_to_next_chunk(seq, applied) {
                 return;
             }
@@ -620,16 +605,18 @@ impl Model {
         }
     }
 
-    fn purge(&mut self, filter: &str, below: u64, keep: u64, applied: &Applied<'_>) -> u64 {
+    fn purge(&mut self, filter: &str, below: u64, keep: u64, applied: &Applied<'_>) -> Expected {
         let everything = filter.is_empty() || filter == ">";
         let filter =
             Filter::parse(if everything { ">" } else { filter }).expect("the workload's filters are valid");
         let below = if below > 0 { below } else { u64::MAX };
-        let purge = Purge { filter, last: self.last.min(below - 1), keep };
-        let gone = self.purge_now(purge, applied);
-        for seq in &gone {
-            self.remove(*seq);
+        let matching = self.live.range(..below).filter(|(_, message)| filter.matches(&message.subject));
+        let mut gone: Vec<u64> = matching.map(|(seq, _)| *seq).collect();
+        if keep > 0 {
+            let newest = self.newest_unkept(&gone, keep, applied);
+            gone.retain(|seq| Some(*seq) <= newest);
         }
+        let counts = self.take(&gone, everything);
         if everything && keep == 0 && below == u64::MAX {
             self.empty_first = self.empty_first.max(self.last + 1);
         } else if everything && keep == 0 && below > self.last {
@@ -637,7 +624,7 @@ impl Model {
             self.last = below - 1;
             self.empty_first = below;
         }
-        gone.len() as u64
+        self.note_purge(counts, applied)
     }
 
     /// Adopts the stream's view of whether an expired message is still stored. Consumers skip it without

@@ -187,8 +187,12 @@ impl Oracle {
     /// Checks a delivery to a client.
     pub(crate) fn sends(&self, number: u64, delivery: &Delivery, machine: &StreamMachine) {
         self.trace.count("deliveries");
-        let has = |seq| machine.is_live(seq);
-        let looked = self.deliveries.lock().sends(number, delivery, has, &self.state.lock().model);
+        let looked = {
+            let (mut deliveries, model) = (self.deliveries.lock(), self.model());
+            let is_purged =
+                |seq: Seq| model.ever(seq.0).is_some_and(|it| machine.is_purged(seq, &it.subject));
+            deliveries.sends(number, delivery, |seq| machine.is_live(seq) && !is_purged(seq), &model)
+        };
         self.judge(looked);
     }
 
@@ -503,7 +507,7 @@ fn is_as_expected(expected: &Expected, reply: &Reply) -> bool {
         | (Expected::Configured, Reply::Configured)
         | (Expected::Deleted, Reply::Deleted)
         | (Expected::Refused, Reply::Rejected(_)) => true,
-        (Expected::Purged(expected), Reply::Purged(count)) => expected == count,
+        (Expected::Purged(expected), Reply::Purged(count)) => expected.contains(count),
         (Expected::Publish(expected), Reply::Publish(replies)) => {
             let verdicts = replies.iter().map(|reply| match reply {
                 PublishReply::Stored { seq, .. } => Verdict::Stored(seq.0),

@@ -1,25 +1,25 @@
-//! Removals that take several entries (broker/design/streams.md). The model decides which messages must go, and the stream
+//! Releases, lowered limits and expiry take several entries (broker/design/streams.md). The model decides which messages must go, and the stream
 //! only when: each `leaves_to_` method is one allowance, and there are no others.
 //!
-//! Until its step, a message is live in every respect. It is delivered and copied, it counts toward the limits, and a consumer
-//! that needs it again keeps it from the sweep of a release.
+//! Until its step, such a message is live in every respect. It is delivered, and a consumer that needs it again keeps it from the
+//! sweep of a release.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use levee_broker_core::stream::StreamMachine;
 use levee_broker_core::threshold;
-use levee_protocol::api::{DiscardPolicy, StreamConfig};
+use levee_protocol::api::StreamConfig;
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
-use super::{Model, Purge, Totals, limit};
+use super::{Model, Totals, limit};
 use crate::deliveries::Expiry;
 
 /// The stream after the entry that the model is about to apply.
 pub(crate) struct Applied<'a> {
     pub(super) index: u64,
-    machine: &'a StreamMachine,
+    pub(super) machine: &'a StreamMachine,
     expiry: Expiry,
     before: Totals,
     /// Whether the entry has removed as many messages as one should.
@@ -36,7 +36,7 @@ impl Applied<'_> {
         self.machine.is_adopting() && self.has(seq)
     }
 
-    fn has(&self, seq: u64) -> bool {
+    pub(super) fn has(&self, seq: u64) -> bool {
         self.machine.is_live(Seq(seq))
     }
 
@@ -55,31 +55,25 @@ pub(super) enum Phase {
 /// What earlier entries have left to later ones.
 #[derive(Default)]
 pub(super) struct Unfinished {
-    /// The sweeps of purges and releases, oldest first.
+    /// The sweeps of releases, oldest first.
     sweeps: VecDeque<Sweep>,
-    /// The messages that rollups have replaced.
-    replaced: BTreeSet<u64>,
-    is_rolling_up: bool,
-    pub(super) is_adopting: bool,
-    /// How many messages each purge has removed, by its log index, once it has ended.
-    purged: BTreeMap<u64, u64>,
-    events: Vec<&'static str>,
+    is_adopting: bool,
+    pub(super) events: Vec<&'static str>,
 }
 
 impl Unfinished {
-    pub(super) fn suspends_size_limits(&self) -> bool {
-        self.is_rolling_up || self.is_adopting
+    /// Whether the size limits and TTLs wait.
+    pub(super) fn suspends_limits(&self) -> bool {
+        self.is_adopting || !self.sweeps.is_empty()
     }
 
     pub(super) fn is_releasing(&self, seq: u64) -> bool {
-        self.sweeps.iter().any(|sweep| sweep.purge.is_none() && sweep.doomed.contains(&seq))
+        self.sweeps.iter().any(|sweep| sweep.doomed.contains(&seq))
     }
 }
 
 struct Sweep {
     index: u64,
-    /// `None` for messages that a consumer has released.
-    purge: Option<Purge>,
     /// The only messages that it may remove.
     doomed: BTreeSet<u64>,
 }
@@ -90,11 +84,6 @@ impl Model {
         let (before, after) = (self.totals(), machine.state());
         let removed = (before.messages + after.last_seq.0).saturating_sub(before.last + after.messages);
         Applied { index, machine, expiry, before, is_chunk_full: removed >= threshold::removal_chunk() }
-    }
-
-    /// Whether a purge after `index` has ended with this count.
-    pub(crate) fn has_purged(&self, index: u64, count: u64) -> bool {
-        self.unfinished.purged.range(index + 1..).any(|(_, purged)| *purged == count)
     }
 
     /// What has happened since the last call, for the run's summary.
@@ -109,11 +98,13 @@ impl Model {
         is_left
     }
 
-    /// The messages that a subject's rollup replaces may stay while a rollup has a sweep.
-    pub(super) fn leaves_to_rollup(&mut self, seq: u64, applied: &Applied<'_>) -> bool {
-        let is_left = applied.machine.is_rolling_up() && applied.has(seq);
-        self.unfinished.replaced.extend(is_left.then_some(seq));
-        is_left
+    /// The excess over a lowered size limit may stay until the stream has removed its purged messages.
+    pub(super) fn leaves_to_purge(&self, seq: u64, config: &StreamConfig, applied: &Applied<'_>) -> bool {
+        let was_exceeded = |max, before| limit(max).is_some_and(|max| before > max);
+        (was_exceeded(config.max_msgs, applied.before.messages)
+            || was_exceeded(config.max_bytes, applied.before.bytes))
+            && (self.purged.has_sweeps || applied.machine.counts_purged())
+            && applied.has(seq)
     }
 
     /// The messages that an entry releases may stay if it has begun a sweep.
@@ -128,43 +119,32 @@ impl Model {
     fn release_of(&mut self, index: u64) -> &mut Sweep {
         let sweeps = &mut self.unfinished.sweeps;
         if sweeps.back().is_none_or(|sweep| sweep.index != index) {
-            sweeps.push_back(Sweep { index, purge: None, doomed: BTreeSet::new() });
+            sweeps.push_back(Sweep { index, doomed: BTreeSet::new() });
         }
         sweeps.back_mut().expect("it was just added")
     }
 
-    /// The messages that a purge removes at its own entry: all, or none if it has begun a sweep.
-    pub(super) fn purge_now(&mut self, purge: Purge, applied: &Applied<'_>) -> Vec<u64> {
-        let Unfinished { sweeps, replaced, purged, events, .. } = &mut self.unfinished;
-        if !applied.has_sweep_of(applied.index) {
-            let gone = purge.of(self.live.iter());
-            purged.insert(applied.index, gone.len() as u64);
-            return gone;
-        }
-        // What earlier sweeps are sure to remove must not take the place of a message to keep.
-        let goes = |seq| {
-            replaced.contains(seq)
-                || sweeps.iter().any(|sweep| sweep.purge.is_some() && sweep.doomed.contains(seq))
-        };
-        let mut doomed: BTreeSet<u64> =
-            purge.of(self.live.iter().filter(|(seq, _)| !goes(*seq))).into_iter().collect();
-        doomed.extend(purge.of(self.live.iter()).into_iter().filter(|_| purge.keep == 0));
-        events.push("sweeps of purges");
-        sweeps.push_back(Sweep { index: applied.index, purge: Some(purge), doomed });
-        Vec::new()
+    /// The newest of these ascending messages that a purge does not keep. Those that a sweep will remove do not count as kept.
+    pub(super) fn newest_unkept(&self, seqs: &[u64], keep: u64, applied: &Applied<'_>) -> Option<u64> {
+        let per_subject = self.config.as_ref().and_then(|config| limit(config.max_msgs_per_subject));
+        let mut kept = BTreeMap::new();
+        let mut staying = seqs.iter().rev().copied().filter(|seq| {
+            let is_released = if self.is_skipped(*seq, applied) {
+                // Only the stream knows whether its consumers have passed an expired message.
+                let subject = &self.live[seq].subject;
+                applied.machine.awaits_sweep(Seq(*seq), subject)
+                    && !applied.machine.is_purged(Seq(*seq), subject)
+            } else {
+                self.unfinished.is_releasing(*seq) && !self.is_needed(*seq)
+            };
+            let count = kept.entry(&self.live[seq].subject).or_insert(0);
+            *count += u64::from(!is_released);
+            !is_released && per_subject.is_none_or(|max| *count <= max)
+        });
+        staying.nth(usize::try_from(keep).ok()?)
     }
 
-    /// Whether an update must wait, because its limits would evict messages for room that a sweep is about to make.
-    pub(super) fn postpones(&self, config: &StreamConfig) -> bool {
-        let Some(old) = &self.config else { return false };
-        let is_lower = |new, old| limit(new).unwrap_or(u64::MAX) < limit(old).unwrap_or(u64::MAX);
-        (self.unfinished.is_rolling_up || !self.unfinished.sweeps.is_empty())
-            && config.discard == DiscardPolicy::Old
-            && (is_lower(config.max_msgs, old.max_msgs) || is_lower(config.max_bytes, old.max_bytes))
-    }
-
-    /// `max_msgs` and `max_bytes`, unless they must evict nothing: during the sweep of a rollup or for a limit per subject, and
-    /// during any other if they were exceeded before the entry.
+    /// `max_msgs` and `max_bytes`, unless they must evict nothing because of a release or a limit per subject.
     pub(super) fn size_limits(
         &self,
         config: &StreamConfig,
@@ -172,16 +152,10 @@ impl Model {
         phase: Phase,
     ) -> (Option<u64>, Option<u64>) {
         let are_suspended = match phase {
-            Phase::BeforeStep => self.unfinished.suspends_size_limits(),
-            Phase::AfterStep => applied.machine.is_rolling_up() || applied.machine.is_adopting(),
+            Phase::BeforeStep => self.unfinished.suspends_limits(),
+            Phase::AfterStep => applied.machine.suspends_size_limits(),
         };
-        let in_effect = |max, before| {
-            limit(max).filter(|max| !are_suspended && (before <= *max || self.unfinished.sweeps.is_empty()))
-        };
-        (
-            in_effect(config.max_msgs, applied.before.messages),
-            in_effect(config.max_bytes, applied.before.bytes),
-        )
+        if are_suspended { (None, None) } else { (limit(config.max_msgs), limit(config.max_bytes)) }
     }
 
     /// Removes what the stream's sweeps have removed, as far as they may. A sweep that has ended must have left nothing.
@@ -202,11 +176,10 @@ impl Model {
     }
 
     fn may_sweep(&self, seq: u64, applied: &Applied<'_>) -> bool {
-        let may_remove = |sweep: &Sweep| match sweep.purge {
-            Some(_) => sweep.doomed.contains(&seq),
-            None => (sweep.doomed.contains(&seq) && !self.is_needed(seq)) || self.is_skipped(seq, applied),
+        let may_remove = |sweep: &Sweep| {
+            (sweep.doomed.contains(&seq) && !self.is_needed(seq)) || self.is_skipped(seq, applied)
         };
-        self.unfinished.replaced.contains(&seq) || self.unfinished.sweeps.iter().any(may_remove)
+        self.unfinished.sweeps.iter().any(may_remove)
     }
 
     /// See [`Self::follow_expired`].
@@ -214,58 +187,31 @@ impl Model {
         applied.expiry.covers(&self.ever[&seq])
     }
 
-    fn end_sweep(
-        &mut self,
-        Sweep { index, purge, doomed }: &Sweep,
-        applied: &Applied<'_>,
-    ) -> Result<(), String> {
-        let left = match purge {
-            Some(purge) => purge.of(self.live.iter()).first().copied(),
-            None => doomed.iter().copied().find(|seq| {
-                let is_released_again = self.unfinished.sweeps.iter().any(|later| later.doomed.contains(seq));
-                applied.has(*seq)
-                    && !is_released_again
-                    && !self.is_needed(*seq)
-                    && !self.is_skipped(*seq, applied)
-            }),
-        };
-        if let Some(seq) = left {
-            return Err(format!("the sweep of entry {index} has ended, and the model has {seq} left for it"));
-        }
-        if let (Some(_), Some(count)) = (purge, applied.machine.swept_by(*index)) {
-            if count > doomed.len() as u64 {
-                return Err(format!(
-                    "the purge of entry {index} counts {count}, and the model has {doomed:?}"
-                ));
-            }
-            self.unfinished.purged.insert(*index, count);
-        }
-        Ok(())
+    fn end_sweep(&self, Sweep { index, doomed }: &Sweep, applied: &Applied<'_>) -> Result<(), String> {
+        let left = doomed.iter().copied().find(|seq| {
+            self.live.contains_key(seq)
+                && applied.has(*seq)
+                && !self.unfinished.is_releasing(*seq)
+                && !self.is_needed(*seq)
+                && !self.is_skipped(*seq, applied)
+        });
+        left.map_or(Ok(()), |seq| {
+            Err(format!("the sweep of entry {index} has ended, and the model has {seq} left for it"))
+        })
     }
 
     /// Records the sweeps that an entry has begun.
-    pub(super) fn end_entry(&mut self, command: &StreamCommand, applied: &Applied<'_>) -> Result<(), String> {
-        let releases = !matches!(
-            command,
-            StreamCommand::Publish(_) | StreamCommand::Configure { .. } | StreamCommand::Purge { .. }
-        );
-        if releases && applied.has_sweep_of(applied.index) {
-            self.release_of(applied.index);
-            self.unfinished.events.push("sweeps of released messages");
-        }
-        let Unfinished { replaced, is_rolling_up, is_adopting, events, .. } = &mut self.unfinished;
-        let mut follow = |was: &mut bool, is, event| {
-            let has_begun = !std::mem::replace(was, is) && is;
-            events.extend(has_begun.then_some(event));
-        };
-        follow(is_rolling_up, applied.machine.is_rolling_up(), "sweeps of rollups");
-        follow(is_adopting, applied.machine.is_adopting(), "sweeps for a limit per subject");
-        replaced.retain(|seq| self.live.contains_key(seq));
-        match replaced.first() {
-            Some(seq) if !*is_rolling_up => {
-                Err(format!("the rollups have ended, and the model has {seq} left for them"))
+    pub(super) fn end_entry(&mut self, command: &StreamCommand, applied: &Applied<'_>) {
+        match command {
+            _ if !applied.has_sweep_of(applied.index) => {}
+            StreamCommand::Purge { .. } => {}
+            StreamCommand::Publish(_) => self.unfinished.events.push("sweeps of rollups"),
+            StreamCommand::Configure { .. } => self.unfinished.events.push("sweeps for a limit per subject"),
+            _ => {
+                self.release_of(applied.index);
+                self.unfinished.events.push("sweeps of released messages");
             }
-            _ => Ok(()),
         }
+        self.unfinished.is_adopting = applied.machine.is_adopting();
     }
 }

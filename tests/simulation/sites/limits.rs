@@ -54,7 +54,9 @@ fn follow(feed: &mut FeedSender, origin: &Site, copy: &mut Site) -> bool {
     while let Some(block) = standby::next_block(copy.machine(), &update, messages.as_ref(), NOW).unwrap() {
         copy.apply(&StreamCommand::Publish(block));
     }
-    copy.configure(refreshed_config(&copy.config(), copy.machine().origin_config().unwrap(), "east"));
+    // A feed that waits to begin sends only heartbeats.
+    let Some(origin_config) = copy.machine().origin_config() else { return false };
+    copy.configure(refreshed_config(&copy.config(), origin_config, "east"));
     true
 }
 
@@ -119,7 +121,7 @@ fn a_standby_takes_a_lower_limit_per_subject_only_after_the_deletes_that_made_ro
 fn a_new_standby_waits_for_the_sweep_that_makes_room_for_a_limit() {
     let (mut origin, ..) = sites(FeatureLevel::V6);
     origin.configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: KEPT, ..plain_config() });
-    assert!(origin.machine().has_unswept_excess());
+    assert!(origin.machine().is_sweeping());
     let mut copy = Site::new("west", standby_config(&origin.config(), "east", 1), FeatureLevel::V6, NOW);
 
     assert!(!evicts_meanwhile(&mut subscribe(&origin, &copy), &mut origin, &mut copy));

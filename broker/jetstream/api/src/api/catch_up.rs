@@ -2,7 +2,7 @@
 //!
 //! Two things reach that state late. Acks without a reply subject are batched, and a request must not overtake those that
 //! arrived before it. Expired messages are removed by the next tick, and a request that counts messages would include them.
-//! So would it include those that a large rollup has replaced, whose sweep follows the PubAck.
+//! So would it include purged messages, until their sweep removes them.
 
 use std::time::Duration;
 
@@ -22,28 +22,24 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn before(cx: &Context<'_>) {
     let group = cx.jetstream.server.directory().group(cx.account, cx.request.stream);
     if let Some(led) = group.and_then(|group| cx.jetstream.host.local_leader(group)) {
-        // A restore would bring the replaced messages back for good.
-        if counts_messages(cx.request.endpoint) || matches!(cx.request.endpoint, Endpoint::BackupRead) {
-            led.replica.rolled_up().await;
-        }
         let caught_up = async {
             wait_for_acks(cx, &led).await;
             if counts_messages(cx.request.endpoint) {
                 ticker::remove_expired(&led.replica, cx.jetstream.server.clock()).await;
+                led.replica.settle_counts().await;
             }
         };
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
 }
 
-/// Whether acks have arrived that may remove messages and are not applied yet, or a rollup is unfinished.
+/// Whether acks have arrived that may remove messages and are not applied yet.
 pub(super) fn has_pending_removals(led: &LeaderHandle) -> bool {
-    (acks_remove(led) && !led.leader.progress.is_idle()) || led.replica.is_rolling_up()
+    acks_remove(led) && !led.leader.progress.is_idle()
 }
 
 /// Returns when gets may be served: messages that were acked before the call are removed, if the retention policy says so.
 pub(super) async fn before_gets(led: &LeaderHandle) {
-    led.replica.rolled_up().await;
     if has_pending_removals(led) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
     }

@@ -535,7 +535,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::StreamNames => stream_list::names(cx),
         Endpoint::StreamList => stream_list::infos(cx).await,
         Endpoint::StreamPurge => stream_purge::handle(cx).await,
-        Endpoint::StreamSnapshot => stream_snapshot::handle(cx),
+        Endpoint::StreamSnapshot => Box::pin(stream_snapshot::handle(cx)).await,
         Endpoint::StreamRestore => stream_restore::handle(cx).await,
         Endpoint::MessageGet => message::get(cx).await,
         Endpoint::MessageDelete => message::delete(cx).await,

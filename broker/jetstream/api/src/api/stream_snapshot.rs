@@ -11,7 +11,7 @@ use levee_runtime::tasks;
 
 use crate::api::context::{ApiResult, Context};
 
-pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
@@ -20,7 +20,16 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());
     }
-    let snapshot = Snapshot::begin(&cx.jetstream.backups, &led.replica, &request)?;
+    let snapshot = loop {
+        if !led.replica.swept().await {
+            return Err(ApiError::not_available());
+        }
+        match Snapshot::begin(&cx.jetstream.backups, &led.replica, &request) {
+            // Another sweep has begun.
+            Err(error) if error == snapshot::sweeping() => tokio::task::yield_now().await,
+            begun => break begun?,
+        }
+    };
     let answer = SnapshotBegun { config: snapshot.config.clone(), state: snapshot.state.clone() };
     let to = Receiver { account: cx.account.clone(), request, client: cx.client.clone() };
     tasks::spawn(

@@ -22,12 +22,14 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::backup::cursor::{ArchiveCursor, MessageSink};
-use crate::backup::{Transfers, standby};
+use crate::backup::{Transfers, snapshot, standby};
 
 /// A page of messages is closed at this size.
 const PAGE_BYTES: Threshold<usize> = Threshold::new("backup.page", 1 << 20, 256);
 /// Pages that wait for their request. The task stops reading while they do.
 const PAGES_AHEAD: usize = 2;
+/// After this long, a cut that waits for a sweep is refused, and the client repeats its request.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// A cut ends when its client has requested no page for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -63,6 +65,7 @@ pub async fn read(transfers: &Transfers, replica: Arc<Replica>, request: ReadReq
 }
 
 async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadRequest) -> Result<(), ApiError> {
+    let _ = timeout(SWEEP_TIMEOUT, replica.swept()).await;
     let permit = transfers.acquire_snapshot_permit(&replica.assignment().account);
     let permit = permit.map_err(|error| ApiError::backup_cut_ended(error.description))?;
     // The cut must have everything that was acknowledged before the backup began.
@@ -115,10 +118,8 @@ fn check(machine: &StreamMachine, takes_uncommitted: bool) -> Result<(), ApiErro
     // A new stream has a leader a moment before it has a configuration.
     machine.config().ok_or_else(ApiError::not_available)?;
     standby::check_whole(machine)?;
-    if machine.has_unswept_excess() {
-        return Err(ApiError::backup_cut_ended(
-            "a large removal has yet to bring the stream within its limits",
-        ));
+    if machine.is_sweeping() {
+        return Err(snapshot::sweeping());
     }
     if !takes_uncommitted && !machine.uncommitted().is_empty() {
         return Err(ApiError::backup_cut_ended(

@@ -69,7 +69,8 @@ enum SnapshotAborted {
 }
 
 impl Snapshot {
-    /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit, or a transaction is open.
+    /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit, a transaction is open, or a
+    /// sweep is unfinished.
     pub fn begin(backups: &Backups, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
         let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
         replica.read(|machine, _| {
@@ -77,6 +78,9 @@ impl Snapshot {
             // The restore of an archive would evict the excess before any reader got it.
             if machine.has_unstable() || machine.has_released_excess() {
                 return Err(ApiError::transactions_open("a snapshot, unlike `levee backup create`,"));
+            }
+            if machine.is_sweeping() {
+                return Err(sweeping());
             }
             let mut state = machine.state();
             let consumers: Vec<(String, ArchivedConsumer)> = machine
@@ -125,6 +129,13 @@ impl Snapshot {
         }
         Ok(writer)
     }
+}
+
+/// The error for a copy that would begin during a sweep. A restored stream would keep the rest of its messages for good.
+#[doc(hidden)]
+#[must_use]
+pub fn sweeping() -> ApiError {
+    ApiError::backup_cut_ended("a large removal has yet to end")
 }
 
 /// Rejects a consumer document that is too large to be restored.

@@ -12,7 +12,7 @@
 //! not in the count.
 //!
 //! Reads stop at the last stable sequence. The count includes the messages behind it, and an abort is a removal like any other.
-//! But a read may skip aborted records before their removal, which then does not lower the count, so a recount follows.
+//! But a read may skip aborted or purged messages before their removal, which then does not lower the count, so a recount follows.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -90,7 +90,7 @@ pub(crate) struct Backlog {
     is_interrupted: bool,
     /// Whether the last search could not go beyond the last stable sequence.
     has_unstable: bool,
-    /// Whether `count` may include aborted records that a search has skipped.
+    /// Whether `count` may include aborted or purged messages that a search has skipped.
     has_skipped: bool,
 }
 
@@ -162,7 +162,7 @@ impl Backlog {
 
     /// Synchronizes the count and the read-ahead buffer with the stream. Call it before the other methods.
     pub(crate) fn sync(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
-        if self.has_skipped && !reading.stream.has_aborted() {
+        if self.has_skipped && !reading.stream.has_hidden() {
             (self.has_skipped, self.stamp) = (false, None);
         }
         let now = Stamp::of(reading.stream);
@@ -265,7 +265,7 @@ impl Backlog {
         self.read_to = self.read_to.max(marks.delivered.stream);
         let stable = reading.stream.stable_seq();
         self.has_unstable = stable < reading.stream.last_seq();
-        self.has_skipped |= reading.stream.has_aborted();
+        self.has_skipped |= reading.stream.has_hidden();
         while self.ahead.is_empty() && self.read_to < stable {
             let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX.get());
             match &marks.selection {
@@ -526,7 +526,10 @@ impl Backlog {
                 return ControlFlow::Break(());
             }
             read_to = seq;
-            if !stream.is_kept(seq) || !reading.matches(record.subject) || marks.settled_early.contains(&seq)
+            if !stream.is_kept(seq)
+                || !reading.matches(record.subject)
+                || stream.is_purged(seq, record.subject)
+                || marks.settled_early.contains(&seq)
             {
                 (misses, passed) = (misses + 1, passed + 1);
             } else {

@@ -39,7 +39,7 @@ pub(crate) fn initial_ack_state(
             first
         }
     };
-    let lowest = stream.first_seq().max(Seq(1));
+    let lowest = stream.first_present().max(Seq(1));
     Ok(AckState::starting_after(first_wanted.max(lowest).previous(), chosen))
 }
 
@@ -70,7 +70,7 @@ impl StreamMachine {
 fn has_only_newest(stream: &StreamMachine) -> bool {
     let state = stream.state();
     let keeps_one = stream.config().is_some_and(|config| config.max_msgs_per_subject == 1);
-    keeps_one && state.messages == state.num_subjects
+    keeps_one && state.messages == state.num_subjects && !stream.has_purges()
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod pending_scans;
 mod policy;
 mod priority;
 mod pull;
+mod purged;
 mod pushing;
 mod returns;
 mod rules;

@@ -75,10 +75,19 @@ impl ChangeTracker {
         })
     }
 
-    /// Whether the feed can go on now. It does not begin during a sweep that makes room for a limit, because the standby may
-    /// have no earlier limit to keep meanwhile.
-    pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> Result<bool, ApiError> {
-        Ok(self.cuts.may_advance(machine)? && (self.state.is_some() || !machine.has_unswept_excess()))
+    /// Whether the feed waits for a sweep, which the standby would not continue after a promotion.
+    ///
+    /// In zero-loss mode publishes would fail meanwhile, so that standby gets each step. Its feed only waits to begin while the
+    /// stream exceeds a limit, because the standby may have no earlier limit to keep.
+    pub(super) fn awaits_sweep(&self, machine: &StreamMachine) -> bool {
+        machine.is_sweeping()
+            && (!self.is_zero_loss(machine) || (self.state.is_none() && machine.is_shrinking()))
+    }
+
+    /// A standby passes its origin's configuration on, but delays no acknowledgement.
+    fn is_zero_loss(&self, machine: &StreamMachine) -> bool {
+        machine.role() != Role::Standby
+            && machine.origin_config().is_some_and(|config| config.sync_site() == Some(&self.standby.site))
     }
 
     /// Adds the changes that are due to an update that has its messages.
@@ -167,9 +176,7 @@ impl ChangeTracker {
             changes.origin = Some(OriginState {
                 drained_seq,
                 home: machine.site().home_for_standby(),
-                // A standby passes its origin's configuration on, but delays no acknowledgement.
-                is_zero_loss: machine.role() != Role::Standby
-                    && config.sync_site() == Some(&self.standby.site),
+                is_zero_loss: self.is_zero_loss(machine),
                 ..OriginState::new(machine.lineage(), config)
             });
             // For a standby that does not get them with each cut. Only now do they match the messages that it has.

@@ -18,6 +18,7 @@ use crate::testing::Bench;
 mod gaps;
 mod leases;
 mod promotion;
+mod sweeps;
 
 const NOW: Timestamp = Timestamp(1_000_000_000_000);
 

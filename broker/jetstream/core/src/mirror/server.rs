@@ -221,7 +221,7 @@ fn fill(
         }
         let is_wanted = filters.is_empty() || filters.matches(record.subject);
         let is_sent = if is_for_standby { machine.is_live(seq) } else { machine.is_kept(seq) };
-        if is_wanted && is_sent && !machine.is_expired(seq, &record, now) {
+        if is_wanted && is_sent && !machine.is_gone(seq, &record, now) {
             answer.seqs.push(seq.0);
             block.push_timed(RecordFlags::COPIED, &record);
         } else {

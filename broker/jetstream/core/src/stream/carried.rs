@@ -68,7 +68,7 @@ impl StreamMachine {
             deleted: _,
             // The open ones are sent with each cut (`site/transactions.rs`). The ended ones only refuse this site's late batches.
             transactions: _,
-            // Each step is sent as removals. A fence completes them, and a promotion enforces its configuration anew.
+            // Never sent. Copies wait for their end, a fence completes them, and a zero-loss standby gets each step as removals.
             sweeps: _,
             // Derived from the live messages.
             count: _,

@@ -87,6 +87,7 @@ impl Messages {
             "a subject begins and ends with a live message",
         )?;
         require(first + count <= last + 1, "a subject's messages fit between its first and its last")?;
+        self.check_purges(entry)?;
         let rule = "a subject's history, if the stream keeps one, lists all its messages";
         let listed = entry.history.as_ref().map_or(0, |history| history.len() as u64);
         if listed == count {

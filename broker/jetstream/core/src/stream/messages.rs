@@ -124,6 +124,8 @@ pub(crate) const REMOVAL_CHUNK_COUNT: Threshold<u64> = Threshold::new("removal.c
 pub(crate) struct Removals {
     pub(crate) runs: Vec<(u64, u64)>,
     pub(crate) count: u64,
+    /// How many of them an earlier purge or rollup had taken, and counts.
+    pub(crate) purged_earlier: u64,
     /// The bytes of individually removed messages.
     pub(crate) bytes: u64,
     /// Subjects that need a delete marker because their last message expired by age or TTL, with its
@@ -309,7 +311,9 @@ impl Messages {
 
     /// Removes a live message, given the position of its subject's entry.
     pub(crate) fn remove_indexed(&mut self, subject: u32, held: IndexedMessage, removals: &mut Removals) {
-        self.departures.record(held.seq, self.subjects.at(subject).subject());
+        let text = self.subjects.at(subject).subject();
+        self.departures.record(held.seq, text);
+        self.sweeps.credit(held.seq, text, removals);
         let after = self.subjects.removed_at(subject, held.seq);
         self.apply_removal(held.seq, u64::from(held.bytes), after, removals);
     }
@@ -365,7 +369,7 @@ impl Messages {
         self.evict_observed(over, |_, _| {}, reads, removals)
     }
 
-    /// Like [`Self::evict_while`], and passes the sequence and subject of each message to `observe`.
+    /// Like [`Self::evict_while`], and passes the sequence and subject of each message that is not purged to `observe`.
     pub(crate) fn evict_observed(
         &mut self,
         over: &mut dyn FnMut(&Self, &Removals, Timestamp) -> bool,
@@ -391,7 +395,9 @@ impl Messages {
                 missing = false;
                 return ControlFlow::Break(());
             }
-            observe(seq, record.subject);
+            if !self.is_purged(seq, record.subject) {
+                observe(seq, record.subject);
+            }
             self.remove_record(seq, &record, removals);
             missing = self.count > 0;
             if missing { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -503,6 +509,7 @@ impl Messages {
 
     fn remove_record(&mut self, seq: u64, record: &RecordSummary<'_>, removals: &mut Removals) {
         self.departures.record(seq, record.subject);
+        self.sweeps.credit(seq, record.subject, removals);
         let after = self.subjects.removed(record.subject, seq);
         self.apply_removal(seq, record.stored_bytes(self.storage), after, removals);
     }

@@ -595,7 +595,7 @@ impl StreamMachine {
             return Ok(PublishReply::Duplicate { seq });
         }
         let intent = PublishIntent::parse(record.header).unwrap_or_default();
-        match self.admit_copy(settings, &record, block.flags(position), &intent, reads)? {
+        match self.admit_copy(settings, &record, block.flags(position), &intent, reads, removals)? {
             Ok(admitted) => {
                 reads.accept(position);
                 let reply = self.store(settings, &record, admitted, reads, removals)?;
@@ -622,6 +622,7 @@ impl StreamMachine {
         flags: RecordFlags,
         intent: &PublishIntent<'a>,
         reads: &Reads<'_>,
+        removals: &mut Removals,
     ) -> Result<Result<Admitted<'a>, PublishReply>, ReadFailed> {
         let config = &settings.config;
         if let Err(error) = check_copied_size(settings, record) {
@@ -644,7 +645,7 @@ impl StreamMachine {
         let rollup = intent.rollup.filter(|_| may_roll_up);
         let bytes = record.stored_bytes(config.storage);
         let wanted = CapacityRequest { record, bytes, rolls_up: rollup.is_some(), batch_effects: None };
-        if let Some(error) = settings.limits.check_capacity(&mut self.messages, &wanted, reads)? {
+        if let Some(error) = self.check_capacity(settings, &wanted, reads, removals)? {
             return Ok(Err(PublishReply::Rejected(error)));
         }
         // A mirror stores everything that its origin has, even messages with duplicate ids.

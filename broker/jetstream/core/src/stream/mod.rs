@@ -260,10 +260,8 @@ impl StreamMachine {
                     self.messages.transactions.holds.is_enabled = true;
                     self.site_mut().grant_leases();
                 }
-                if *level >= FeatureLevel::V6 {
-                    self.messages.enable_sweeps();
-                }
                 self.level = self.level.max(*level);
+                self.messages.enable_sweeps(self.level);
                 self.dirty_level = true;
                 if self.config().is_some_and(|config| config.standby_of().is_some()) {
                     // Level 1 treated the key as ordinary metadata.
@@ -467,6 +465,8 @@ impl StreamMachine {
         };
         // Set even if the stream is empty: a message on an old subject may be in flight from another node.
         self.has_foreign_subjects |= before.may_leave_foreign_subjects(&settings);
+        // A standby has no sweeps, and purged messages must not return.
+        self.reclaim(&settings, |_| settings.is_frozen, &reads, &mut removals)?;
         self.messages.sweeps.call_off(&before, &settings);
         if self.level < FeatureLevel::V6 && self.messages.keep_history && !settings.limits.keep_history() {
             self.messages.keep_history = false;
@@ -528,7 +528,7 @@ impl StreamMachine {
         let from = self.first_since(since, view)?.max(self.tier().last().next());
         view.scan(from, &mut |seq, record| {
             let id = PublishIntent::parse(record.header).ok().and_then(|intent| intent.msg_id);
-            if let Some(id) = id.filter(|_| self.messages.is_live(seq.0)) {
+            if let Some(id) = id.filter(|_| self.messages.is_present(seq.0, record.subject)) {
                 self.record_msg_id(settings, MsgId::of(id), seq.0, &record);
             }
             ControlFlow::Continue(())
@@ -547,9 +547,9 @@ impl StreamMachine {
         };
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
-        purge.run(&mut self.messages, &reads, &mut removals)?;
+        purge.resolved(self, settings, &reads)?.run(&mut self.messages, &reads, &mut removals)?;
         self.messages.resolve_bounds(&reads)?;
-        let count = removals.count;
+        let count = removals.count - removals.purged_earlier;
         Ok(Outcome::removed(removals, Reply::Purged(count)))
     }
 
@@ -559,10 +559,14 @@ impl StreamMachine {
         seq: Seq,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        if let Err(error) = purge::check_delete(&settings.config, &self.messages, seq.0) {
+        let (reads, messages) = (Reads::stored_only(view), &self.messages);
+        let is_purged = messages.is_live(seq.0)
+            && messages.may_be_purged(seq.0)
+            && reads
+                .outline(seq.0, messages.tier.last(), |record| messages.is_purged(seq.0, record.subject))?;
+        if let Err(error) = purge::check_delete(&settings.config, messages, seq.0, is_purged) {
             return Ok(Outcome::reply(Reply::Rejected(error)));
         }
-        let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         self.messages.remove(seq.0, &reads, &mut removals)?;
         self.messages.resolve_bounds(&reads)?;
@@ -578,7 +582,7 @@ impl StreamMachine {
             self.remove_aborted(&reads, &mut removals)?;
         }
         self.expire_by_ttl(settings, &reads, &mut removals)?;
-        self.schedules.drop_stale_due(self.clock, |seq| self.messages.is_live(seq));
+        self.schedules.drop_stale_due(self.clock, |seq, subject| self.messages.is_present(seq, subject));
         self.enforce(settings, &reads, &mut removals)?;
         let was_sweeping = self.is_sweeping();
         self.advance_sweep(settings, u64::MAX, &reads, &mut removals)?;
@@ -605,7 +609,7 @@ impl StreamMachine {
     /// Records pending markers for subjects that expired in this command, unless they have messages again.
     fn queue_markers(&mut self, removals: &mut Removals) {
         for (subject, last) in removals.expired.drain(..) {
-            if self.messages.subjects.position(&subject).is_none() {
+            if self.messages.present_subject(&subject).is_none() {
                 self.pending_markers.insert(subject, last);
             }
         }

@@ -200,7 +200,7 @@ impl StreamMachine {
     /// their message counts.
     #[must_use]
     pub fn subjects(&self, filter: &Filter, offset: usize, len: usize) -> (usize, Vec<(&[u8], u64)>) {
-        let mut matching = self.matching(std::slice::from_ref(filter));
+        let mut matching = self.matching_present(std::slice::from_ref(filter));
         let total = matching.len();
         let (from, to) = (offset.min(total), offset.saturating_add(len).min(total));
         let in_order = |one: &&SubjectEntry, other: &&SubjectEntry| one.subject().cmp(other.subject());
@@ -234,29 +234,31 @@ impl StreamMachine {
     #[must_use]
     pub fn subject_at(&self, position: u32) -> Option<(&[u8], u64)> {
         let entry = self.messages.subjects.entries.get(position as usize)?;
-        (entry.count > 0).then(|| (entry.subject(), entry.count))
+        (entry.count > 0 && self.messages.has_present(entry)).then(|| (entry.subject(), entry.count))
     }
 
-    /// The newest live message that matches.
+    /// The newest message that matches.
     #[must_use]
     pub fn last_for(&self, filter: &Filter) -> Option<Seq> {
         self.last_matching(std::slice::from_ref(filter))
     }
 
-    /// The newest live message that matches one of `filters`; no filters match everything.
+    /// The newest message that matches one of `filters` and is not purged; no filters match everything.
     pub(crate) fn last_matching(&self, filters: &[Filter]) -> Option<Seq> {
         if self.wants_all(filters) {
-            return self.messages.last_live().map(Seq);
+            return self.messages.last_present(&[], self.messages.last_live()).map(Seq);
         }
         let subjects = &self.messages.subjects;
         let listed = || subjects.matching(filters).into_iter().map(|entry| Seq(entry.last)).max();
-        subjects.with_tally(filters, None, |tally| tally.lasts.last()).unwrap_or_else(listed)
+        let last_live = subjects.with_tally(filters, None, |tally| tally.lasts.last()).unwrap_or_else(listed);
+        self.messages.last_present(filters, last_live.map(|seq| seq.0)).map(Seq)
     }
 
-    /// The newest live message of every subject that matches one of `filters`, ascending.
+    /// The newest message of every subject that matches one of `filters`, ascending.
     #[must_use]
     pub fn last_per_subject(&self, filters: &[Filter]) -> Vec<Seq> {
-        let mut seqs: Vec<Seq> = self.matching(filters).into_iter().map(|entry| Seq(entry.last)).collect();
+        let mut seqs: Vec<Seq> =
+            self.matching_present(filters).into_iter().map(|entry| Seq(entry.last)).collect();
         seqs.sort_unstable();
         seqs
     }
@@ -308,8 +310,8 @@ impl StreamMachine {
         Ok(found)
     }
 
-    /// The first [readable](Self::is_readable) message at or after `from` that matches one of `filters`; no filters match
-    /// everything.
+    /// The first [readable](Self::is_readable) message at or after `from` that matches one of `filters` and is not purged; no
+    /// filters match everything.
     pub fn next_match(
         &self,
         filters: &Filters,
@@ -319,11 +321,18 @@ impl StreamMachine {
         let (stable, mut next) = (self.stable_seq(), from);
         while let Some(from) = self.next_kept(next).filter(|from| *from <= stable) {
             match self.next_live_match(filters, from.0, view)? {
-                Some(record) if self.has_aborted() && !self.is_kept(record.seq) => next = record.seq,
+                Some(record) if self.has_hidden() && !self.is_shown(record.seq, &record.subject) => {
+                    next = record.seq.next();
+                }
                 found => return Ok(found.filter(|record| record.seq <= stable)),
             }
         }
         Ok(None)
+    }
+
+    /// Whether a message is live, and neither aborted nor purged.
+    fn is_shown(&self, seq: Seq, subject: &[u8]) -> bool {
+        self.is_kept(seq) && !self.is_purged(seq, subject)
     }
 
     /// The message at `from` must be live.
@@ -334,13 +343,17 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Option<Record>, ReadFailed> {
         let reads = Reads::stored_only(view);
-        if self.wants_all(filters) {
-            return reads.record(from).map(Some);
-        }
-        let found = if let [filter] = &**filters
+        let found = if self.wants_all(filters) {
+            if self.counts_purged() {
+                self.read_match(&Filters::default(), &Sought::default(), (from, self.messages.last), &reads)?
+            } else {
+                Some(from)
+            }
+        } else if let [filter] = &**filters
             && filter.is_literal()
         {
-            let Some(entry) = self.messages.subjects.get(filter.as_bytes()) else { return Ok(None) };
+            let Some(entry) = self.messages.present_subject(filter.as_bytes()) else { return Ok(None) };
+            let from = from.max(self.messages.purged_through(entry.subject()) + 1);
             if let Some(held) = entry.known_messages() {
                 let next = held.into_iter().find(|held| held.seq >= from);
                 return next.map(|held| reads.record(held.seq)).transpose();
@@ -401,7 +414,7 @@ impl StreamMachine {
         self.read_match(filters, &sought, run, reads)
     }
 
-    /// Scans an inclusive range for the first match that is live and not aborted. `sought` has all matching subjects, or is the default.
+    /// Scans an inclusive range for the first match that [is shown](Self::is_shown). `sought` has all matching subjects, or is the default.
     fn read_match(
         &self,
         filters: &Filters,
@@ -414,7 +427,9 @@ impl StreamMachine {
         }
         let mut found = None;
         self.messages.scan_for_subjects(sought, (first, last), reads, &mut |seq, record| {
-            if filters.matches(record.subject) && self.is_kept(Seq(seq)) {
+            if (filters.is_empty() || filters.matches(record.subject))
+                && self.is_shown(Seq(seq), record.subject)
+            {
                 found = Some(seq);
                 return ControlFlow::Break(());
             }
@@ -427,7 +442,7 @@ impl StreamMachine {
     /// examines at most `subjects_max` subjects. `None` if there are no matches.
     pub(crate) fn span_of(&self, filters: &[Filter], from: Seq, subjects_max: usize) -> Option<(Seq, Seq)> {
         let messages = &self.messages;
-        let (first, last) = (messages.next_live(from.0)?, messages.last);
+        let (first, last) = (messages.next_live(from.0.max(messages.purged_below()))?, messages.last);
         if self.wants_all(filters) {
             return Some((Seq(first), Seq(last)));
         }
@@ -633,6 +648,15 @@ impl StreamMachine {
             return self.messages.subjects.matching(&[]);
         }
         self.messages.subjects.matching(filters)
+    }
+
+    /// The subjects that match, without those whose messages are all purged.
+    fn matching_present(&self, filters: &[Filter]) -> Vec<&SubjectEntry> {
+        let mut matching = self.matching(filters);
+        if self.messages.has_purges() {
+            matching.retain(|entry| self.messages.has_present(entry));
+        }
+        matching
     }
 
     /// Whether the filters match every possible message of the stream. No filters match everything.

@@ -455,9 +455,7 @@ impl Loading {
         machine.messages.subjects.load_pages(&subjects)?;
         machine.messages.times.is_enabled = machine.level >= FeatureLevel::V3;
         machine.messages.transactions.holds.is_enabled = machine.level >= FeatureLevel::V5;
-        if machine.level >= FeatureLevel::V6 {
-            machine.messages.enable_sweeps();
-        }
+        machine.messages.enable_sweeps(machine.level);
         let is_empty =
             machine.messages.subjects.len() == 0 && window.is_empty() && machine.consumers.is_empty();
         match state {

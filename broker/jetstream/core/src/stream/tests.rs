@@ -21,6 +21,7 @@ use crate::testing::{Bench, load, run_script};
 
 mod aging;
 mod many_subjects;
+mod purged;
 mod removals;
 mod sweeps;
 mod tallies;

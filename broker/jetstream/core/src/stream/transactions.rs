@@ -71,27 +71,29 @@ impl StreamMachine {
         seq <= self.stable_seq() && self.is_kept(seq)
     }
 
-    /// Whether the message is live and not aborted.
+    /// Whether the message is live, not aborted, and not below a purge of all subjects. Other purges need its subject.
     #[inline]
     pub(crate) fn is_kept(&self, seq: Seq) -> bool {
-        self.is_live(seq) && self.messages.transactions.end_of_gap(seq.0).is_none()
+        self.is_live(seq)
+            && seq.0 >= self.messages.purged_below()
+            && self.messages.transactions.end_of_gap(seq.0).is_none()
     }
 
-    /// The first message at or after `from` that is live and not aborted.
+    /// The first message at or after `from` that is live, not aborted, and not below a purge of all subjects.
     #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn next_kept(&self, from: Seq) -> Option<Seq> {
-        let mut seq = self.messages.next_live(from.0)?;
+        let mut seq = self.messages.next_live(from.0.max(self.messages.purged_below()))?;
         while let Some(last) = self.messages.transactions.end_of_gap(seq) {
             seq = self.messages.next_live(last + 1)?;
         }
         Some(Seq(seq))
     }
 
-    /// Whether aborted records are waiting for their removal.
-    pub(crate) fn has_aborted(&self) -> bool {
-        self.messages.transactions.has_aborted()
+    /// Whether aborted or purged messages are waiting for their removal.
+    pub(crate) fn has_hidden(&self) -> bool {
+        self.messages.transactions.has_aborted() || self.counts_purged()
     }
 
     /// Whether the counts include messages that readers do not get: aborted ones, or those from an open transaction on.
@@ -172,7 +174,12 @@ impl StreamMachine {
     ) -> Result<Option<Seq>, ReadFailed> {
         let stable = self.stable_seq();
         match self.last_matching(filters) {
-            Some(last) if last > stable && stable == self.committed_seq() && self.wants_all(filters) => {
+            Some(last)
+                if last > stable
+                    && stable == self.committed_seq()
+                    && self.wants_all(filters)
+                    && !self.messages.may_be_purged(self.messages.first) =>
+            {
                 Ok(Some(Seq(self.messages.deleted.previous_outside(stable.0)))
                     .filter(|seq| self.is_live(*seq)))
             }

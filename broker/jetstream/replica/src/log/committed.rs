@@ -98,6 +98,9 @@ fn page(
             rest = Some(seq);
             return ControlFlow::Break(());
         }
+        if machine.is_purged(seq, record.subject) {
+            return ControlFlow::Continue(());
+        }
         let (subject, header, payload) = (record.subject, record.header, record.payload);
         items.push(InboundItem::append(&mut chunk, MessageRef { subject, header, payload, reply: b"" }));
         ControlFlow::Continue(())

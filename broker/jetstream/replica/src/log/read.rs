@@ -73,7 +73,7 @@ impl Log {
                 if bytes > bytes_max && next > from {
                     return ControlFlow::Break(());
                 }
-                if !machine.is_expired(seq, &record, now) {
+                if !machine.is_gone(seq, &record, now) {
                     visit(seq, record);
                 }
                 next = seq.next();

@@ -27,8 +27,6 @@ use crate::stream::{Replica, StreamHost};
 
 /// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(1);
-/// How often a postponed configuration looks for the end of a sweep.
-const SWEEP_RETRY: Duration = Duration::from_millis(20);
 /// How long new replicas may take to catch up before a warning is logged.
 const CATCH_UP_WARN_AFTER: Duration = Duration::from_secs(30);
 const MOVE_COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -99,9 +97,8 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             continue;
         }
         if is_postponed || (has_arrived && !Box::pin(report_move_complete(&server, &assignment)).await) {
-            let retry = if is_postponed && replica.is_sweeping() { SWEEP_RETRY } else { RETRY };
             tokio::select! {
-                () = tokio::time::sleep(retry) => {}
+                () = tokio::time::sleep(RETRY) => {}
                 () = changed.notified() => {}
             }
             continue;

@@ -147,7 +147,7 @@ pub fn replace_expired(
     Ok(unexpired)
 }
 
-/// Finds the message unless it was removed or is not stable. It may have expired.
+/// Finds the message unless it was removed or purged, or is not stable. It may have expired.
 pub fn find(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -155,7 +155,7 @@ pub fn find(
 ) -> Result<Option<Record>, LookupFailed> {
     let filter = filters(selector)?;
     let next = |from: Seq| machine.next_match(&Filters::from_iter(filter.clone()), from, view);
-    Ok(match selector {
+    let found = match selector {
         MessageSelector::Seq(seq) if machine.is_readable(*seq) => view.record(*seq)?,
         MessageSelector::Seq(_) => None,
         MessageSelector::Last(_) => {
@@ -166,5 +166,6 @@ pub fn find(
         }
         MessageSelector::NextFrom(from, _) => next(*from)?,
         MessageSelector::NextAt(at, _) => next(machine.first_since(*at, view)?)?,
-    })
+    };
+    Ok(found.filter(|record| !machine.is_purged(record.seq, &record.subject)))
 }

@@ -387,10 +387,8 @@ async fn local_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(Gr
         return local_leader_infos(host, request).await;
     }
     let replicas = request.wanted.iter().filter_map(|(group, _)| host.replica(*group));
-    let is_adopting = |replica: &Replica| {
-        let assignment = replica.assignment();
-        replica.read(|machine, _| machine.is_adopting() || machine.sweeps_before(&assignment.config))
-    };
+    let is_adopting =
+        |replica: &Replica| replica.read(|machine, _| machine.sweeps_for(&replica.assignment().config));
     let replicas = replicas.filter(|replica| !only_sweeping || is_adopting(replica));
     replicas.map(|replica| (replica.group_id(), request.detail.of(&host.server, &replica))).collect()
 }

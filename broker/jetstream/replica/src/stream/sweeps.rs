@@ -10,6 +10,8 @@ use levee_runtime::clock::monotonic;
 use crate::stream::Replica;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// After this long, a request reports counts that lag, so that its client does not time out.
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A stream that applies no entry for this long is not waited for.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
@@ -18,18 +20,19 @@ impl Replica {
         self.is_sweeping.load(Ordering::Acquire)
     }
 
-    /// Whether messages are left that a rollup has replaced. Takes the stream's lock only during a sweep.
+    /// Returns true when the stream has no sweep, and false when this node cannot end them.
     #[doc(hidden)]
-    #[must_use]
-    pub fn is_rolling_up(&self) -> bool {
-        self.is_sweeping() && self.read(|machine, _| machine.is_rolling_up())
+    pub async fn swept(&self) -> bool {
+        !self.is_sweeping()
+            || Box::pin(self.while_advancing(|| (!self.is_sweeping()).then_some(()))).await.is_some()
     }
 
-    /// Returns when those are removed, or when this node cannot remove them.
+    /// Gives the sweeps of purges and rollups a moment to correct the counts. Takes the stream's lock only during a sweep.
     #[doc(hidden)]
-    pub async fn rolled_up(&self) {
+    pub async fn settle_counts(&self) {
         if self.is_sweeping() {
-            Box::pin(self.while_advancing(|| (!self.is_rolling_up()).then_some(()))).await;
+            let are_exact = || self.read(|machine, _| !machine.counts_purged()).then_some(());
+            let _ = Box::pin(tokio::time::timeout(COUNTS_TIMEOUT, self.while_advancing(are_exact))).await;
         }
     }
 

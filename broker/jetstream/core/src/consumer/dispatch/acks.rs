@@ -145,6 +145,11 @@ impl Dispatch {
         self.drop_open(seq, DELETED_BY_LIMITS, now);
     }
 
+    /// Drops a purged open message, as if its sweep had already removed it.
+    pub(super) fn drop_purged(&mut self, seq: Seq, now: Timestamp) {
+        self.drop_open(seq, DELETED_UNACKED, now);
+    }
+
     fn drop_open(&mut self, seq: Seq, reason: &str, now: Timestamp) {
         if let Some(unacked) = self.ack_state.unacked.get(&seq) {
             self.outbox.push_back(Step::Advisory(Advisory::Terminated {

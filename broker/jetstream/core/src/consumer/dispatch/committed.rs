@@ -186,7 +186,7 @@ impl Dispatch {
             };
             // A removed message is settled when the stream reports the removal.
             let record = if stream.is_live(seq) { view.record(seq) } else { Ok(None) };
-            match record {
+            match record.map(|record| record.filter(|record| !stream.is_purged(seq, &record.subject))) {
                 Err(error) => {
                     if error.is_uncached() {
                         self.dead_letters.put_back(seq);

@@ -30,7 +30,7 @@ const REPLAY_PAUSE_MIN: Nanos = Nanos::from_millis(1);
 const HELD_MAX: Threshold<usize> = Threshold::new("dispatch.held", 2048, 2);
 /// Maximum total size of held deliveries; one message may exceed it.
 const HELD_BYTES_MAX: u64 = 4 << 20;
-/// Expired messages that are skipped before the stream is released, so that ticks can remove the rest.
+/// Expired or purged messages that are skipped before the stream is released, so that ticks can remove the rest.
 const EXPIRED_MAX: Threshold<usize> = Threshold::new("dispatch.expired", 512, 1);
 
 impl Dispatch {
@@ -132,6 +132,10 @@ impl Dispatch {
             return Ok(None);
         }
         let record = view.record(seq)?.ok_or_else(|| ReadFailed::missing(seq))?;
+        if stream.is_purged(seq, &record.subject) {
+            self.drop_purged(seq, now);
+            return Ok(None);
+        }
         if stream.is_expired(seq, &record.borrowed(), now) {
             self.drop_expired(seq, now);
             return Ok(None);
@@ -167,7 +171,7 @@ impl Dispatch {
                 self.end_one_shots();
                 return Ok(Next::Nothing { retry_at: None });
             };
-            if !stream.is_expired(record.seq, &record.borrowed(), now) {
+            if !stream.is_gone(record.seq, &record.borrowed(), now) {
                 break record;
             }
             self.backlog.take();

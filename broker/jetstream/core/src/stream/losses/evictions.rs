@@ -42,6 +42,7 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        self.reclaim(settings, |messages| settings.limits.are_outgrown(messages), reads, removals)?;
         let (losses, now) = (&mut self.losses, self.clock);
         if now >= losses.refilled_at.plus(Nanos::from_secs(1)) {
             (losses.checks_left, losses.refilled_at) = (CHECKS_PER_SECOND, now);

@@ -163,6 +163,22 @@ impl Messages {
         Ok(held)
     }
 
+    /// The oldest message of a subject that is not purged.
+    pub(crate) fn oldest_present(
+        &mut self,
+        subject: u32,
+        reads: &Reads<'_>,
+    ) -> Result<Option<IndexedMessage>, ReadFailed> {
+        let entry = self.subjects.at(subject);
+        match self.purged_through(entry.subject()) {
+            0 => self.oldest_of(subject, reads).map(Some),
+            through if through >= entry.last => Ok(None),
+            through => {
+                Ok(self.oldest_within(subject, (self.first.max(through + 1), entry.last), 1, reads)?.pop())
+            }
+        }
+    }
+
     /// Resolves the index state that this command's removals left unknown: the new last message of each
     /// subject that lost its newest. If that is also its first, it is read directly. The other subjects share
     /// one backward search in growing chunks, because the messages are usually near but may be arbitrarily far back.

@@ -47,7 +47,7 @@ impl Messages {
             return Ok(());
         }
         let mut next = self.next_aging(self.aged);
-        let mut stays = None;
+        let (mut stays, earlier) = (None, removals.expired.len());
         if let Some(from) = next {
             reads.scan(from, &mut |seq, record| {
                 match next {
@@ -62,7 +62,9 @@ impl Messages {
                     stays = Some(record.timestamp);
                     return ControlFlow::Break(());
                 }
-                evictions.note(seq, record.subject);
+                if !self.is_purged(seq, record.subject) {
+                    evictions.note(seq, record.subject);
+                }
                 self.expire_record(seq, &record, removals);
                 next = self.next_aging(seq + 1);
                 if next.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -73,7 +75,7 @@ impl Messages {
         }
         self.aged = next.unwrap_or(self.last + 1);
         self.aged_time = stays.unwrap_or(now);
-        self.resolve_bounds(reads)
+        self.end_expiry(earlier, reads, removals)
     }
 
     /// The first live message not below `from` that is not exempt.
@@ -93,7 +95,7 @@ impl Messages {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<usize, ReadFailed> {
-        let mut done = self.skip_removed(due, 0);
+        let (mut done, earlier) = (self.skip_removed(due, 0), removals.expired.len());
         while let Some(first) = due.get(done).filter(|_| !removals.is_chunk_full()) {
             // One scan covers messages that are close together.
             let mut wanted = Some(*first);
@@ -113,7 +115,7 @@ impl Messages {
                 return Err(ReadFailed::missing(Seq(wanted)));
             }
         }
-        self.resolve_bounds(reads)?;
+        self.end_expiry(earlier, reads, removals)?;
         Ok(done)
     }
 
@@ -124,8 +126,9 @@ impl Messages {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        let earlier = removals.expired.len();
         reads.outline(seq, self.tier.last(), |record| self.expire_record(seq, record, removals))?;
-        self.resolve_bounds(reads)
+        self.end_expiry(earlier, reads, removals)
     }
 
     /// The index of the first live message in `due`, starting at `from`.
@@ -133,13 +136,39 @@ impl Messages {
         from + due[from..].iter().take_while(|seq| !self.is_live(**seq)).count()
     }
 
+    /// Removes a message, and lists its subject for a delete marker if that may have no other message but purged ones.
     fn expire_record(&mut self, seq: u64, record: &RecordSummary<'_>, removals: &mut Removals) {
         self.remove_record(seq, record, removals);
-        if self.leaves_markers
-            && !record.is_delete_marker()
-            && self.subjects.position(record.subject).is_none()
-        {
-            removals.expired.push((record.subject.into(), seq));
+        if !self.leaves_markers {
+            return;
         }
+        let purged_through = self.purged_through(record.subject);
+        if seq <= purged_through || (purged_through == 0 && self.subjects.position(record.subject).is_some())
+        {
+            return;
+        }
+        if !record.is_delete_marker() {
+            removals.expired.push((record.subject.into(), seq));
+        } else if purged_through > 0 {
+            // The message that expires last decides.
+            removals.expired.retain(|(subject, _)| **subject != *record.subject);
+        }
+    }
+
+    /// Resolves the bounds, which shows whether the subjects that were listed after the `earlier` ones have other messages.
+    fn end_expiry(
+        &mut self,
+        earlier: usize,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        self.resolve_bounds(reads)?;
+        if self.has_purges() {
+            let listed = removals.expired.split_off(earlier.min(removals.expired.len()));
+            removals
+                .expired
+                .extend(listed.into_iter().filter(|(subject, _)| self.present_subject(subject).is_none()));
+        }
+        Ok(())
     }
 }

@@ -67,7 +67,7 @@ impl StreamMachine {
         let Some(increment) = Integer::parse(increment) else {
             return Ok(Err(ApiError::counter_increment_invalid()));
         };
-        let before = match (pending.get(subject), self.messages.subjects.get(subject)) {
+        let before = match (pending.get(subject), self.messages.present_subject(subject)) {
             (Some(sum), _) => Integer::parse(sum),
             // A counter is never tiered, but a stream may become the standby of one.
             (None, Some(entry)) if entry.last <= self.tier().last().0 => None,
@@ -118,7 +118,7 @@ impl StreamMachine {
         subject: &[u8],
         view: &dyn MessageView,
     ) -> Result<Option<(&'static str, Vec<u8>)>, ReadFailed> {
-        let Some(entry) = self.messages.subjects.get(subject) else { return Ok(None) };
+        let Some(entry) = self.messages.present_subject(subject) else { return Ok(None) };
         let last = Reads::stored_only(view).record(entry.last)?;
         let totals = HeaderBlock(&last.header).get(SOURCES_HEADER);
         Ok(totals.map(|totals| (SOURCES_HEADER, totals.to_vec())))
@@ -130,7 +130,9 @@ impl StreamMachine {
         subject: &[u8],
         view: &dyn MessageView,
     ) -> Result<Option<Aggregate>, ReadFailed> {
-        let Some(entry) = self.messages.subjects.get(subject) else { return Ok(Some(Aggregate::default())) };
+        let Some(entry) = self.messages.present_subject(subject) else {
+            return Ok(Some(Aggregate::default()));
+        };
         let last = Reads::stored_only(view).record(entry.last)?;
         let totals = HeaderBlock(&last.header).get(SOURCES_HEADER).map(totals_of).unwrap_or_default();
         Ok(sum_of(&last.payload).map(|sum| Aggregate { sum, totals }))

@@ -86,7 +86,7 @@ impl StreamMachine {
             let record = block.record(position);
             let offered = |intent| Offered { record, intent, flags, batch_effects: None };
             let admitted = if flags == RecordFlags::MARKER {
-                self.admit_marker(settings, &record, &reads)?
+                self.admit_marker(settings, &record, &reads, &mut removals)?
             } else if flags == RecordFlags::CLAIM || flags == RecordFlags::FIRED {
                 Err(PublishReply::Outdated)
             } else if record.header.is_empty() {
@@ -233,7 +233,7 @@ impl StreamMachine {
         }
         let rolls_up = admitted.rollup.is_some();
         let wanted = CapacityRequest { record, bytes, rolls_up, batch_effects: *ahead };
-        match settings.limits.check_capacity(&mut self.messages, &wanted, reads)? {
+        match self.check_capacity(settings, &wanted, reads, removals)? {
             Some(error) => refuse(error),
             None => Ok(Ok(admitted)),
         }
@@ -264,7 +264,7 @@ impl StreamMachine {
     /// counters may have arrived in between and left the sum unchanged. Without their totals they would be
     /// counted again.
     fn has_current_totals(&self, record: &RecordRef<'_>, reads: &Reads<'_>) -> Result<bool, ReadFailed> {
-        let Some(entry) = self.messages.subjects.get(record.subject) else { return Ok(true) };
+        let Some(entry) = self.messages.present_subject(record.subject) else { return Ok(true) };
         let last = reads.record(entry.last)?;
         Ok(totals(&last.header).eq(totals(record.header)))
     }
@@ -275,6 +275,7 @@ impl StreamMachine {
         settings: &Settings,
         record: &RecordRef<'a>,
         reads: &Reads<'_>,
+        removals: &mut Removals,
     ) -> Result<Result<Admitted<'a>, PublishReply>, ReadFailed> {
         let Some(gone) = self.pending_markers.remove(record.subject).filter(|_| !settings.config.sealed)
         else {
@@ -282,7 +283,7 @@ impl StreamMachine {
         };
         let bytes = record.stored_bytes(settings.config.storage);
         let wanted = CapacityRequest { record, bytes, rolls_up: true, batch_effects: None };
-        if settings.limits.check_capacity(&mut self.messages, &wanted, reads)?.is_some() {
+        if self.check_capacity(settings, &wanted, reads, removals)?.is_some() {
             return Ok(Err(PublishReply::Outdated));
         }
         let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
@@ -333,7 +334,7 @@ impl StreamMachine {
         match (intent.expected_last_subject_seq, intent.expected_last_subject) {
             (Some(expected), subject) => {
                 let last = match subject {
-                    None => self.messages.subjects.get(record.subject).map(|entry| entry.last),
+                    None => self.messages.present_subject(record.subject).map(|entry| entry.last),
                     Some(other) => Filter::parse(other).ok().and_then(|filter| self.last_expected(&filter)),
                 };
                 let last = last.unwrap_or(0);
@@ -358,7 +359,7 @@ impl StreamMachine {
         if filter.is_literal() || self.covers(filter) {
             return self.last_for(filter).map(|seq| seq.0);
         }
-        self.messages.subjects.last_expected(filter)
+        self.messages.last_present(std::slice::from_ref(filter), self.messages.subjects.last_expected(filter))
     }
 
     pub(super) fn store(
@@ -379,6 +380,7 @@ impl StreamMachine {
             // A mirror keeps its origin's timestamps.
             let now = if settings.config.mirror.is_some() { record.timestamp } else { self.clock };
             let appended = self.messages.append(record, bytes, now);
+            let is_first = self.messages.is_purged(appended.before, record.subject);
             self.register_ttl(settings, appended.seq, record.timestamp, ttl);
             if !self.pending_markers.is_empty() {
                 self.pending_markers.remove(record.subject);
@@ -397,7 +399,7 @@ impl StreamMachine {
                 },
             }
             self.note_schedule(record.subject, appended.seq, scheduling, reads, removals)?;
-            before = Some(Seq(appended.before.max(gone)));
+            before = Some(Seq(if is_first { gone } else { appended.before.max(gone) }));
             Seq(appended.seq)
         } else {
             let seq = self.messages.skip(self.clock, removals);

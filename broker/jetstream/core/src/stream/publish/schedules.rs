@@ -100,10 +100,10 @@ impl Schedules {
     }
 
     /// Drops due schedules whose message was removed.
-    pub(crate) fn drop_stale_due(&mut self, now: Timestamp, is_live: impl Fn(u64) -> bool) {
+    pub(crate) fn drop_stale_due(&mut self, now: Timestamp, is_present: impl Fn(u64, &[u8]) -> bool) {
         let (mut gone, mut waiting) = (Vec::new(), 0);
         for (_, subject) in self.due.iter().take_while(|(next, _)| *next <= now) {
-            if self.subjects.get(subject).is_none_or(|pending| !is_live(pending.seq)) {
+            if self.subjects.get(subject).is_none_or(|pending| !is_present(pending.seq, subject)) {
                 gone.push(subject.clone());
                 continue;
             }
@@ -330,7 +330,7 @@ impl StreamMachine {
         }
         let subject = scheduler.as_bytes();
         let is_schedule = self.schedules.subjects.contains_key(subject);
-        if !is_schedule && self.messages.subjects.get(subject).is_some() {
+        if !is_schedule && self.messages.present_subject(subject).is_some() {
             return Err(ApiError::scheduler_invalid());
         }
         Ok(Scheduling::Ends(subject.into()))
@@ -399,8 +399,8 @@ impl StreamMachine {
             self.messages.remove_older(subject, self.messages.last, reads, removals)?;
         } else {
             // A schedule replaces all earlier messages of its subject. Later ones came from other schedules.
-            let schedule = self.messages.oldest_of(subject, reads)?;
-            if schedule.seq < self.messages.last {
+            let schedule = self.messages.oldest_present(subject, reads)?;
+            if let Some(schedule) = schedule.filter(|schedule| schedule.seq < self.messages.last) {
                 self.messages.remove_indexed(subject, schedule, removals);
             }
         }
@@ -417,7 +417,8 @@ impl StreamMachine {
         removals: &mut Removals,
     ) -> Result<PublishReply, ReadFailed> {
         let claimed = Claim::decode(claim.payload).filter(|_| !settings.config.sealed);
-        let Some(claimed) = claimed.filter(|claimed| self.messages.is_live(claimed.seq)) else {
+        let Some(claimed) = claimed.filter(|claimed| self.messages.is_present(claimed.seq, claim.subject))
+        else {
             return Ok(PublishReply::Outdated);
         };
         if !self.schedules.claim(claim.subject, claimed) {
@@ -429,7 +430,7 @@ impl StreamMachine {
             CapacityRequest { record, bytes, rolls_up: intent.rollup.is_some(), batch_effects: None };
         let refused = match settings.limits.check_size(record) {
             Err(error) => Some(error),
-            Ok(()) => settings.limits.check_capacity(&mut self.messages, &wanted, reads)?,
+            Ok(()) => self.check_capacity(settings, &wanted, reads, removals)?,
         };
         let reply = match refused {
             Some(error) => PublishReply::Rejected(error),
@@ -478,7 +479,7 @@ impl StreamMachine {
             let next = if unreadable < UNREADABLE_MAX { due.next() } else { due.next_back() };
             let Some((at, subject)) = next else { break };
             if let Some(pending) = self.schedules.subjects.get(subject)
-                && self.messages.is_live(pending.seq)
+                && self.messages.is_present(pending.seq, subject)
             {
                 match self.write_fired(*at, subject, pending.seq, now, &reads, &mut block) {
                     Ok(()) => fired += 1,
@@ -515,7 +516,7 @@ impl StreamMachine {
         let Some(rare) = &intent.rare else { return Ok(()) };
         let pattern = Schedule::parse(rare.schedule.unwrap_or_default(), rare.schedule_time_zone);
         let next = pattern.ok().and_then(|pattern| pattern.next(due, now));
-        let source = rare.schedule_source.and_then(|source| self.messages.subjects.get(source.as_bytes()));
+        let source = rare.schedule_source.and_then(|source| self.messages.present_subject(source.as_bytes()));
         let content = match source {
             Some(entry) => Some(reads.record(entry.last)?),
             None => None,
@@ -676,7 +677,7 @@ mod tests {
         }
 
         let looked_at = Cell::new(0);
-        schedules.drop_stale_due(Timestamp(2), |seq| {
+        schedules.drop_stale_due(Timestamp(2), |seq, _| {
             looked_at.update(|looked_at| looked_at + 1);
             seq > 0
         });

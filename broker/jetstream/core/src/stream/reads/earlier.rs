@@ -38,7 +38,8 @@ impl StreamMachine {
     #[must_use]
     pub fn last_up_to(&self, filters: &[Filter], up_to: Seq, subjects_max: usize) -> Option<LastUpTo> {
         let mut matching = self.messages.subjects.matching(filters);
-        matching.retain(|entry| entry.first <= up_to.0);
+        let purged_through = |entry: &SubjectEntry| self.messages.purged_through(entry.subject());
+        matching.retain(|entry| entry.first <= up_to.0 && purged_through(entry) < entry.last.min(up_to.0));
         (matching.len() <= subjects_max).then(|| self.search_up_to(matching, up_to))
     }
 
@@ -51,6 +52,10 @@ impl StreamMachine {
         subjects_max: usize,
         view: &dyn MessageView,
     ) -> Result<Option<LastUpTo>, ReadFailed> {
+        if self.messages.has_purges() {
+            self.await_tally(filters, None, view)?;
+            return Ok(self.last_up_to(filters, up_to, subjects_max));
+        }
         let beyond_max = self.wide_tally(filters, None, |tally| tally.lasts.iter().nth(subjects_max));
         if beyond_max.flatten().is_some_and(|seq| seq <= up_to) {
             return Ok(None);
@@ -73,13 +78,16 @@ impl StreamMachine {
             chunk_len: CHUNK_MIN.get(),
         };
         for entry in matching {
+            let lowest = entry.first.max(self.messages.purged_through(entry.subject()) + 1);
             if entry.last <= up_to.0 && self.is_kept(Seq(entry.last)) {
                 search.found.push(Seq(entry.last));
             } else if let Some(held) = entry.known_messages() {
                 let seqs = held.into_iter().map(|held| Seq(held.seq));
-                search.found.extend(seqs.filter(|seq| *seq <= up_to && self.is_kept(*seq)).max());
+                search.found.extend(
+                    seqs.filter(|seq| (lowest..=up_to.0).contains(&seq.0) && self.is_kept(*seq)).max(),
+                );
             } else {
-                search.first = search.first.min(entry.first);
+                search.first = search.first.min(lowest);
                 search.wanted.insert(entry.subject().into(), 0);
             }
         }
@@ -110,6 +118,7 @@ impl LastUpTo {
             }
             if let Some(newest) = self.wanted.get_mut(record.subject)
                 && machine.is_kept(Seq(seq))
+                && !messages.is_purged(seq, record.subject)
             {
                 *newest = seq;
             }

@@ -87,7 +87,7 @@ impl StreamMachine {
         filters: &[Filter],
         view: &dyn MessageView,
     ) -> Result<SeqSet, ReadFailed> {
-        if !self.has_unstable()
+        if !(self.has_unstable() || self.messages.has_purges())
             && let Some(lasts) = self.wide_tally(filters, None, |tally| tally.lasts.clone())
         {
             return Ok(lasts);

@@ -124,9 +124,39 @@ impl Limits {
     /// Predicts [`check_capacity`](Self::check_capacity) without reading the store; true if the result depends on a
     /// read.
     pub(crate) fn may_have_capacity(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> bool {
-        let Some(Shortage { replaces, .. }) = self.shortage(messages, wanted) else { return true };
+        let shortage = self.shortage(messages, wanted).filter(|_| !messages.has_purges());
+        let Some(Shortage { replaces, .. }) = shortage else { return true };
         let oldest = replaces.map(|subject| messages.subjects.at(subject).oldest());
         oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| u64::from(oldest.bytes) >= wanted.bytes))
+    }
+
+    /// Whether `max_msgs` or `max_bytes` would refuse a message that replaces none.
+    pub(crate) fn lack_room(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> bool {
+        let (count, bytes) = wanted.batch_effects.map_or((0, 0), |ahead| (ahead.count, ahead.bytes));
+        self.discard == DiscardPolicy::New
+            && self
+                .exceeded_by(messages.count + count + 1, || messages.bytes + bytes + wanted.bytes)
+                .is_some()
+    }
+
+    /// The position of a message's subject, if that is at a limit which refuses messages.
+    pub(crate) fn full_subject(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<u32> {
+        let limit = self.per_subject.filter(|_| self.discard_new_per_subject)?;
+        let own = wanted.batch_effects.and_then(|ahead| ahead.subjects.get(wanted.record.subject));
+        let subject = messages.subjects.position(wanted.record.subject)?;
+        (messages.subjects.at(subject).count + own.copied().unwrap_or(0) >= limit).then_some(subject)
+    }
+
+    /// Whether the current command has taken the stream beyond a limit that evicts, or further beyond it.
+    pub(crate) fn are_outgrown(&self, messages: &Messages) -> bool {
+        let open = messages.transactions.totals();
+        let exceeds = |max: Option<u64>, open: u64, size: u64, before: u64| {
+            max.is_some_and(|max| size > max.saturating_add(open).max(before))
+        };
+        self.discard == DiscardPolicy::Old
+            && !messages.sweeps.suspend_size_limits()
+            && (exceeds(self.max_msgs, open.count, messages.count, messages.count_before)
+                || exceeds(self.max_bytes, open.bytes, messages.bytes, messages.bytes_before))
     }
 
     fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
@@ -241,7 +271,10 @@ impl Limits {
         if let Some(age) = max_age
             && (messages.leaves_markers || !messages.exempt.is_empty())
         {
-            messages.evict_aged(age, now, reads, removals, evictions)?;
+            // Without markers and exemptions, the oldest messages go first, which changes the result of no sweep.
+            if !messages.sweeps.suspend_expiry() {
+                messages.evict_aged(age, now, reads, removals, evictions)?;
+            }
             max_age = None;
         }
         let most_leave = messages.count_before > max_msgs

@@ -149,20 +149,28 @@ fn release(
     remove_unneeded(rules, consumers, (before, run), (messages, reads, removals))
 }
 
-/// Removes the messages of an inclusive run that no consumer needs, and that `before` did need, if it is given. A work queue
-/// keeps those that match no worker.
+/// Removes the [`unneeded`] messages of an inclusive run.
 fn remove_unneeded(
-    (policy, level): (RetentionPolicy, FeatureLevel),
+    rules: (RetentionPolicy, FeatureLevel),
     consumers: &Consumers,
     (before, run): (Option<&Ledger>, (u64, u64)),
     (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
 ) -> Result<(), ReadFailed> {
+    messages.remove_run(run, &mut unneeded(rules, consumers, before), reads, removals)
+}
+
+/// Selects the messages that no consumer needs, and that `before` did need, if it is given. A work queue keeps those that match
+/// no worker.
+fn unneeded<'a>(
+    (policy, level): (RetentionPolicy, FeatureLevel),
+    consumers: &'a Consumers,
+    before: Option<&'a Ledger>,
+) -> impl Fn(u64, &[u8]) -> bool + 'a {
     let workers: Option<Vec<&Ledger>> = (policy != RetentionPolicy::Interest)
         .then(|| consumers.values().filter(|ledger| !only_copies(&ledger.config, level)).collect());
-    let mut unwanted = |seq, subject: &[u8]| {
+    move |seq: u64, subject: &[u8]| {
         before.is_none_or(|before| before.needs(Seq(seq), subject))
             && !is_wanted(consumers, Seq(seq), subject)
             && workers.as_ref().is_none_or(|workers| workers.iter().any(|worker| worker.wants(subject)))
-    };
-    messages.remove_run(run, &mut unwanted, reads, removals)
+    }
 }

@@ -9,6 +9,7 @@ use super::sweep::{Recount, Rule};
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
 use crate::stream::subject_spans::Sought;
 use crate::stream::view::{MessageView, ReadFailed};
 
@@ -48,7 +49,7 @@ impl Purge {
             // The newest messages may be aborted, and then fewer would be kept.
             return Err(ApiError::transactions_open("a purge that keeps messages"));
         }
-        if request.keep > 0 && messages.sweeps.is_adopting() {
+        if request.keep > 0 && !messages.sweeps.are_immediate && messages.sweeps.is_adopting() {
             // It would overtake the sweep for a limit per subject, and keep messages that this removes.
             // The API retries only while the client waits: a later purge would remove what that has published since.
             return Err(ApiError::not_available());
@@ -62,6 +63,28 @@ impl Purge {
             },
         };
         Ok(Self { filter, below: request.seq, keep })
+    }
+
+    /// From feature level 7 on, turns `keep` into a sequence if a sweep may follow, or if earlier ones blur the counts.
+    pub(crate) fn resolved(
+        self,
+        machine: &StreamMachine,
+        settings: &Settings,
+        reads: &Reads<'_>,
+    ) -> Result<Self, ReadFailed> {
+        let messages = &machine.messages;
+        if !messages.sweeps.are_immediate || !(1..messages.count).contains(&self.keep) {
+            return Ok(self);
+        }
+        let is_long =
+            || self.filter != Filter::everything() && self.long_range(messages, messages.last + 1).is_some();
+        if messages.sweeps.spare_newest(&self.filter) && !is_long() {
+            return Ok(self);
+        }
+        Ok(match machine.newest_unkept(settings, (&self.filter, self.keep), reads)? {
+            Some(seq) => Self { below: seq + 1, keep: 0, ..self },
+            None => Self { keep: u64::MAX, ..self },
+        })
     }
 
     /// From feature level 5 on, the records of open transactions stay, as if they were stored at their commit.
@@ -114,6 +137,9 @@ impl Purge {
             && messages.sweeps.begin(Rule::Truncate(Recount::new(last, 0)), (messages.first, last));
         if is_deferred {
             messages.skip_to(last);
+            if messages.sweeps.are_immediate {
+                messages.log_start.truncate_below(last + 1);
+            }
         }
         is_deferred
     }
@@ -302,25 +328,31 @@ pub(crate) fn remove_all_but_newest(
 }
 
 /// Checks that a single message may be deleted.
-pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64) -> Result<(), ApiError> {
+pub(crate) fn check_delete(
+    config: &StreamConfig,
+    messages: &Messages,
+    seq: u64,
+    is_purged: bool,
+) -> Result<(), ApiError> {
     if config.sealed {
         return Err(ApiError::stream_sealed());
     }
     if config.deny_delete {
         return Err(ApiError::message_delete_failed("message delete not permitted"));
     }
+    let is_present = messages.is_live(seq) && !is_purged;
     // nats-server's memory store looks up the message, whereas its file store checks the sequence range
     // first.
-    if config.storage == StorageType::Memory && !messages.is_live(seq) {
+    if config.storage == StorageType::Memory && !is_present {
         return Err(ApiError::sequence_not_found(seq));
     }
     if seq > messages.last {
         return Err(ApiError::message_delete_failed("stream store EOF"));
     }
-    if seq < messages.first || seq == 0 {
+    if seq < messages.first.max(messages.purged_below()) || seq == 0 {
         return Err(ApiError::message_delete_failed("no message found"));
     }
-    if !messages.is_live(seq) {
+    if !is_present {
         return Err(ApiError::sequence_not_found(seq));
     }
     if messages.transactions.spared().any(|(first, last)| (first..=last).contains(&seq)) {

@@ -2,14 +2,21 @@
 //!
 //! The command only queues a range and a rule, which are replicated state. Each tick then takes the first sweep one step
 //! further, oldest messages first. A step is measured in live messages, so all replicas end it at the same sequence.
+//!
+//! From feature level 7 on, a purge or a rollup takes effect at its own entry ([`purged`]), and its steps only correct the counts
+//! and free the space. The other sweeps take effect step by step, so the size limits and expiry wait for them.
 
+mod kept;
+mod purged;
 mod recount;
+mod room;
 mod rows;
 mod step;
 
 use std::collections::VecDeque;
 
 use levee_protocol::api::StreamConfig;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 
 pub(crate) use self::recount::Recount;
@@ -33,7 +40,7 @@ const RESULTS_MAX: usize = 256;
 /// Which messages of its range a sweep removes.
 #[derive(Debug)]
 pub(crate) enum Rule {
-    /// Those that match, but for the newest `keep`.
+    /// Those that match, but for the newest `keep`. From feature level 7 on, a new one keeps none of its range.
     Purge { filter: Filter, keep: u64 },
     /// All of them, and the range begins with the stream. It turns into a `Purge` unless counting the others is quicker.
     Truncate(Recount),
@@ -62,6 +69,10 @@ pub(crate) struct Sweeps {
     /// In the order of their commands, except that `SubjectLimit` is last: it must count only the messages that stay.
     queue: VecDeque<Sweep>,
     pub(crate) is_enabled: bool,
+    /// Whether purges and rollups take effect at their own entries. Feature level 7.
+    pub(crate) are_immediate: bool,
+    /// Set during a step of a purge or a rollup, which counts its removals itself.
+    is_in_purge_step: bool,
     /// [`STEP`], except in tests.
     pub(crate) step: u64,
     /// The log index of the current command.
@@ -75,6 +86,8 @@ impl Default for Sweeps {
         Self {
             queue: VecDeque::new(),
             is_enabled: false,
+            are_immediate: false,
+            is_in_purge_step: false,
             step: STEP.get(),
             entry: 0,
             results: VecDeque::new(),
@@ -119,14 +132,26 @@ impl Sweeps {
         self.queue.front().is_some_and(|sweep| !matches!(sweep.rule, Rule::SubjectLimit))
     }
 
-    fn has_rollup(&self) -> bool {
-        self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::Rollup(_)))
+    /// Whether the counts of the subject index say which messages a purge with this filter keeps. The purged messages of a
+    /// subject are its oldest, so they never displace a kept one of that subject.
+    pub(crate) fn spare_newest(&self, filter: &Filter) -> bool {
+        self.queue.iter().all(|sweep| filter.is_literal() && sweep.is_purge())
+    }
+
+    /// Whether expiry must wait. It would leave a delete marker for a released message, or save a subject's old messages from its
+    /// limit by removing a newer one. Feature level 7.
+    #[inline]
+    pub(crate) fn suspend_expiry(&self) -> bool {
+        self.are_immediate && self.queue.iter().any(|sweep| !sweep.is_purge())
     }
 
     /// Whether `max_msgs` and `max_bytes` must wait, lest they evict messages for room that is about to be free.
     #[inline]
     pub(crate) fn suspend_size_limits(&self) -> bool {
-        !self.queue.is_empty() && (self.is_adopting() || self.has_rollup())
+        if self.are_immediate {
+            return self.suspend_expiry();
+        }
+        self.is_adopting() || self.queue.iter().any(|sweep| matches!(sweep.rule, Rule::Rollup(_)))
     }
 
     /// Ends the sweeps that a new configuration calls off. The messages that they have not reached stay.
@@ -144,10 +169,11 @@ impl Sweeps {
 }
 
 impl Messages {
-    /// Applies the rules of feature level 6 from now on.
-    pub(crate) fn enable_sweeps(&mut self) {
-        self.sweeps.is_enabled = true;
-        self.subjects.omits_single_lists = true;
+    /// Applies the rules of a feature level from now on.
+    pub(crate) fn enable_sweeps(&mut self, level: FeatureLevel) {
+        self.sweeps.is_enabled = level >= FeatureLevel::V6;
+        self.sweeps.are_immediate = level >= FeatureLevel::V7;
+        self.subjects.omits_single_lists = self.sweeps.is_enabled;
     }
 
     /// No subject has more messages than this.
@@ -181,7 +207,12 @@ impl Messages {
     pub(crate) fn defer_rollup(&mut self, subject: u32, last: u64) -> bool {
         let entry = self.subjects.at(subject);
         let is_same = |rule: &Rule| matches!(rule, Rule::Rollup(other) if **other == *entry.subject());
-        if let Some(sweep) = self.sweeps.queue.iter_mut().find(|sweep| is_same(&sweep.rule)) {
+        // It must not take over the messages of a later purge, which counts them.
+        let are_immediate = self.sweeps.are_immediate;
+        let is_later_purge =
+            |rule: &Rule| are_immediate && matches!(rule, Rule::Purge { .. } | Rule::Truncate(_));
+        let mut open = self.sweeps.queue.iter_mut().rev().take_while(|sweep| !is_later_purge(&sweep.rule));
+        if let Some(sweep) = open.find(|sweep| is_same(&sweep.rule)) {
             sweep.last = last;
             return true;
         }
@@ -191,6 +222,12 @@ impl Messages {
 }
 
 impl StreamMachine {
+    /// Replaces [`STEP`] until the next load.
+    #[cfg(test)]
+    pub(crate) fn set_sweep_step(&mut self, step: u64) {
+        self.messages.sweeps.step = step;
+    }
+
     /// Whether ticks have a sweep to continue.
     #[doc(hidden)]
     #[must_use]
@@ -205,36 +242,29 @@ impl StreamMachine {
         self.is_sweeping() && self.messages.sweeps.is_adopting()
     }
 
-    /// Whether a configuration must wait for the sweeps, because it lowers a size limit. A standby or a backup would get the
-    /// limit without them, and evict messages that should stay.
+    /// Whether a configuration must wait for the sweeps, because it lowers a size limit. Only feature level 6 has this rule.
     #[doc(hidden)]
     #[must_use]
     pub fn sweeps_before(&self, config: &StreamConfig) -> bool {
         let Some(settings) = self.settings.as_ref().filter(|_| self.is_sweeping()) else { return false };
-        self.messages.sweeps.has_removals()
+        !self.messages.sweeps.are_immediate
+            && self.messages.sweeps.has_removals()
             && config.standby_of().is_none()
             && Limits::of(config).evict_before(&settings.limits)
     }
 
-    /// Whether the stream may exceed a limit, and has a sweep that a copy of it would lack. One update that both begins interest
-    /// retention and lowers a limit leads there.
+    /// Whether a configuration takes its full effect only after a sweep.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_unswept_excess(&self) -> bool {
-        let sweeps = &self.messages.sweeps;
-        sweeps.has_removals()
-            && (sweeps.has_subject_limit()
-                || self
-                    .settings
-                    .as_ref()
-                    .is_some_and(|settings| settings.limits.are_exceeded(&self.messages)))
+    pub fn sweeps_for(&self, config: &StreamConfig) -> bool {
+        self.sweeps_before(config) || (self.is_sweeping() && self.is_shrinking())
     }
 
-    /// Whether messages are left that a rollup has replaced.
+    /// Whether the size limits wait for a sweep.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_rolling_up(&self) -> bool {
-        self.messages.sweeps.has_rollup()
+    pub fn suspends_size_limits(&self) -> bool {
+        self.messages.sweeps.suspend_size_limits()
     }
 
     /// `None` while the command at this log index has a sweep. Afterwards, how many messages that has purged.
@@ -285,14 +315,28 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let Some(mut sweep) = self.messages.sweeps.queue.pop_front() else { return Ok(()) };
+        self.advance_sweep_at(0, settings, count, reads, removals)
+    }
+
+    /// Does that for the sweep at a position in the queue, which no purge or rollup may precede.
+    fn advance_sweep_at(
+        &mut self,
+        position: usize,
+        settings: &Settings,
+        count: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some(mut sweep) = self.messages.sweeps.queue.remove(position) else { return Ok(()) };
         let (count, before) = (count.clamp(1, self.messages.step_max()), removals.count);
+        self.messages.sweeps.is_in_purge_step = sweep.is_purge();
         self.step((&mut sweep, count), settings, reads, removals)?;
+        self.messages.sweeps.is_in_purge_step = false;
         self.messages.resolve_bounds(reads)?;
         sweep.removed += removals.count - before;
         let Sweeps { queue, results, .. } = &mut self.messages.sweeps;
         if sweep.next <= sweep.last.min(self.messages.last) {
-            queue.push_front(sweep);
+            queue.insert(position, sweep);
         } else if matches!(sweep.rule, Rule::Purge { .. } | Rule::Truncate(_)) {
             results.truncate(RESULTS_MAX - 1);
             results.push_front((sweep.entry, sweep.removed));

@@ -5,37 +5,37 @@ use levee_protocol::command::site::{Fence, SiteCommand};
 
 use super::*;
 
-const NOW: Timestamp = Timestamp(1);
-const TICK: StreamCommand = StreamCommand::Tick { now: NOW };
+pub(super) const NOW: Timestamp = Timestamp(1);
+pub(super) const TICK: StreamCommand = StreamCommand::Tick { now: NOW };
 const STEP: u64 = 4;
 
-fn configure(config: StreamConfig) -> StreamCommand {
+pub(super) fn configure(config: StreamConfig) -> StreamCommand {
     StreamCommand::Configure { now: NOW, created: NOW, revision: 1, config: Box::new(config) }
 }
 
-fn limit(max_msgs_per_subject: i64) -> StreamCommand {
+pub(super) fn limit(max_msgs_per_subject: i64) -> StreamCommand {
     configure(StreamConfig { max_msgs_per_subject, ..started() })
 }
 
-fn interest() -> StreamCommand {
+pub(super) fn interest() -> StreamCommand {
     configure(StreamConfig { retention: RetentionPolicy::Interest, ..started() })
 }
 
-fn purge(filter: &str, seq: u64, keep: u64) -> StreamCommand {
+pub(super) fn purge(filter: &str, seq: u64, keep: u64) -> StreamCommand {
     StreamCommand::Purge { now: NOW, request: PurgeRequest { filter: filter.into(), seq, keep } }
 }
 
-fn publish(keys: impl IntoIterator<Item = u64>, header: &[u8]) -> StreamCommand {
+pub(super) fn publish(keys: impl IntoIterator<Item = u64>, header: &[u8]) -> StreamCommand {
     let mut block = BlockBuilder::default();
     keys.into_iter().for_each(|key| block.push(format!("s.{key}.x").as_bytes(), header, b"x"));
     StreamCommand::Publish(block.finish(NOW))
 }
 
-fn rollup(key: u64) -> StreamCommand {
+pub(super) fn rollup(key: u64) -> StreamCommand {
     publish([key], b"NATS/1.0\r\nNats-Rollup: sub\r\n\r\n")
 }
 
-fn consumer(name: &str, filter: &str) -> StreamCommand {
+pub(super) fn consumer(name: &str, filter: &str) -> StreamCommand {
     let config = Box::new(ConsumerConfig {
         durable_name: name.into(),
         filter_subject: filter.into(),
@@ -48,7 +48,7 @@ fn consumer(name: &str, filter: &str) -> StreamCommand {
 
 fn stream(level: FeatureLevel, commands: &[StreamCommand]) -> Bench {
     let mut bench = Bench::default();
-    bench.machine.messages.sweeps.step = STEP;
+    bench.machine.set_sweep_step(STEP);
     for command in [StreamCommand::RaiseLevel { level }, limit(-1)].iter().chain(commands) {
         bench.apply(command);
     }
@@ -63,16 +63,16 @@ fn fill() -> StreamCommand {
 fn reload(bench: &mut Bench) {
     bench.checkpoint();
     bench.machine = bench.loaded();
-    bench.machine.messages.sweeps.step = STEP;
+    bench.machine.set_sweep_step(STEP);
 }
 
-fn finish(bench: &mut Bench) {
+pub(super) fn finish(bench: &mut Bench) {
     while bench.machine.is_sweeping() || bench.machine.is_shrinking() {
         bench.apply(&TICK);
     }
 }
 
-fn live(bench: &Bench) -> Vec<Seq> {
+pub(super) fn live(bench: &Bench) -> Vec<Seq> {
     bench.view.records().map(|record| record.seq).filter(|seq| bench.machine.is_live(*seq)).collect()
 }
 
@@ -180,7 +180,7 @@ fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
 }
 
 #[test]
-fn a_lower_size_limit_waits_for_the_sweeps_that_a_copy_would_lack() {
+fn at_level_6_a_lower_size_limit_waits_for_the_sweeps() {
     let refusing = StreamConfig { max_msgs: 100, discard: DiscardPolicy::New, ..started() };
     let lowered = [
         StreamConfig { max_msgs: 20, ..started() },
@@ -251,19 +251,17 @@ fn a_purge_that_finds_the_queue_full_is_carried_out_at_once() {
 }
 
 #[test]
-fn an_update_that_begins_interest_and_lowers_a_limit_is_not_copied_until_the_stream_fits() {
+fn an_update_that_begins_interest_and_lowers_a_limit_evicts_no_message_that_fits_afterward() {
     let both = configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: 50, ..started() });
     let mut bench = stream(FeatureLevel::V6, &[consumer("one", "s.1.x"), fill(), both]);
 
-    while bench.machine.has_unswept_excess() {
-        bench.apply(&TICK);
-    }
+    finish(&mut bench);
 
     assert_eq!((bench.machine.state().messages, bench.machine.first_seq()), (50, Seq(2)));
 }
 
 #[test]
-fn a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_effect() {
+fn at_level_6_a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_effect() {
     let mut bench = stream(FeatureLevel::V6, &[publish(2..8, b""), publish([1; 50], b""), limit(1)]);
 
     assert_eq!(bench.apply(&purge("", 0, 3)).reply, Reply::Rejected(ApiError::not_available()));
@@ -400,15 +398,20 @@ proptest! {
     }
 
     #[test]
-    fn replicas_agree_whatever_interrupts_a_sweep(steps in prop::collection::vec(step(), 1..60)) {
+    fn replicas_agree_whatever_interrupts_a_sweep(
+        level in prop::sample::select(vec![FeatureLevel::V6, FeatureLevel::V7]),
+        steps in prop::collection::vec(step(), 1..60),
+    ) {
         let setup = [publish((0..60).map(|number| number % 3), b"")];
-        let [mut straight, mut reloaded] = [FeatureLevel::V6; 2].map(|level| stream(level, &setup));
+        let [mut straight, mut reloaded] = [level; 2].map(|level| stream(level, &setup));
         reloaded.view.keeps_removed = true;
         let (mut config, mut now) = (started(), NOW);
         for step in &steps {
             let command = command(&straight.machine, &mut config, &mut now, step);
             prop_assert_eq!(reloaded.apply(&command), straight.apply(&command));
-            check_against_messages(&straight);
+            if !straight.machine.counts_purged() {
+                check_against_messages(&straight);
+            }
             reload(&mut reloaded);
         }
 

@@ -144,6 +144,9 @@ impl Compactor {
             }
             self.next = seq.next();
             self.step_bytes += record.framed_bytes() as u64;
+            if machine.is_purged(seq, record.subject) {
+                return ControlFlow::Continue(());
+            }
             let alias = self.policy.alias_of(&self.key_rule, &record, &mut buffer);
             let has_alias = alias.is_some();
             self.aliased.extend(alias.map(|alias| (alias.into(), seq.0)));

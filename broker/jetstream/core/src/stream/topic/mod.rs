@@ -33,7 +33,8 @@ const SCANNED_GAP_MAX: u64 = 256;
 
 impl StreamMachine {
     /// Hot path: visits the live messages from a [`Seq`] on, or those of an inclusive range `(Seq, Seq)`, until the visitor
-    /// breaks. Skips aborted ones. Fails if the store lacks one.
+    /// breaks. Skips aborted ones. The visitor must skip expired and purged ones, so that it can bound the work. Fails if the store
+    /// lacks one.
     pub fn scan_live(
         &self,
         range: impl ScanRange,

@@ -289,7 +289,13 @@ impl StreamMachine {
                 let settings = lifted.as_ref().unwrap_or(settings);
                 self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
                 if let Some(ticket) = ticket.filter(|_| self.messages.last >= next) {
-                    self.extend_transaction(ticket, next, self.messages.bytes.saturating_sub(bytes));
+                    let bytes = if self.level >= FeatureLevel::V7 {
+                        // The batch may have removed purged messages to make room.
+                        (first..=last).map(|at| block.record(at).stored_bytes(self.messages.storage)).sum()
+                    } else {
+                        self.messages.bytes.saturating_sub(bytes)
+                    };
+                    self.extend_transaction(ticket, next, bytes);
                 }
                 match &replies[last as usize] {
                     PublishReply::Stored { .. } => PublishReply::Stored { seq: Seq(first_seq), before: None },

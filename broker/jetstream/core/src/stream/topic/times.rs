@@ -127,7 +127,10 @@ impl TimeSearch {
                 return ControlFlow::Break(());
             }
             let time = record_time(&record);
-            if Some(time) >= *at_least && found.is_none_or(|(_, best)| time > best) {
+            if Some(time) >= *at_least
+                && !machine.is_purged(seq, record.subject)
+                && found.is_none_or(|(_, best)| time > best)
+            {
                 *found = Some((seq, time));
             }
             (range.start, bytes) = (seq.0 + 1, bytes + record.framed_bytes());

@@ -155,7 +155,7 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
         let scanned = view.scan(local, &mut |seq, record| {
             next = seq.next();
             bytes += record.subject.len() + record.header.len() + record.payload.len();
-            if machine.is_live(seq) {
+            if machine.is_live(seq) && !machine.is_purged(seq, record.subject) {
                 found += 1;
                 oldest = oldest.or(Some(record.timestamp));
                 let copy = composition.republished(&record, (seq, Seq::NONE), &mut || rng.draw());

@@ -23,6 +23,7 @@ impl StreamMachine {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         while !settings.ignores_time()
+            && !self.messages.sweeps.suspend_expiry()
             && !removals.is_chunk_full()
             && let Some(due) = self.expiries.removable(&self.messages.transactions, self.clock)
         {
@@ -60,7 +61,9 @@ impl StreamMachine {
             || config.discard_new_per_subject;
         if !is_conditional
             || self.level < FeatureLevel::V6
-            || !(removals.is_chunk_full() || self.messages.transactions.holds_any(Hold::Brief, self.clock))
+            || !(removals.is_chunk_full()
+                || self.messages.sweeps.suspend_expiry()
+                || self.messages.transactions.holds_any(Hold::Brief, self.clock))
         {
             return Ok(true);
         }
@@ -74,11 +77,32 @@ impl StreamMachine {
                 if removed == OUT_OF_TURN_MAX {
                     return Ok(false);
                 }
-                self.messages.expire_one(last, reads, removals)?;
+                if let Some(subject) = self.subject_over_limit(settings, last, reads)? {
+                    let oldest = self.messages.oldest_of(subject, reads)?;
+                    self.messages.remove_indexed(subject, oldest, removals);
+                } else {
+                    self.messages.expire_one(last, reads, removals)?;
+                }
                 removed += 1;
             }
         }
         Ok(true)
+    }
+
+    /// The position of a message's subject, if that has a surplus which must go before the message expires.
+    fn subject_over_limit(
+        &self,
+        settings: &Settings,
+        seq: u64,
+        reads: &Reads<'_>,
+    ) -> Result<Option<u32>, ReadFailed> {
+        let messages = &self.messages;
+        let Some(limit) = settings.limits.per_subject.filter(|_| messages.sweeps.suspend_expiry()) else {
+            return Ok(None);
+        };
+        let subject =
+            reads.outline(seq, messages.tier.last(), |record| messages.subjects.position(record.subject))?;
+        Ok(subject.filter(|subject| messages.subjects.at(*subject).count > limit))
     }
 
     /// Like [`Self::is_expired`] at the entry's time, but without the header, which may be in the object store.

@@ -41,12 +41,13 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<ControlFlow<Option<Record>, Seq>, ReadFailed> {
         let (messages, reads) = (&self.messages, Reads::stored_only(view));
-        let (mut first, mut history) = (messages.first.max(1), None);
+        let (mut first, mut history) = (messages.first.max(messages.purged_below()).max(1), None);
         if filter.is_literal() {
             let Some(entry) = messages.subjects.get(filter.as_bytes()) else {
                 return Ok(ControlFlow::Break(None));
             };
-            (first, history) = (first.max(entry.first), entry.known_messages());
+            first = first.max(entry.first).max(messages.purged_through(entry.subject()) + 1);
+            history = entry.known_messages();
         }
         let last = messages.deleted.previous_outside(before.0.saturating_sub(1));
         if messages.count == 0 || last < first {
@@ -61,7 +62,7 @@ impl StreamMachine {
                 if seq > last {
                     return ControlFlow::Break(());
                 }
-                if filter.matches(record.subject) && messages.is_live(seq) {
+                if filter.matches(record.subject) && messages.is_present(seq, record.subject) {
                     candidates.push(seq);
                 }
                 ControlFlow::Continue(())
@@ -69,7 +70,7 @@ impl StreamMachine {
         }
         for seq in candidates.into_iter().rev().filter(|seq| self.is_kept(Seq(*seq))) {
             let record = reads.record(seq)?;
-            if !self.is_expired(record.seq, &record.borrowed(), now) {
+            if !self.is_gone(record.seq, &record.borrowed(), now) {
                 return Ok(ControlFlow::Break(Some(record)));
             }
             if messages.exempt.is_empty() && self.is_past_max_age(seq, record.timestamp, now) {

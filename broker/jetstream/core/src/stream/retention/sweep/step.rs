@@ -19,7 +19,7 @@ use crate::stream::{StreamMachine, retention};
 const SEARCHED_PER_REMOVED: u64 = 8;
 
 /// Messages in ascending order, each with the position of its subject's entry.
-type Found = Vec<(u32, IndexedMessage)>;
+pub(super) type Found = Vec<(u32, IndexedMessage)>;
 
 impl StreamMachine {
     /// Removes at most `count` messages one by one, and narrows the sweep's range.
@@ -110,8 +110,19 @@ impl StreamMachine {
 }
 
 impl Messages {
+    /// An inclusive range with all matches, narrowed by the subjects if they are quick to list. `None` if there is no match.
+    pub(super) fn range_of(&self, filter: &Filter) -> Option<(u64, u64)> {
+        if self.subjects.candidates(std::slice::from_ref(filter)) > self.sweeps.subjects_max() {
+            return self.last_live().map(|last| (self.first, last));
+        }
+        let ranges =
+            self.subjects.matching_below(filter, u64::MAX).into_iter().map(|entry| (entry.first, entry.last));
+        let (first, last) = ranges.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))?;
+        Some((first.max(self.first), last))
+    }
+
     /// The subjects that match, if they are quick to list.
-    fn sought_by(&self, filter: &Filter) -> Sought {
+    pub(super) fn sought_by(&self, filter: &Filter) -> Sought {
         if self.subjects.candidates(std::slice::from_ref(filter)) > self.sweeps.subjects_max() {
             return Sought::default();
         }
@@ -119,7 +130,7 @@ impl Messages {
     }
 
     /// The oldest `count` live messages of an inclusive range whose subjects match.
-    fn find(
+    pub(super) fn find(
         &self,
         sought: &Sought,
         matches: impl Fn(&[u8]) -> bool,

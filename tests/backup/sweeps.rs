@@ -1,0 +1,37 @@
+//! A backup that begins during a large removal has the state before it or after it.
+
+use anyhow::Result;
+use bytes::Bytes;
+use levee_tests::client::api_ok;
+use serde_json::{Value, json};
+
+use crate::fixture::{create, publish, single, stream};
+
+const MESSAGES: u64 = 500_000;
+
+#[tokio::test]
+async fn a_backup_has_a_deleted_consumer_with_all_its_messages_or_neither() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "retention": "interest" })).await?;
+    for (name, filter) in [("abandoned", "S.>"), ("billing", "S.paid")] {
+        let config = json!({ "durable_name": name, "ack_policy": "explicit", "filter_subject": filter });
+        let request = json!({ "stream_name": "S", "config": config });
+        api_ok(&client, &format!("CONSUMER.CREATE.S.{name}"), &request).await?;
+    }
+    for round in 0..MESSAGES / 5000 {
+        for _ in 1..5000 {
+            client.publish("S.seen", Bytes::new()).await?;
+        }
+        publish(&client, "S.seen", &round.to_string(), "x").await?;
+    }
+
+    client.publish_with_reply("$JS.API.CONSUMER.DELETE.S.abandoned", "unread", Bytes::new()).await?;
+    backups.create().await?;
+
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    backups.ok("restore").await?;
+    let state = stream(&client, "INFO", "S", Value::Null).await?["state"].take();
+    let found = (state["messages"].as_u64(), state["consumer_count"].as_u64());
+    assert!(matches!(found, (Some(0), Some(1)) | (Some(MESSAGES), Some(2))), "{state}");
+    Ok(())
+}
