@@ -20,7 +20,7 @@ use super::{accounts_with_operator, connect, extract, replay, store_format};
 
 const ARCHIVE: &[u8] = include_bytes!("second.tar.gz");
 const ANSWERS: &str = include_str!("second.json");
-const STORE_KEY: &str = "the key of the test fixture";
+pub(super) const STORE_KEY: &str = "the key of the test fixture";
 pub(super) const HOOK_SECRET: &str = "the secret of the hook";
 
 #[tokio::test]

@@ -8,12 +8,14 @@ use levee_tests::client::{api_ok, http_request};
 use levee_tests::raw::Raw;
 use levee_tests::release::Release;
 use levee_tests::sites::contents;
+use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 use time::Duration;
+use tokio::process::Command;
 
 use super::fourth::Aged;
-use super::second::{OldStore, address};
+use super::second::{OldStore, STORE_KEY, address};
 use super::{contains, fifth};
 
 /// No gap is narrower.
@@ -64,6 +66,20 @@ async fn a_backup_of_the_sixth_release_is_restored_with_its_gaps_and_options() -
     let Some(mut aged) = unpack(test, Duration::ZERO).await? else { return Ok(()) };
 
     aged.restore_and_read().await
+}
+
+#[tokio::test]
+async fn an_export_leaves_out_the_rest_of_an_unfinished_purge() -> Result<()> {
+    let Some(aged) = unpack("an_export_leaves_out_the_rest", Duration::ZERO).await? else { return Ok(()) };
+    let cluster = &aged.old.sites.west.cluster;
+    let mut export = Command::new(cluster.program().path());
+    export.args(["store", "export", "--stream", "SWEPT"]).env("LEVEE_STORE_KEY", STORE_KEY);
+
+    let output =
+        tools::output(export.arg(cluster.node(0).store()).arg(cluster.dir().join("exported"))).await?;
+
+    ensure!(output.contains("with 8 messages"), "{output}");
+    Ok(())
 }
 
 /// Adds the account whose clients have moved to east.

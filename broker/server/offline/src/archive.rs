@@ -17,7 +17,7 @@ use levee_protocol::api::response::SnapshotBegun;
 use levee_protocol::api::{StorageType, StreamState};
 use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::archive::{CONSUMERS, STATE, Writer};
-use levee_protocol::ids::StreamName;
+use levee_protocol::ids::{Seq, StreamName};
 use levee_protocol::time::Timestamp;
 
 use super::catalog::Listed;
@@ -94,7 +94,7 @@ impl<'a> Output<'a> {
         let path = dir.join(ARCHIVE_FILE);
         let (walked, mut archive_bytes) = write_archive(&path, stream, &state, &consumers, progress)?;
         if walked.messages != state.messages || stream.last_seq() != state.last_seq {
-            // An archive begins with its number of messages, which only a walk over a damaged stream reveals.
+            // An archive begins with its number of messages, which only a walk reveals if some are damaged or left out.
             state = readable_state(stream, &walked, state.consumer_count);
             (_, archive_bytes) = write_archive(&path, stream, &state, &consumers, progress)?;
         }
@@ -173,7 +173,13 @@ fn write_archive(
         writer.document(&consumer.name, time, &consumer.content);
     }
     let uncommitted: Vec<(u64, u64)> = stream.machine.uncommitted().iter().collect();
-    let walked = messages::walk(stream, &uncommitted, progress, &mut |seq, record| {
+    let is_left_out = |seq: Seq, subject: &[u8]| {
+        let run = uncommitted.get(uncommitted.partition_point(|(_, last)| *last < seq.0));
+        // An archive has no sweeps, but its restore does enforce a limit per subject.
+        run.is_some_and(|(first, _)| *first <= seq.0)
+            || (stream.has_state && stream.machine.awaits_sweep(seq, subject))
+    };
+    let walked = messages::walk(stream, &is_left_out, progress, &mut |seq, record| {
         writer.message(record.subject, record.timestamp.0, seq.0, record.header, record.payload);
         if writer.ready() >= WRITE_BYTES {
             file.write_all(&writer.take()).map_err(failed(path))?;

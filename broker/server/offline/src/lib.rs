@@ -194,7 +194,7 @@ fn read_stream(
     if let Some(output) = output {
         output.export(&stream, listed, &mut report, progress)?;
     } else if options.checks_all {
-        let read = messages::walk(&stream, &[], progress, &mut |_, _| Ok(()))?;
+        let read = messages::walk(&stream, &|_, _| false, progress, &mut |_, _| Ok(()))?;
         report.problems.extend(read.problems);
     }
     Ok(report)

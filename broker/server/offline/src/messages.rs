@@ -24,6 +24,7 @@ const PROBLEMS_MAX: usize = 1000;
 /// Bytes of messages between two progress reports.
 const PROGRESS_BYTES: u64 = 1 << 20;
 
+type Selector<'a> = dyn Fn(Seq, &[u8]) -> bool + 'a;
 type Visitor<'a> = dyn FnMut(Seq, RecordRef<'_>) -> Result<(), Error> + 'a;
 
 /// The result of a walk.
@@ -40,17 +41,17 @@ pub(super) struct Walked {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Visits the stream's messages, the tiered ones only if it has its tier, and none of the ascending runs `left_out`. Fails only
-/// if the visitor does. `progress` receives bytes done and in all.
+/// Visits the stream's messages, the tiered ones only if it has its tier, and none whose sequence and subject `is_left_out`.
+/// Fails only if the visitor does. `progress` receives bytes done and in all.
 pub(super) fn walk(
     stream: &StoredStream<'_>,
-    left_out: &[(u64, u64)],
+    is_left_out: &Selector<'_>,
     progress: &mut dyn FnMut(u64, u64),
     visit: &mut Visitor<'_>,
 ) -> Result<Walked, Error> {
     let mut walk = Walk {
         stream,
-        left_out,
+        is_left_out,
         progress,
         visit,
         next: 1,
@@ -69,7 +70,7 @@ pub(super) fn walk(
 
 struct Walk<'a, 'v> {
     stream: &'a StoredStream<'a>,
-    left_out: &'a [(u64, u64)],
+    is_left_out: &'a Selector<'a>,
     progress: &'a mut dyn FnMut(u64, u64),
     visit: &'a mut Visitor<'v>,
     /// Every message below this sequence was visited or reported.
@@ -172,9 +173,9 @@ impl Walk<'_, '_> {
 
     fn found(&mut self, seq: Seq, record: RecordRef<'_>) -> Result<(), Error> {
         self.next = seq.0 + 1;
-        let run = self.left_out.get(self.left_out.partition_point(|(_, last)| *last < seq.0));
-        let is_left_out = run.is_some_and(|(first, _)| *first <= seq.0);
-        if is_left_out || (self.stream.has_state && !self.stream.machine.is_live(seq)) {
+        if (self.is_left_out)(seq, record.subject)
+            || (self.stream.has_state && !self.stream.machine.is_live(seq))
+        {
             return Ok(());
         }
         self.follows_problem = false;
