@@ -158,7 +158,8 @@ pub struct BaseRange {
     pub messages: u64,
 }
 
-/// A part of a cut. The fields come in the order of their tags, and each may continue on further pages.
+/// A part of a cut. The fields come in the order of their tags, and each may continue on further pages. Tag 8 is taken by the
+/// stream's log of removals.
 #[derive(Clone, PartialEq, Message)]
 pub struct Page {
     /// On page 0.

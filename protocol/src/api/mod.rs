@@ -30,7 +30,7 @@
 //! | [`advisory`] | events |
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
-//! | [`backup`] | what `levee backup` reads and restores |
+//! | [`backup`], `removal_log` | what `levee backup` reads and restores; the purges and deletes that it repeats |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
@@ -84,6 +84,8 @@ pub mod publish;
 pub mod pull;
 pub mod rebalance;
 pub mod recovery;
+#[doc(hidden)]
+pub mod removal_log;
 pub mod republish;
 pub mod response;
 pub mod schedule;

@@ -13,7 +13,7 @@ use levee_protocol::reader::ByteReader;
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum RowKind {
-    /// Stream: counters and configuration. One row, empty key.
+    /// Stream: counters and configuration, under the empty key. From feature level 7 on, also the log of removals.
     State = 1,
     /// Stream: one subject's count, first and last sequence. Key: the subject.
     Subject = 2,

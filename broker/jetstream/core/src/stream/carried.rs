@@ -11,6 +11,7 @@ use crate::stream::StreamMachine;
 use crate::stream::messages::Messages;
 use crate::stream::mirror::Sources;
 use crate::stream::publish::dedup::DuplicateWindow;
+use crate::stream::removal_log::RecentRemovals;
 use crate::stream::topic::Producers;
 
 /// The state that outlives its messages, and so can not be rebuilt from them. Feeds and backups both send it.
@@ -20,6 +21,8 @@ pub(crate) struct Carried<'a> {
     pub(crate) sources: &'a Sources,
     pub(crate) last_msg_id: &'a str,
     pub(super) schedule_mark: Option<ScheduleMark>,
+    /// Only backups get it.
+    pub(super) recent_removals: &'a RecentRemovals,
 }
 
 impl StreamMachine {
@@ -33,6 +36,7 @@ impl StreamMachine {
             last_msg_id,
             messages,
             site,
+            recent_removals,
             // Sent as the configuration and the lineage.
             settings: _,
             created: _,
@@ -97,7 +101,14 @@ impl StreamMachine {
             last_unknown: _,
         } = messages;
         site.list_carried();
-        Carried { window, producers, sources, last_msg_id, schedule_mark: self.schedule_mark() }
+        Carried {
+            window,
+            producers,
+            sources,
+            last_msg_id,
+            schedule_mark: self.schedule_mark(),
+            recent_removals,
+        }
     }
 }
 

@@ -32,6 +32,7 @@ impl StreamMachine {
             + older.min(subjects.len()) * LIST_BYTES
             + older * LISTED_BYTES
             + self.window.len() * MSG_ID_BYTES
+            + self.recent_removals.bytes
             + self.expiries.count as usize * TTL_BYTES
             + messages.deleted.bitmaps_max() * DELETED_PAGE_BYTES
     }

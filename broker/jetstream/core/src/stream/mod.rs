@@ -25,6 +25,7 @@
 //! | [`topic`] | idempotent producers, record times and compaction |
 //! | `transactions` | open transactions, their end, and the last stable sequence |
 //! | [`restore`] | restore from an archive |
+//! | `removal_log` | the times of purges and deletes, for a restore to a time |
 //! | [`update`] | which configuration fields may change |
 //! | `losses`, `losses/` | what readers have lost to limits, and as dead letters |
 //! | `footprint` | the memory that the state takes |
@@ -76,6 +77,7 @@ pub mod publish;
 mod query;
 mod read_error;
 mod reads;
+mod removal_log;
 pub mod restore;
 pub(crate) mod retention;
 mod returns;
@@ -172,6 +174,7 @@ pub struct StreamMachine {
     consumers: Consumers,
     losses: losses::Losses,
     possible_loss: Option<possible_loss::StoredLoss>,
+    recent_removals: removal_log::RecentRemovals,
     /// The stream is being restored from an archive.
     restoring: bool,
     /// The last sequence of the restored archive, or 0 if the stream was not restored.
@@ -216,8 +219,9 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let (last, history) = (self.messages.last, self.site().history_id());
-        let stable = self.stable_seq();
+        let (first, stable) = (self.messages.first, self.stable_seq());
         let mut outcome = self.apply_rules(log_index, command, view)?;
+        self.log_removal(command, &outcome.reply, (first, last));
         if self.site().history_id() != history {
             self.site_mut().on_new_history(log_index, &mut outcome);
         }

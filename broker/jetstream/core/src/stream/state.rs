@@ -14,11 +14,11 @@ use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
-use super::StreamMachine;
 use super::mirror::Sources;
 use super::possible_loss::StoredLoss;
 use super::site::SiteState;
 use super::topic::{LogStart, Producers, StoredSteps};
+use super::{StreamMachine, removal_log};
 use crate::consumer::rows::{StoredProgress, ledger_row, name_of_key};
 use crate::consumer::{Consumers, Ledger};
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
@@ -131,7 +131,7 @@ impl Settings {
     }
 }
 
-/// The one row of kind `State`. Fields are pinned: never renumber, add at the end.
+/// The row of kind `State` with the empty key. Fields are pinned: never renumber, add at the end.
 #[derive(Clone, PartialEq, Message)]
 struct StateValue {
     #[prost(bytes = "vec", tag = "1")]
@@ -241,6 +241,7 @@ impl StreamMachine {
         self.schedules.dirty_rows(&mut rows);
         self.sources.dirty_rows(&mut rows);
         self.site.dirty_rows(&mut rows);
+        self.recent_removals.dirty_rows(&mut rows);
         self.messages.tier.dirty_rows(&mut rows);
         rows
     }
@@ -270,6 +271,7 @@ impl StreamMachine {
         self.schedules.all_rows(&mut rows);
         self.sources.all_rows(&mut rows);
         self.site.all_rows(&mut rows);
+        self.recent_removals.all_rows(&mut rows);
         self.messages.tier.all_rows(&mut rows);
         rows.sort_unstable();
         rows
@@ -404,6 +406,9 @@ impl Loading {
     pub fn take(&mut self, kind: RowKind, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let machine = &mut self.machine;
         match kind {
+            RowKind::State if key.starts_with(removal_log::KEY_PREFIX) => {
+                machine.recent_removals.load_row(key, value)?
+            }
             RowKind::State => {
                 let state = StateValue::decode(value);
                 let state = state.map_err(|error| Undecodable(format!("State row: {error}")))?;
@@ -492,6 +497,7 @@ impl Default for StreamMachine {
             has_foreign_subjects: false,
             consumers: Consumers::default(),
             losses: super::losses::Losses::default(),
+            recent_removals: removal_log::RecentRemovals::default(),
             restoring: false,
             restored_to: 0,
             possible_loss: None,

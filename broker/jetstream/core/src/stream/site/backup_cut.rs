@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::api::backup::{Base, CutHead, Page, ShrunkRange};
+use levee_protocol::api::site::Role;
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{OriginState, RemovedId};
@@ -90,6 +91,11 @@ impl Site<'_> {
             continues_base: continued.is_some(),
             ..Page::default()
         };
+        let mut head = head.to_response();
+        // A standby does not learn why its origin removed a message.
+        if self.level >= FeatureLevel::V7 && self.role() != Role::Standby {
+            carried.recent_removals.to_log().append_to(&mut head);
+        }
         let (through, shrunk) = continued.unwrap_or_default();
         let (messages, mut consumer_pages) = (self.messages, Vec::new());
         let consumers = self.replicated_consumers().filter_map(|name| self.replicated_consumer(name));
@@ -97,7 +103,7 @@ impl Site<'_> {
         let (is_live, with_batches) = (|seq| self.messages.is_live(seq), self.level >= FeatureLevel::V4);
         let removed_to = if messages.deleted.is_empty() { messages.first } else { u64::MAX };
         BackupDraft {
-            cut: BackupCut { pages: vec![head.to_response()], from: Seq(through).next() },
+            cut: BackupCut { pages: vec![head], from: Seq(through).next() },
             first: messages.first,
             deleted: if shrunk.is_empty() { DeletedSet::default() } else { messages.deleted.clone() },
             shrunk,

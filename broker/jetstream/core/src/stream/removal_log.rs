@@ -1,0 +1,197 @@
+//! Records when clients purged the stream or deleted a message, so that a restore to a time can repeat that
+//! (broker/design/backups.md). Feature level 7.
+//!
+//! No rule reads the log. It holds the requests and not their results, so it does not depend on how they are carried out.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use levee_protocol::api::removal_log::{Removal, RemovalLog};
+use levee_protocol::command::Undecodable;
+use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::subject::Filter;
+use prost::Message as _;
+
+use super::{Reply, StreamMachine};
+use crate::invariants::{Checked, require};
+use crate::rows::{RowKind, StateRow, number_of_key};
+
+/// Begins the key of an entry's row, which continues with its number. The rows are of the kind `State`, because the released
+/// [`RowKind`] cannot grow.
+pub(super) const KEY_PREFIX: &[u8] = b"removal";
+/// The oldest entries are dropped beyond this size. Like the next two constants, it is part of the apply rules.
+const BYTES_MAX: usize = 4096 * ENTRY_BYTES;
+/// What an entry counts for, apart from its filter.
+const ENTRY_BYTES: usize = 64;
+/// A longer filter matches no subject.
+const FILTER_BYTES_MAX: usize = u16::MAX as usize;
+
+/// The latest purges and deletes, by their numbers.
+#[derive(Debug, Default)]
+pub(super) struct RecentRemovals {
+    entries: BTreeMap<u64, Removal>,
+    pub(super) bytes: usize,
+    /// The numbers that have rows.
+    written: Range<u64>,
+}
+
+impl StreamMachine {
+    /// Records a command that has removed messages at a client's request. `first` and `last` are the stream's bounds before it.
+    pub(super) fn log_removal(&mut self, command: &StreamCommand, reply: &Reply, (first, last): (u64, u64)) {
+        let removal = match (command, reply) {
+            _ if self.level < FeatureLevel::V7 => return,
+            (StreamCommand::Purge { request, .. }, Reply::Purged(_)) if may_match(&request.filter) => {
+                Removal {
+                    last: request.seq.checked_sub(1).map_or(last, |end| end.min(last)),
+                    filter: request.filter.clone(),
+                    keep: request.keep,
+                    ..Removal::default()
+                }
+            }
+            (
+                StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. },
+                Reply::Deleted,
+            ) => Removal { first: seq.0, last: seq.0, ..Removal::default() },
+            _ => return,
+        };
+        self.recent_removals.push(Removal { at: self.clock.0, stream_first: first, ..removal });
+    }
+}
+
+impl RecentRemovals {
+    /// The log as a backup gets it.
+    pub(super) fn to_log(&self) -> RemovalLog {
+        RemovalLog { start: self.numbers().start, entries: self.entries.values().cloned().collect() }
+    }
+
+    pub(super) fn check(&self) -> Checked {
+        let Range { start, end } = self.numbers();
+        require(end - start == self.entries.len() as u64, "the log of removals has consecutive entries")?;
+        require(self.bytes <= BYTES_MAX, "the log of removals is bounded")
+    }
+
+    pub(super) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
+        let numbers = self.numbers();
+        let written = std::mem::replace(&mut self.written, numbers.clone());
+        let dropped = written.start..written.end.min(numbers.start);
+        rows.extend(dropped.map(|number| StateRow::delete(RowKind::State, &key(number))));
+        rows.extend(self.entries.range(written.end..).map(row));
+    }
+
+    pub(super) fn all_rows(&self, rows: &mut Vec<StateRow>) {
+        rows.extend(self.entries.iter().map(row));
+    }
+
+    pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
+        let number = number_of_key(RowKind::State, key.strip_prefix(KEY_PREFIX).unwrap_or_default())?;
+        let removal =
+            Removal::decode(value).map_err(|error| Undecodable(format!("row of a removal: {error}")))?;
+        self.bytes += bytes_of(&removal);
+        self.entries.insert(number, removal);
+        self.written = self.numbers();
+        Ok(())
+    }
+
+    /// The newest entry always fits, so the numbers never begin again.
+    fn push(&mut self, removal: Removal) {
+        self.bytes += bytes_of(&removal);
+        self.entries.insert(self.numbers().end, removal);
+        while self.bytes > BYTES_MAX
+            && let Some((_, oldest)) = self.entries.pop_first()
+        {
+            self.bytes -= bytes_of(&oldest);
+        }
+    }
+
+    fn numbers(&self) -> Range<u64> {
+        let ends = self.entries.keys().next().zip(self.entries.keys().next_back());
+        ends.map_or(0..0, |(first, last)| *first..last + 1)
+    }
+}
+
+fn may_match(filter: &str) -> bool {
+    filter.is_empty() || (filter.len() <= FILTER_BYTES_MAX && Filter::parse(filter).is_ok())
+}
+
+const fn bytes_of(removal: &Removal) -> usize {
+    ENTRY_BYTES + removal.filter.len()
+}
+
+fn key(number: u64) -> Vec<u8> {
+    [KEY_PREFIX, &number.to_be_bytes()].concat()
+}
+
+fn row((number, removal): (&u64, &Removal)) -> StateRow {
+    StateRow::put(RowKind::State, &key(*number), removal.encode_to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::{PurgeRequest, StreamConfig};
+    use levee_protocol::ids::Seq;
+    use levee_protocol::record::BlockBuilder;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+    use crate::testing::Bench;
+
+    /// A stream with the messages 1 to 5.
+    fn stream(level: FeatureLevel) -> Bench {
+        let (mut bench, mut block, now) = (Bench::default(), BlockBuilder::default(), Timestamp(1));
+        let config = Box::new(StreamConfig { subjects: vec!["*".into()], ..StreamConfig::default() });
+        bench.apply(&StreamCommand::RaiseLevel { level });
+        bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+        (0..5).for_each(|_| block.push(b"a", b"", b"x"));
+        bench.apply(&StreamCommand::Publish(block.finish(now)));
+        bench
+    }
+
+    fn purge(bench: &mut Bench, filter: &str, seq: u64) {
+        let request = PurgeRequest { filter: filter.into(), seq, keep: 0 };
+        bench.apply(&StreamCommand::Purge { now: Timestamp(3), request });
+    }
+
+    fn in_backup(bench: &Bench) -> Option<RemovalLog> {
+        RemovalLog::from_response(&bench.machine.backup_cut(None, &bench.view).pages.remove(0).into())
+            .unwrap()
+    }
+
+    #[test]
+    fn a_backup_gets_the_accepted_purges_and_deletes_from_level_7_on() {
+        let [earlier, present] = [FeatureLevel::V6, FeatureLevel::V7].map(|level| {
+            let mut bench = stream(level);
+            for seq in [1, 1, 9] {
+                bench.apply(&StreamCommand::DeleteMessage { now: Timestamp(2), seq: Seq(seq) });
+            }
+            purge(&mut bench, "a..", 0);
+            purge(&mut bench, "a", 4);
+            bench
+        });
+
+        let deleted = Removal { at: 2, first: 1, last: 1, stream_first: 1, ..Removal::default() };
+        let purged = Removal { at: 3, last: 3, filter: "a".into(), stream_first: 2, ..Removal::default() };
+        assert_eq!(in_backup(&present), Some(RemovalLog { start: 0, entries: vec![deleted, purged] }));
+        assert_eq!((in_backup(&earlier), earlier.machine.recent_removals.bytes), (None, 0));
+    }
+
+    #[test]
+    fn the_oldest_entries_are_dropped_with_their_rows_and_a_later_log_shows_that() {
+        let (mut bench, filter) = (stream(FeatureLevel::V7), "x".repeat(BYTES_MAX / 8 - ENTRY_BYTES));
+        let mut logs = Vec::new();
+
+        for count in [3, 8, 9] {
+            (0..count).for_each(|_| purge(&mut bench, &filter, 0));
+            bench.checkpoint();
+            assert_eq!(bench.loaded().all_rows(), bench.machine.all_rows());
+            bench.machine = bench.loaded();
+            logs.extend(in_backup(&bench));
+        }
+
+        assert_eq!(
+            Vec::from_iter(logs.iter().map(|log| (log.start, log.entries.len()))),
+            [(0, 3), (3, 8), (12, 8)]
+        );
+        assert!(logs[1].continues(&logs[0]) && !logs[2].continues(&logs[1]));
+    }
+}
