@@ -78,6 +78,8 @@ struct StreamEntry {
     partition_of: Option<String>,
     is_zero_loss: bool,
     is_standby: bool,
+    /// Whether a restore is filling it to replace another stream.
+    is_staged: bool,
     /// Whether it is the standby of a stream that another site still has.
     has_remote_origin: bool,
     allows_direct: bool,
@@ -472,6 +474,7 @@ impl Streams {
             standby_subjects: assignment.config.standby_subjects().map(str::to_owned).collect(),
             partition_of: assignment.partition().map(|partition| partition.stream.to_owned()),
             is_standby: assignment.config.standby_of().is_some(),
+            is_staged: assignment.config.staged_for().is_some(),
             has_remote_origin: assignment.config.standby_of().is_some_and(|site| site != IMPORT_SITE)
                 && assignment.config.origin_loss().is_none(),
             is_zero_loss: assignment.config.sync_site().is_some(),

@@ -96,8 +96,10 @@ pub async fn run(host: Arc<StreamHost>, rebuilds: Arc<Rebuilds>) {
             Touched::All => all_groups(&reconciler.host).union(&look.leftovers).copied().collect(),
         };
         // Update the directory for all groups before opening any, so that publishes are routed to their
-        // leaders.
-        for group in &touched {
+        // leaders. A restored stream takes its name before the one that it replaces goes, so that no client finds it deleted.
+        let (staged, others): (Vec<&GroupId>, Vec<&GroupId>) =
+            touched.iter().partition(|group| reconciler.host.server.directory().is_staged(**group));
+        for group in staged.into_iter().chain(others) {
             look.openings.backoffs.remove(group);
             let assignment = assignment_of(reconciler.host.nodes.meta(), *group);
             let before = reconciler.host.server.directory().literal_subjects(*group);

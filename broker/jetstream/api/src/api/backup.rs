@@ -17,6 +17,7 @@ use levee_protocol::api::backup::{
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::response::Done;
+use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
 use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -72,16 +73,30 @@ pub(super) fn carries_data(request: &Request<'_>) -> bool {
 
 /// Refuses to read a stream that a restore has filled only in part. It allows no direct gets.
 pub(super) fn check_whole(cx: &Context<'_>) -> Result<(), ApiError> {
-    use Endpoint::{BackupRead, ConsumerCreate, ConsumerDurableCreate, MessageGet, StreamSnapshot};
-    if matches!(
-        cx.request.endpoint,
-        MessageGet | ConsumerCreate | ConsumerDurableCreate | StreamSnapshot | BackupRead
-    ) && let Ok(led) = cx.local_leader()
-        && let Some(backup) = led.replica.assignment().config.restoring_from()
-    {
-        return Err(ApiError::stream_being_restored(backup));
+    use Endpoint::{
+        BackupRead, ConsumerCreate, ConsumerDurableCreate, ConsumerInfo, MessageGet, StreamSnapshot,
+    };
+    let endpoint = cx.request.endpoint;
+    let is_of_application =
+        matches!(endpoint, MessageGet | ConsumerCreate | ConsumerDurableCreate | ConsumerInfo);
+    if !is_of_application && !matches!(endpoint, StreamSnapshot | BackupRead) {
+        return Ok(());
     }
-    Ok(())
+    let Ok(led) = cx.local_leader() else { return Ok(()) };
+    let assignment = led.replica.assignment();
+    let config = &assignment.config;
+    // Libraries take any other error for the end of their consumer, so these requests are retried until the promotion.
+    if is_of_application
+        && config.standby_of() == Some(IMPORT_SITE)
+        && config.staged_for().is_none()
+        && led.replica.read(|machine, _| machine.site().ends_restore())
+    {
+        return Err(ApiError::not_available());
+    }
+    match config.restoring_from() {
+        Some(backup) if endpoint != ConsumerInfo => Err(ApiError::stream_being_restored(backup)),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Refuses to end the role of standbys while a restore fills one of them. It would pass for whole.

@@ -84,6 +84,12 @@ impl Directory {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_standby)
     }
 
+    /// Whether a restore is filling a stream to replace another one.
+    #[doc(hidden)]
+    pub fn is_staged(&self, group: GroupId) -> bool {
+        self.streams.read().by_group.get(&group).is_some_and(|known| known.is_staged)
+    }
+
     /// Whether a stream is a standby or fenced.
     #[doc(hidden)]
     pub fn is_passive(&self, group: GroupId) -> bool {

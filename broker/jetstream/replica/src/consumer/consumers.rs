@@ -341,6 +341,15 @@ impl<H: Host> Consumers<H> {
         self.drivers_changed.notify_waiters();
     }
 
+    /// Reports the ephemeral consumers as deleted, because no backup holds them. Libraries then create ordered ones again at once.
+    pub(crate) fn end_ephemeral(&self, replica: &H::Replica) {
+        let names: Vec<ConsumerName> = replica.read(|machine, _| {
+            let ephemeral = machine.consumers().filter(|(_, ledger)| !ledger.config().is_durable());
+            ephemeral.map(|(name, _)| name.clone()).collect()
+        });
+        names.iter().for_each(|name| self.remove(name, Ended::Deleted));
+    }
+
     /// Aborts all tasks, even if references to the consumers remain.
     pub fn stop_tasks(&self) {
         self.tasks.stop();

@@ -383,7 +383,16 @@ impl Leader {
     /// Ends leadership of a deleted stream and notifies waiting clients.
     pub fn stream_deleted(&self) {
         self.duties.iter().for_each(|duty| duty.on_stream_deleted());
-        self.end(Ended::Deleted);
+        let Some((host, replica)) = self.host.upgrade().zip(self.replica.upgrade()) else {
+            return self.end(Ended::Deleted);
+        };
+        let assignment = replica.assignment();
+        if host.server.directory().group(&assignment.account, &assignment.config.name).is_none() {
+            return self.end(Ended::Deleted);
+        }
+        // A restore has replaced the stream. Its workers must go on, as after a change of the leader.
+        self.consumers.end_ephemeral(&replica);
+        self.end(Ended::LeadershipLost);
     }
 
     /// Ends leadership at shutdown, with no known successor, and notifies waiting clients.

@@ -40,15 +40,27 @@ impl<'a> Site<'a> {
         self.role() == Role::Standby && keeps_acked && !self.state.parked.contains_key(name)
     }
 
-    /// Whether a consumer of this name is in another site, and comes here with a promotion. A new standby does not know its
-    /// origin's consumers yet.
+    /// Whether a consumer of this name is in another site or in a backup, and comes here with a promotion. A new standby does not
+    /// know its origin's consumers yet.
     #[must_use]
     pub fn awaits_consumer(self, name: &ConsumerName) -> bool {
         let is_new = self.level >= FeatureLevel::V4
             && self.state.parked.is_empty()
             && self.state.standby().is_some_and(|standby| !standby.has_caught_up);
         let is_imported = self.config().and_then(StreamConfig::standby_of) == Some(IMPORT_SITE);
-        self.is_frozen() && !is_imported && (is_new || self.state.parked.contains_key(name))
+        if is_imported {
+            return self.ends_restore() && self.state.parked.contains_key(name);
+        }
+        self.is_frozen() && (is_new || self.state.parked.contains_key(name))
+    }
+
+    /// Whether a restore has filled the stream, and is about to promote it.
+    #[must_use]
+    pub fn ends_restore(self) -> bool {
+        let is_imported = |config: &StreamConfig| config.standby_of() == Some(IMPORT_SITE);
+        let mark = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
+        self.config().is_some_and(is_imported)
+            && mark.is_some_and(|mark| mark.is_rollback && mark.after_seq <= self.messages.last)
     }
 
     /// Whether the readers of a consumer that has just been removed can go on, because only the stream's role has changed.

@@ -1,4 +1,4 @@
-//! Requests for a consumer that has moved to another site (broker/design/failover.md).
+//! Requests for a consumer that has moved to another site (broker/design/failover.md), or into a restored stream.
 //!
 //! The leader returns them, so their owners keep them as between two leaders, and the consumer continues them if it comes back.
 
@@ -69,10 +69,12 @@ impl Pulls {
         (now.since(returned_at) < PASSIVE_PAUSE).then_some(Decision::Wait)
     }
 
-    /// Whether a rejoin has given the name of the request's stream to a new standby.
-    fn is_set_aside(&self, account: &AccountName, group: GroupId, pull: MessageRef<'_>) -> bool {
+    /// Whether a rejoin has given the name of the request's stream to a new standby, or a restore to its replacement.
+    pub(super) fn is_set_aside(&self, account: &AccountName, group: GroupId, pull: MessageRef<'_>) -> bool {
         let stream = str::from_utf8(pull.subject).ok().and_then(|subject| subject.rsplit('.').nth(1));
         let named = stream.and_then(|stream| self.directory.group(account, stream));
-        named.is_some_and(|named| named != group && self.directory.is_standby_group(named))
+        named.is_some_and(|named| {
+            named != group && (self.directory.is_standby_group(named) || self.directory.is_gone(group))
+        })
     }
 }

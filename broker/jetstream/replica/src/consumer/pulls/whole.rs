@@ -18,7 +18,7 @@ use levee_runtime::tasks;
 
 use super::kept::{Ending, KeptPulls, Place, Pull};
 use super::leaders::{Holder, SILENCE_MAX};
-use super::{Pulls, RoutedPull, now};
+use super::{Pulls, RoutedPull, now, only_message};
 
 /// The most requests that are kept for one stream. Further ones are refused.
 const PULLS_MAX: usize = 1 << 18;
@@ -254,7 +254,8 @@ impl Pulls {
         (leader, deletion): (Option<Holder>, Option<Closed>),
         now: Timestamp,
     ) -> Decision {
-        let closed = Decision::End(Ending::Closed(deletion.unwrap_or(Closed::LeadershipChange)));
+        let reported = deletion.filter(|_| !self.is_set_aside(account, group, only_message(&pull.message)));
+        let closed = Decision::End(Ending::Closed(reported.unwrap_or(Closed::LeadershipChange)));
         if let Place::Assigned { holder, at, replaced_at } = pull.place {
             if self.is_lost(holder) {
                 (pull.place, pull.led_until) = (Place::Unassigned(None), Some(at));
