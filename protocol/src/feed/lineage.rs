@@ -4,6 +4,7 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use super::gap;
 use crate::api::stream_source::short_hash;
 use crate::history::Fork;
 use crate::time::Timestamp;
@@ -66,6 +67,16 @@ impl Promotion {
     pub fn fork(self) -> Fork {
         let Self { epoch, at, after_seq, messages, .. } = self;
         Fork { epoch, nonce: at, after_seq, removed: after_seq.saturating_sub(messages) }
+    }
+
+    /// Whether this is the promotion that ends a restore, and `mark` the fork before it. A restore adds two rollbacks, at one
+    /// sequence or around a gap, which unlike those of a recovery have no `last_time`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn completes_restore(&self, mark: &Self) -> bool {
+        let width = self.after_seq.checked_sub(mark.after_seq);
+        [self, mark].iter().all(|fork| fork.is_rollback && fork.last_time == 0)
+            && width.is_some_and(|width| width == 0 || width >= gap::WIDTH_MIN)
     }
 }
 
@@ -130,15 +141,11 @@ impl Lineage {
         unshared.iter().any(|new| !new.is_rollback && new.epoch > self.promoted_epoch())
     }
 
-    /// Whether the stream was restored from a backup since `copy` last followed it. A restore adds two rollbacks at one sequence,
-    /// which unlike those of a recovery have no `last_time`.
+    /// Whether the stream was restored from a backup since `copy` last followed it.
     #[doc(hidden)]
     #[must_use]
     pub fn is_restored_since(&self, copy: &Self) -> bool {
-        self.promotions[self.shared_with(copy)..].windows(2).any(|pair| {
-            pair.iter()
-                .all(|fork| fork.is_rollback && fork.last_time == 0 && fork.after_seq == pair[0].after_seq)
-        })
+        self.promotions[self.shared_with(copy)..].windows(2).any(|pair| pair[1].completes_restore(&pair[0]))
     }
 
     /// How many promotions the two have in common.

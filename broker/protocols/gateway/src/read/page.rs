@@ -197,10 +197,7 @@ impl Source {
 
 /// The stream's last sequence, or the one before the gaps in which it ends.
 fn last_assigned(page: &Page) -> u64 {
-    let Some(lineage) = &page.lineage else { return page.last_seq };
-    let forks = lineage.promotions.iter().rev();
-    forks
-        .fold(page.last_seq, |last, fork| if gap::end(lineage, fork) == last { fork.after_seq } else { last })
+    page.lineage.as_ref().map_or(page.last_seq, |lineage| gap::last_before_gaps(lineage, page.last_seq))
 }
 
 fn no_leader() -> Problem {
