@@ -561,6 +561,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeBackupTooOld", job="levee"}', value: 1}
 
+  - name: a damaged backup alerts at once, and once for its cluster
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="backup_damaged"}', values: 1x9}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="backup_damaged"}', values: 1x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LeveeBackupDamaged", job="levee"}', value: 1}
+
   - name: a restore may take an hour
     interval: 1m
     input_series:

@@ -376,6 +376,13 @@ groups:
           summary: "The last complete backup is {{ $value | humanizeDuration }} old."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebackuptooold
 
+      - alert: LeveeBackupDamaged
+        expr: max by (job) (levee_problem{kind="backup_damaged"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of cluster {{ $labels.job }} that was verified is damaged."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebackupdamaged
+
       - alert: LeveeRestoreUnfinished
         expr: count by (job) (max by (job, account, stream) (levee_problem{kind="restore_unfinished"}))
         for: 1h

@@ -30,6 +30,7 @@ use crate::api::schedule::ScheduleMark;
 use crate::api::site::IMPORT_SITE;
 use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition, TransactionSummary};
 use crate::ids::GroupId;
+use crate::time::Timestamp;
 
 /// Metadata of a standby that a restore is filling: the id of the backup, and how much of it the stream gets. Servers refuse
 /// to read such a stream.
@@ -88,6 +89,18 @@ pub struct Contents {
     pub resources: usize,
     /// Whether the cluster serves `REPLACE`. Feature level 4.
     pub can_replace: bool,
+}
+
+/// The response to `CONTENTS`, with the fields that the released [`Contents`] cannot get.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct ExtendedContents {
+    /// The released fields.
+    #[serde(flatten)]
+    pub contents: Contents,
+    /// Whether all servers know the gap that a restore leaves. Feature level 7.
+    #[serde(default)]
+    pub can_leave_gap: bool,
 }
 
 /// Names the staged copy that the caller has checked. Another restore may have staged its own under the same name since.
@@ -331,4 +344,24 @@ pub struct Put {
 pub struct Report {
     /// The backup is complete. Otherwise it is beginning.
     pub is_complete: bool,
+}
+
+/// A further field of a [`Report`]. Earlier releases ignore it.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct VerificationReport {
+    /// The result of reading a backup.
+    pub verified: Option<Verification>,
+}
+
+/// The result of reading a backup. The meta group stores the latest as JSON.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Verification {
+    /// When that backup began.
+    pub started: Timestamp,
+    /// How many of its objects are missing or corrupt.
+    pub damaged: u64,
 }

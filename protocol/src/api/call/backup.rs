@@ -4,7 +4,8 @@ use prost::Message as _;
 
 use super::{Call, Target, command, json, typed};
 use crate::api::backup::{
-    Accounts, Contents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources, ResourcesRequest,
+    Accounts, Contents, ExtendedContents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources,
+    ResourcesRequest, Verification, VerificationReport,
 };
 use crate::api::endpoints::Endpoint;
 
@@ -17,6 +18,13 @@ pub fn backup_prefix(prefix: &str, account: &str) -> String {
 /// What the account has to back up.
 #[must_use]
 pub fn backup_contents() -> Call<Contents> {
+    typed(Endpoint::BackupContents, &[], Vec::new())
+}
+
+/// Like [`backup_contents`], with what a restore may use.
+#[doc(hidden)]
+#[must_use]
+pub fn backup_extended_contents() -> Call<ExtendedContents> {
     typed(Endpoint::BackupContents, &[], Vec::new())
 }
 
@@ -54,4 +62,11 @@ pub fn backup_put(account: &str, request: &PutRequest) -> Call<Put> {
 #[must_use]
 pub fn backup_report(request: &Report) -> Call<()> {
     command(Endpoint::BackupReport.target(&[]), json(request))
+}
+
+/// Records the result of verifying a backup of all accounts.
+#[doc(hidden)]
+#[must_use]
+pub fn backup_report_verified(verification: Verification) -> Call<()> {
+    command(Endpoint::BackupReport.target(&[]), json(&VerificationReport { verified: Some(verification) }))
 }

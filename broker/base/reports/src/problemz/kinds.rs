@@ -25,6 +25,8 @@ pub const TRANSACTION_BLOCKING: Kind = warning("transaction_blocking", "LeveeTra
 pub const CORRUPTION: Kind = error("corruption", "LeveeCorruptionUnresolved");
 pub const RESTORE_UNFINISHED: Kind = error("restore_unfinished", "LeveeRestoreUnfinished");
 pub const BACKUP_TOO_OLD: Kind = warning("backup_too_old", "LeveeBackupTooOld");
+#[doc(hidden)]
+pub const BACKUP_DAMAGED: Kind = warning("backup_damaged", "LeveeBackupDamaged");
 
 pub const TIER_UNREACHABLE: Kind = error("tier_unreachable", "LeveeTierUnreachable");
 pub const TIER_UPLOADS_LAGGING: Kind = warning("tier_uploads_lagging", "LeveeTierUploadsLagging");

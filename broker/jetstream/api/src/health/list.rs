@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use levee_config::format_duration;
 use levee_config::levee::Levee;
+use levee_protocol::api::backup::Verification;
 use levee_protocol::api::{StorageType, key_token};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
@@ -116,6 +117,7 @@ fn add_cluster(
         found.extend(offline.map(|node| inferred::server_offline(&node.name)));
         found.extend(meta.all_streams().filter_map(|stream| connectivity.missing_quorum(stream)));
         partitions::add(meta, found);
+        found.extend(meta.last_verification().as_ref().and_then(damaged_backup));
         meta.last_backup()
     });
     if let Some(last) = last_backup
@@ -135,6 +137,11 @@ fn add_cluster(
             }
         }
     }
+}
+
+fn damaged_backup(Verification { started, damaged }: &Verification) -> Option<Problem> {
+    let cause = || format!("the backup of {started} has missing or corrupt objects: {damaged}");
+    (*damaged > 0).then(|| kinds::BACKUP_DAMAGED.of(Affected::default(), cause()))
 }
 
 /// Whether the local replica of a group is damaged, and is not simply being rebuilt.

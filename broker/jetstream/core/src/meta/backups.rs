@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::ApiError;
-use levee_protocol::api::backup::{BackedUpResource, staged_name};
+use levee_protocol::api::backup::{BackedUpResource, Verification, staged_name};
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::time::Timestamp;
@@ -14,6 +14,9 @@ use crate::resource_copies::RECEIPTS;
 
 /// The collection of the resource that records the last good backup. Stored from feature level 3 on.
 pub const BACKUPS: &str = "backups";
+/// The names of that resource, and of the one with the last verification.
+const LAST: &str = "last";
+const VERIFIED: &str = "verified";
 
 impl MetaMachine {
     /// An account's resources, without those that only make sense in this cluster.
@@ -39,15 +42,33 @@ impl MetaMachine {
     /// When the last good backup ended or, before there was one, when the first began.
     #[must_use]
     pub fn last_backup(&self) -> Option<Timestamp> {
-        self.resource(&AccountName::system(), &record_path())?.body.parse().ok().map(Timestamp)
+        self.resource(&AccountName::system(), &record_path(LAST))?.body.parse().ok().map(Timestamp)
     }
 
     /// The change that sets [`Self::last_backup`].
     #[must_use]
     pub fn record_backup(&self, now: Timestamp) -> ResourceChange {
-        let (account, path) = (AccountName::system(), record_path());
+        self.record(LAST, now.0.to_string())
+    }
+
+    /// The result of the last verification that `levee backup create` has reported.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_verification(&self) -> Option<Verification> {
+        serde_json::from_str(&self.resource(&AccountName::system(), &record_path(VERIFIED))?.body).ok()
+    }
+
+    /// The change that sets [`Self::last_verification`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn record_verification(&self, verification: &Verification) -> ResourceChange {
+        self.record(VERIFIED, serde_json::json!(verification).to_string())
+    }
+
+    fn record(&self, name: &str, body: String) -> ResourceChange {
+        let (account, path) = (AccountName::system(), record_path(name));
         let revision = self.resource(&account, &path).map_or(0, |record| record.revision);
-        ResourceChange { account, path, revision, body: Some(now.0.to_string()) }
+        ResourceChange { account, path, revision, body: Some(body) }
     }
 
     /// The stream or partition of this name, or else the partitions of that stream.
@@ -121,6 +142,6 @@ pub fn may_back_up(path: &[String]) -> bool {
         && ![RECEIPTS, BACKUPS].contains(&path[0].as_str())
 }
 
-fn record_path() -> Vec<String> {
-    vec![BACKUPS.to_owned(), "last".to_owned()]
+fn record_path(name: &str) -> Vec<String> {
+    vec![BACKUPS.to_owned(), name.to_owned()]
 }
