@@ -50,6 +50,9 @@ pub(crate) struct Create {
     /// Skip buses, triggers, event types and hooks.
     #[arg(long)]
     no_resources: bool,
+    /// Verify the new backup, and report the result to the cluster, unless one was found intact within this time, such as 1d.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    verify_every: Option<Duration>,
     #[command(flatten)]
     store: Store,
     #[command(flatten)]
@@ -64,6 +67,8 @@ pub(crate) struct List {
 }
 
 /// Read and authenticate everything that a restore would read. It needs no cluster.
+///
+/// It records any damage at the URL, so that the next backup does not build on it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Verify {
     /// The backup to verify. [default: the latest]
@@ -78,8 +83,8 @@ pub(crate) struct Verify {
 
 /// Delete old backups, and the data that no other backup needs.
 ///
-/// A backup stays if any rule keeps it. The rules always keep the latest, the latest that left nothing out, and the last one
-/// of a lost cluster until it is restored.
+/// A backup stays if any rule keeps it. The rules always keep the latest, the latest that left nothing out and has no known
+/// damage, and the last one of a lost cluster until it is restored.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("rule").args(["keep_last", "keep_within", "remove"]).required(true).multiple(true))]
 pub(crate) struct Prune {
@@ -191,13 +196,18 @@ impl Backup {
 impl Create {
     async fn run(self) -> anyhow::Result<ExitCode> {
         let (cluster, bar) = (self.target.connect().await?, Bar::new("Backing up", &self.store));
-        let options =
-            create::Options { full: self.full, exclude: self.exclude, no_resources: self.no_resources };
+        let options = create::Options {
+            full: self.full,
+            exclude: self.exclude,
+            no_resources: self.no_resources,
+            verify_every: self.verify_every,
+        };
         create::announce(&cluster, &bar).await;
         let repository = self.store.create(&self.to).await?;
         let summary = create::run(&repository, &cluster, &options, &bar).await?;
         drop(bar);
-        conclude(&self.store, &summary, &report::created(&summary), summary.left_out.is_empty())
+        let is_good = summary.left_out.is_empty() && summary.verified.iter().all(|one| one.damage.is_empty());
+        conclude(&self.store, &summary, &report::created(&summary), is_good)
     }
 }
 

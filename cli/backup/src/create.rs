@@ -4,21 +4,24 @@ mod capture;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::api::backup::{BackedUpResource, Contents, Report, ResourcesRequest};
+use levee_protocol::api::backup::{BackedUpResource, Contents, Report, ResourcesRequest, Verification};
 use levee_protocol::api::{call, code};
 use levee_protocol::graph::waves;
 use levee_protocol::topic::partition_name;
 
 use self::capture::Capture;
 use crate::cluster::Api;
+use crate::damage::{self, Findings};
 use crate::flow::{Flow, Node};
 use crate::format::{
     AccountEntry, BACKUPS, Checkpoint, List, Manifest, OF_RESOURCES, PROGRESS, Segment, StreamEntry,
     StreamIndex, family_name,
 };
 use crate::lock::{Lock, locked};
+use crate::verify::{self, Verified, Which};
 use crate::{CONCURRENT_STREAMS, Cluster, Error, Omission, Progress, Repository, Summary, loss};
 
 /// A stream is read in full again when its segments hold this much, and less than a third of it is live.
@@ -33,6 +36,8 @@ pub struct Options {
     pub exclude: Vec<String>,
     /// Leave out the event gateway's resources.
     pub no_resources: bool,
+    /// Verify the new backup, unless one was found intact within this time, and no damage since.
+    pub verify_every: Option<Duration>,
 }
 
 struct Run<'a> {
@@ -44,6 +49,7 @@ struct Run<'a> {
     previous: Manifest,
     /// The paths of the checkpoints that earlier runs have left.
     checkpoints: BTreeSet<String>,
+    findings: Findings,
     has_given_up_standby: AtomicBool,
 }
 
@@ -72,10 +78,12 @@ pub async fn run(
     let manifest = locked(repository, "create", async |lock| {
         repository.write_marker().await?;
         repository.list_parts().await?;
+        let findings = Findings::read(repository).await?;
+        findings.paths().for_each(|path| repository.distrust(path));
         let checkpoints = repository.checkpoints().await?;
         let previous = latest(repository, progress).await?;
         let has_given_up_standby = AtomicBool::new(false);
-        Run { repository, cluster, options, progress, previous, checkpoints, has_given_up_standby }
+        Run { repository, cluster, options, progress, previous, checkpoints, findings, has_given_up_standby }
             .back_up(lock)
             .await
     })
@@ -83,7 +91,37 @@ pub async fn run(
     if manifest.left_out.is_empty() {
         report(cluster, Report { is_complete: true }, progress).await;
     }
-    Ok(manifest.summary())
+    let mut summary = manifest.summary();
+    if let Some(interval) = options.verify_every
+        && damage::is_verification_due(repository, manifest.started, interval).await?
+    {
+        summary.verified = Some(verify_and_report(repository, cluster, &summary, progress).await?);
+    }
+    Ok(summary)
+}
+
+async fn verify_and_report(
+    repository: &Repository,
+    cluster: &Cluster,
+    backup: &Summary,
+    progress: &dyn Progress,
+) -> Result<Verified, Error> {
+    let results = verify::run(repository, Which::One(Some(&backup.id)), progress).await?;
+    let verified = results.into_iter().next().expect("one backup has one result");
+    let verification = Verification { started: backup.started, damaged: verified.damage.len() as u64 };
+    let reported = match cluster.operator() {
+        Some(operator) => operator.call(call::backup_report_verified(verification)).await,
+        None => Ok(()),
+    };
+    match reported {
+        // The next backup is verified too, because the cluster may still report earlier damage.
+        Err(error) => {
+            progress.note(&format!("the cluster has not got the result of the verification: {error}"))
+        }
+        Ok(()) if verified.damage.is_empty() => damage::record_verified(repository, backup.started.0).await?,
+        Ok(()) => {}
+    }
+    Ok(verified)
 }
 
 async fn report(cluster: &Cluster, report: Report, progress: &dyn Progress) {
@@ -130,6 +168,7 @@ impl Run<'_> {
         let mut finished = self.repository.objects(PROGRESS).await?;
         finished.retain(|found| !unfinished.contains(&found.name));
         self.repository.revoke_all(finished).await?;
+        self.findings.revoke(self.repository, |path| self.repository.is_known(path)).await?;
         if let Ok(Some(loss)) = loss::between(self.repository, &self.previous, &manifest, |_, _| true).await {
             self.progress.note(&loss.description);
         }
@@ -380,10 +419,13 @@ impl Run<'_> {
         Ok(StreamIndex::default())
     }
 
-    /// Whether the segments are all there, so that a new backup does not inherit the damage of an earlier one.
+    /// Whether the segments are all there and none was found damaged, so that a new backup does not inherit the damage of an
+    /// earlier one.
     fn is_sound(&self, index: &StreamIndex) -> bool {
-        let present = self.repository.check_present(index.segments.iter().flat_map(Segment::parts));
-        present
+        let parts = || index.segments.iter().flat_map(Segment::parts);
+        self.findings
+            .check(parts())
+            .and_then(|()| self.repository.check_present(parts()))
             .inspect_err(|error| self.progress.note(&format!("{error}; its stream is read in full")))
             .is_ok()
     }

@@ -12,6 +12,9 @@ pub enum Error {
     /// The object store has refused a request, and would refuse it again.
     #[error("{0}")]
     StoreRefused(String),
+    /// The directory's file system or quota is full.
+    #[error("{0}")]
+    StoreFull(String),
     /// An object is missing, or is not what was stored.
     #[error("the backup is damaged: {name} {reason}")]
     Damaged {
@@ -77,7 +80,10 @@ impl Error {
 
     /// Whether the other streams would fail too.
     pub(crate) const fn ends_command(&self) -> bool {
-        matches!(self, Self::Store(_) | Self::StoreRefused(_) | Self::Disconnected | Self::LockLost)
+        matches!(
+            self,
+            Self::Store(_) | Self::StoreRefused(_) | Self::StoreFull(_) | Self::Disconnected | Self::LockLost
+        )
     }
 }
 
@@ -88,6 +94,7 @@ impl From<levee_tier::Error> for Error {
             levee_tier::Error::Corrupt { name, reason } => {
                 Self::damaged(&name, format_args!("is corrupt: {reason}"))
             }
+            levee_tier::Error::Unavailable(_) if error.is_full() => Self::StoreFull(error.to_string()),
             levee_tier::Error::Unavailable(_) => Self::Store(error.to_string()),
             levee_tier::Error::Refused(_) => Self::StoreRefused(error.to_string()),
         }
@@ -97,5 +104,13 @@ impl From<levee_tier::Error> for Error {
 impl From<ResponseError> for Error {
     fn from(error: ResponseError) -> Self {
         Self::Cluster(error.into())
+    }
+}
+
+/// `None` if the object is damaged.
+pub(crate) fn readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    match read {
+        Err(Error::Damaged { .. }) => Ok(None),
+        read => read.map(Some),
     }
 }

@@ -8,11 +8,13 @@
 //! | `parts/<xx>/<name>` | [`StreamIndex`], [`SegmentData`], [`Runs`] or [`List`] | before anything refers to it |
 //! | `progress/<name>` | [`Checkpoint`] | while a stream is read |
 //! | `locks/<name>` | [`Holder`] | while a command writes |
+//! | `damaged/<name>` | [`Finding`] | when a verification finds the part of that name damaged |
+//! | `verified` | [`LastVerified`] | when a backup is verified as it is made, and when damage is found |
 //!
 //! All but the marker are protobuf messages, encrypted as [`key`](crate::key) describes. A part never changes. Segments
 //! have random names. Other parts are named after their content, so an unchanged one is not stored again.
 //!
-//! A checkpoint or a lock without content counts as deleted. Objects with other names than these are not the repository's.
+//! A checkpoint, a lock or a finding without content counts as deleted. Objects with other names than these are not the repository's.
 //!
 //! Each manifest refers to everything that its backup needs, and to no other manifest.
 
@@ -21,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
+use levee_protocol::api::removal_log::RemovalLog;
 use levee_protocol::feed::{ConsumerState, RemovedId, Runs};
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
@@ -28,6 +31,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::verify::Verified;
 
 pub(crate) const FORMAT: u32 = 1;
 pub(crate) const MARKER: &str = "levee-backup.json";
@@ -35,6 +39,8 @@ pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const PARTS: &str = "parts";
 pub(crate) const PROGRESS: &str = "progress";
 pub(crate) const LOCKS: &str = "locks";
+pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const VERIFIED: &str = "verified";
 /// How the reason of an [`Omission`] begins that is about an account's resources, and not about the whole account.
 pub(crate) const OF_RESOURCES: &str = "its gateway resources";
 
@@ -147,6 +153,9 @@ pub(crate) struct StreamIndex {
     /// Only in the stored form, where it stands in for `head`. See [`Self::to_stored`].
     #[prost(message, optional, boxed, tag = "7")]
     pub(crate) guarded_head: Option<Box<CutHead>>,
+    /// Absent for a standby, and below feature level 7. It is no part, because the prune of an earlier release would delete that.
+    #[prost(message, optional, tag = "8")]
+    pub(crate) removals: Option<RemovalLog>,
 }
 
 /// Messages that were stored together, and which of them are left.
@@ -216,6 +225,22 @@ pub(crate) struct Holder {
     pub(crate) pid: u32,
 }
 
+/// A part that no new backup may use.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Finding {
+    /// What is wrong with it.
+    #[prost(string, tag = "1")]
+    pub(crate) reason: String,
+}
+
+/// When a new backup was last found intact.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LastVerified {
+    /// When that backup began, or 0 if damage was found since.
+    #[prost(sint64, tag = "1")]
+    pub(crate) started: i64,
+}
+
 /// A backup as the commands show it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
@@ -240,6 +265,9 @@ pub struct Summary {
     /// What its accounts are called.
     #[serde(skip_serializing_if = "NameTags::is_empty")]
     pub name_tags: NameTags,
+    /// The result, if the command that made it has also verified it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verified: Option<Verified>,
 }
 
 impl Manifest {
@@ -280,6 +308,7 @@ impl Manifest {
             uploaded_bytes: self.uploaded,
             left_out: self.left_out.clone(),
             name_tags: self.name_tags(),
+            verified: None,
         }
     }
 }
@@ -381,7 +410,7 @@ pub(crate) fn is_own(path: &str) -> bool {
             .bytes()
             .map(|byte| if byte.is_ascii_digit() { b'0' } else { byte })
             .eq(*b"00000000T000000.000Z"),
-        [PROGRESS | LOCKS, name] => is_hex(name, 32),
+        [PROGRESS | LOCKS | DAMAGED, name] => is_hex(name, 32),
         [PARTS, group, name] => {
             is_hex(group, 2) && (name.is_empty() || is_hex(name, 32) && name.starts_with(group))
         }

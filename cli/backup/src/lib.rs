@@ -7,6 +7,8 @@
 //! | `key` | the operator's key, and the encryption of objects |
 //! | `repository`, `lock`, `throttle` | the objects at one URL, the exclusion of writers, and the bandwidth limit |
 //! | `cluster` | requests in the accounts that the user reaches, and their retries |
+//! | `cut` | the pages of a stream as of one commit |
+//! | `damage` | what a verification has found, for the next backup and the prune |
 //! | `flow` | the order of cuts and promotions |
 //! | `loss` | whether a backup is of a cluster that has lost what an earlier one holds |
 //! | [`create`], [`restore`], [`verify`], [`prune`] | the commands |
@@ -16,6 +18,8 @@
 
 mod cluster;
 pub mod create;
+mod cut;
+mod damage;
 mod error;
 mod flow;
 mod format;

@@ -3,6 +3,7 @@
 
 use futures::StreamExt as _;
 
+use crate::error::readable;
 use crate::format::{Manifest, StreamEntry};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository};
@@ -14,7 +15,8 @@ pub(crate) struct Loss {
     pub(crate) description: String,
 }
 
-/// A loss that lies before `latest`, and that no restore has made up for. `selects` takes an account and a stream.
+/// A loss that lies before `latest`, and that no restore has made up for. `selects` takes an account and a stream. Damage in
+/// another backup must not stop a restore, so that is skipped.
 pub(crate) async fn before(
     repository: &Repository,
     latest: &Manifest,
@@ -78,12 +80,4 @@ fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&
 
 async fn born(repository: &Repository, stream: &StreamEntry) -> Result<Option<i64>, Error> {
     Ok(readable(repository.index(&stream.index).await)?.map(|index| index.head.lineage.born))
-}
-
-/// Damage in another backup must not stop a restore.
-fn readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
-    match read {
-        Err(Error::Damaged { .. }) => Ok(None),
-        read => read.map(Some),
-    }
 }

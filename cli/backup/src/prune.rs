@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 
+use crate::damage::Findings;
+use crate::error::readable;
 use crate::format::{self, BACKUPS, Checkpoint, PARTS, Part};
 use crate::lock::{Lock, locked};
 use crate::repository::CONCURRENT_REQUESTS;
@@ -43,34 +45,87 @@ pub struct Pruned {
     pub removed_bytes: u64,
 }
 
-/// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, and the last one of a
-/// lost cluster that has not been restored.
+/// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
+/// without known damage, and the last one of a lost cluster that has not been restored.
 pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
     // Nothing proves that the objects at a URL without backups are ours.
     repository.choose(None).await?;
-    locked(repository, "prune", async |lock| {
-        let (kept, removed) = select(repository, options).await?;
-        let needed = needed_parts(repository, &kept).await.map_err(|error| match error {
-            Error::Damaged { .. } => Error::Refused(format!(
-                "{error}; nothing was deleted, because it is unknown what that backup needs. Find it with `levee backup verify --all`, and delete it with --remove"
-            )),
-            other => other,
-        })?;
-        let mut garbage = repository.objects(PARTS).await?;
-        garbage.retain(|found| !needed.contains(&found.name));
-        let garbage = repository.written_by_levee(garbage).await?;
-        if !options.dry_run {
-            delete(repository, lock, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
-            delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
+    let attempt = async |options: &Options| {
+        locked(repository, "prune", async |lock| prune(repository, options, Some(lock)).await).await
+    };
+    match attempt(options).await {
+        Err(Error::StoreFull(_)) if options.dry_run => prune(repository, options, None).await,
+        Err(Error::StoreFull(_)) => {
+            let first = make_room(repository, options).await?;
+            let remove = options.remove.iter().filter(|id| !first.removed.contains(id)).cloned().collect();
+            let rest = attempt(&Options { remove, ..options.clone() }).await?;
+            Ok(Pruned {
+                kept: rest.kept,
+                removed: [first.removed, rest.removed].concat(),
+                removed_parts: first.removed_parts + rest.removed_parts,
+                removed_bytes: first.removed_bytes + rest.removed_bytes,
+            })
         }
-        let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
-        Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes })
-    })
-    .await
+        pruned => pruned,
+    }
+}
+
+/// Only a dry run may be without the lock.
+async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_>>) -> Result<Pruned, Error> {
+    let findings = Findings::read(repository).await?;
+    let (kept, removed) = select(repository, options, &findings).await?;
+    let needed = needed_parts(repository, &kept).await.map_err(of_unknown_needs)?;
+    let mut garbage = repository.objects(PARTS).await?;
+    garbage.retain(|found| !needed.contains(&found.name));
+    let garbage = repository.written_by_levee(garbage).await?;
+    if !options.dry_run {
+        delete(repository, lock, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
+        delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
+        findings.revoke(repository, |path| !needed.contains(path)).await?;
+    }
+    let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
+    Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes })
+}
+
+/// Frees space on a disk that has none for the lock. It deletes only what no running backup can come to use: that builds on the
+/// latest backup or a checkpoint, and shares no other segment, because segments have random names.
+async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
+    let (mut kept, mut removed) = select(repository, options, &Findings::read(repository).await?).await?;
+    if removed.last() > kept.last() {
+        kept.extend(removed.pop());
+    }
+    let needed = needed_parts(repository, &kept).await.map_err(of_unknown_needs)?;
+    let (mut indexes, mut segments) = (HashSet::new(), HashSet::new());
+    for id in &removed {
+        let manifest = readable(repository.manifest(id).await)?.unwrap_or_default();
+        indexes.extend(manifest.streams().map(|stream| stream.index.clone()));
+    }
+    for part in indexes.iter().filter(|part| !needed.contains(&part.path())) {
+        let index = readable(repository.index(part).await)?.unwrap_or_default();
+        segments.extend(index.segments.into_iter().map(|segment| segment.data));
+    }
+    segments.retain(|part| !needed.contains(&part.path()));
+    delete(repository, None, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
+    delete(repository, None, segments.iter().map(Part::path).collect()).await?;
+    let removed_bytes = segments.iter().map(|part| part.bytes).sum();
+    Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes })
+}
+
+fn of_unknown_needs(error: Error) -> Error {
+    match error {
+        Error::Damaged { .. } => Error::Refused(format!(
+            "{error}; nothing was deleted, because it is unknown what that backup needs. Find it with `levee backup verify --all`, and delete it with --remove"
+        )),
+        other => other,
+    }
 }
 
 /// The ids to keep, and those to remove.
-async fn select(repository: &Repository, options: &Options) -> Result<(Vec<String>, Vec<String>), Error> {
+async fn select(
+    repository: &Repository,
+    options: &Options,
+    findings: &Findings,
+) -> Result<(Vec<String>, Vec<String>), Error> {
     let mut ids = repository.ids().await?;
     // Every part would count as garbage.
     if ids.is_empty() {
@@ -82,11 +137,15 @@ async fn select(repository: &Repository, options: &Options) -> Result<(Vec<Strin
     let all = ids.clone();
     ids.retain(|id| !options.remove.contains(id));
     if options.keep_last.is_some() || options.keep_within.is_some() {
-        let mut complete = None;
+        let (mut complete, mut intact) = (None, None);
         for id in ids.iter().rev() {
-            if repository.manifest(id).await?.left_out.is_empty() {
-                complete = Some(id.clone());
-                break;
+            let manifest = repository.manifest(id).await?;
+            if manifest.left_out.is_empty() {
+                complete.get_or_insert_with(|| id.clone());
+                if !findings.affect(repository, &manifest).await? {
+                    intact = Some(id.clone());
+                    break;
+                }
             }
         }
         let lost = match ids.last() {
@@ -95,7 +154,7 @@ async fn select(repository: &Repository, options: &Options) -> Result<(Vec<Strin
             }
             None => None,
         };
-        let needed = [complete, lost.map(|lost| lost.last_good)];
+        let needed = [complete, intact, lost.map(|lost| lost.last_good)];
         let recent = ids.split_off(ids.len().saturating_sub(options.keep_last.unwrap_or(1).max(1)));
         let age = |within: Duration| i64::try_from(within.as_nanos()).unwrap_or(i64::MAX);
         let oldest =
@@ -144,9 +203,11 @@ async fn needed_parts(repository: &Repository, ids: &[String]) -> Result<HashSet
     Ok(needed)
 }
 
-async fn delete(repository: &Repository, lock: &Lock<'_>, paths: Vec<String>) -> Result<(), Error> {
+async fn delete(repository: &Repository, lock: Option<&Lock<'_>>, paths: Vec<String>) -> Result<(), Error> {
     for step in paths.chunks(DELETIONS_PER_STEP) {
-        lock.confirm().await?;
+        if let Some(lock) = lock {
+            lock.confirm().await?;
+        }
         let deletions = futures::stream::iter(step).map(|path| repository.delete(path));
         deletions.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
     }

@@ -183,7 +183,7 @@ impl Repository {
         if self.delete_if_permitted(path).await? { Ok(()) } else { self.write(path, &()).await }
     }
 
-    /// Revokes the locks or checkpoints among listed objects.
+    /// Revokes the locks, checkpoints or findings among listed objects.
     pub(crate) async fn revoke_all(&self, objects: Vec<Listed>) -> Result<(), Error> {
         // Without the permission to delete, the revoked ones pile up, and must cost no requests.
         for step in objects.chunks(CONCURRENT_REQUESTS) {
@@ -264,6 +264,11 @@ impl Repository {
             }
             None => Err(Error::damaged(&part.path(), "is missing")),
         })
+    }
+
+    /// Whether a part was listed or stored, and is not distrusted since.
+    pub(crate) fn is_known(&self, path: &str) -> bool {
+        self.known.lock().contains_key(path)
     }
 
     /// Makes [`Self::put_shared`] store a part again, because it may be damaged.

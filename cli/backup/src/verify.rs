@@ -1,6 +1,6 @@
 //! `levee backup verify`: reads and authenticates everything that a restore would read.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use futures::StreamExt as _;
 use serde::Serialize;
@@ -11,7 +11,7 @@ use crate::{Error, NameTags, Omission, Progress, Repository};
 const CONCURRENT_SEGMENTS: usize = 4;
 
 /// The result for one backup.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Verified {
     /// Its id.
     pub id: String,
@@ -22,6 +22,9 @@ pub struct Verified {
     /// What its accounts are called.
     #[serde(skip_serializing_if = "NameTags::is_empty")]
     pub name_tags: NameTags,
+    /// Why the damage could not be recorded in the repository. The next backup then builds on it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unrecorded: Option<String>,
 }
 
 /// Which backups to verify.
@@ -41,7 +44,7 @@ pub(crate) struct Verifier<'a> {
     good: HashSet<(Part, u64)>,
 }
 
-/// Verifies backups, oldest first.
+/// Verifies backups, oldest first, and records any damage for the next backup.
 pub async fn run(
     repository: &Repository,
     which: Which<'_>,
@@ -52,23 +55,36 @@ pub async fn run(
         Which::All => repository.choose(None).await.and(repository.ids().await)?,
     };
     let (mut verifier, mut results) = (Verifier::new(repository, progress), Vec::new());
+    let mut damaged = BTreeMap::new();
     for id in ids {
-        let mut verified =
-            Verified { id, damage: Vec::new(), left_out: Vec::new(), name_tags: NameTags::new() };
-        let mut damage = Vec::new();
+        let (mut verified, mut damage) = (Verified { id, ..Verified::default() }, Vec::new());
         let manifest = keep_damage(repository.manifest(&verified.id).await, &mut damage)?.unwrap_or_default();
-        verified.damage.extend(damage.drain(..).map(|error| Omission::new("", "", error)));
+        let mut report = |account: &str, stream: &str, damage: &mut Vec<Error>| {
+            for error in damage.drain(..) {
+                verified.damage.push(Omission::new(account, stream, &error));
+                if let Error::Damaged { name, reason } = error {
+                    damaged.insert(name, reason);
+                }
+            }
+        };
+        report("", "", &mut damage);
         for account in &manifest.accounts {
             verifier.lists(account.resources.iter(), &mut damage).await?;
-            verified.damage.extend(damage.drain(..).map(|error| Omission::new(&account.name, "", error)));
+            report(&account.name, "", &mut damage);
             for stream in &account.streams {
                 verifier.stream(stream, &mut damage).await?;
-                verified
-                    .damage
-                    .extend(damage.drain(..).map(|error| Omission::new(&account.name, &stream.name, error)));
+                report(&account.name, &stream.name, &mut damage);
             }
         }
         results.push(Verified { name_tags: manifest.name_tags(), left_out: manifest.left_out, ..verified });
+    }
+    // Credentials that may only read still get the result.
+    if !damaged.is_empty()
+        && let Err(error) = crate::damage::record(repository, &damaged).await
+    {
+        for result in results.iter_mut().filter(|result| !result.damage.is_empty()) {
+            result.unrecorded = Some(error.to_string());
+        }
     }
     Ok(results)
 }

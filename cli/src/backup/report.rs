@@ -50,19 +50,25 @@ impl Listing {
 pub(super) fn created(backup: &Summary) -> String {
     let state = if backup.left_out.is_empty() { "complete" } else { "INCOMPLETE" };
     format!(
-        "Backup {} is {state}: {} in {} of {}. It uploaded {} in {}.\n{}",
+        "Backup {} is {state}: {} in {} of {}. It uploaded {} in {}.\n{}{}",
         backup.id,
         count(backup.messages, "message"),
         count(backup.streams as u64, "stream"),
         count(backup.accounts as u64, "account"),
         HumanBytes(backup.uploaded_bytes),
         table::duration(took(backup)),
-        omissions("Left out", &backup.left_out, &backup.name_tags)
+        // A verification lists them too.
+        omissions(
+            "Left out",
+            if backup.verified.is_some() { &[] } else { &backup.left_out },
+            &backup.name_tags
+        ),
+        verified(backup.verified.as_slice())
     )
 }
 
 pub(super) fn verified(results: &[Verified]) -> String {
-    let texts = results.iter().map(|Verified { id, damage, left_out, name_tags }| {
+    let texts = results.iter().map(|Verified { id, damage, left_out, name_tags, .. }| {
         let state = match (damage.is_empty(), left_out.is_empty()) {
             (false, _) => "DAMAGED",
             (true, false) => "intact, but INCOMPLETE",
@@ -74,10 +80,16 @@ pub(super) fn verified(results: &[Verified]) -> String {
             omissions("Left out", left_out, name_tags)
         )
     });
-    let is_damaged = results.iter().any(|result| !result.damage.is_empty());
     let advice =
-        "Later backups may share the damaged parts. `levee backup create --full` makes one that does not.\n";
-    texts.chain(is_damaged.then(|| advice.to_owned())).collect()
+        results.iter().find(|result| !result.damage.is_empty()).map(|result| match &result.unrecorded {
+            None => "The next backup reads the damaged streams again.\n".to_owned(),
+            Some(why) => format!(
+                "The damage could not be recorded, so later backups may share it: {}\n\
+             `levee backup create --full` makes one that does not.\n",
+                table::printable(why)
+            ),
+        });
+    texts.chain(advice).collect()
 }
 
 pub(super) fn pruned(pruned: &Pruned, dry_run: bool) -> String {

@@ -27,6 +27,17 @@ impl Error {
         Self::Corrupt { name: name.to_owned(), reason: reason.to_string() }
     }
 
+    pub(crate) fn full(cause: &str) -> Self {
+        Self::Unavailable(format!("{FULL}{cause}"))
+    }
+
+    /// Whether the store is a directory whose file system or quota is full.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Unavailable(text) if text.starts_with(FULL))
+    }
+
     /// Whether the object is missing or corrupt. Any other failure says nothing about it.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
@@ -46,6 +57,9 @@ impl Error {
         }
     }
 }
+
+/// Begins the text of an error that [`Error::is_full`]. The released enum cannot get a variant for it.
+const FULL: &str = "its disk is full: ";
 
 /// Settings with which no request could succeed.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

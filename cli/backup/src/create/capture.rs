@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::api::backup::{Base, BaseRange, Messages, Page, RANGES_MAX, ReadRequest, ShrunkRange};
+use levee_protocol::api::ConsumerConfig;
+use levee_protocol::api::backup::{Base, BaseRange, Messages, Page, RANGES_MAX, ShrunkRange};
 use levee_protocol::api::site::terms::Terms;
-use levee_protocol::api::{ConsumerConfig, call};
 use levee_protocol::feed::{ConsumerState, Runs};
 use levee_protocol::record::Block;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::cluster::Api;
+use crate::cut::{Beginning, Cut};
 use crate::format::{self, Checkpoint, List, Segment, SegmentData, StreamIndex};
 use crate::key::random;
 use crate::repository::CONCURRENT_REQUESTS;
@@ -54,13 +55,6 @@ struct CaptureProgress {
     checkpoint_due: Option<Instant>,
 }
 
-/// An open cut.
-struct Cut<'a> {
-    api: &'a Api,
-    stream: &'a str,
-    request: ReadRequest,
-}
-
 impl Capture<'_> {
     pub(super) async fn run(mut self) -> Result<StreamIndex, Error> {
         let (api, mut captured, mut cuts) = (self.api, CaptureProgress::default(), 0);
@@ -95,7 +89,7 @@ impl Capture<'_> {
                 break Err(error);
             }
         };
-        if !matches!(result, Err(Error::Store(_) | Error::StoreRefused(_))) {
+        if !matches!(result, Err(Error::Store(_) | Error::StoreRefused(_) | Error::StoreFull(_))) {
             self.save(&mut captured).await?;
         }
         result.map(|()| self.state.index)
@@ -105,16 +99,9 @@ impl Capture<'_> {
     async fn read_cut(&mut self, id: u64, captured: &mut CaptureProgress) -> Result<bool, Error> {
         let (repository, group) =
             (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
-        let request = ReadRequest {
-            reader: repository.reader(),
-            cut: id,
-            page: 0,
-            base: base_of(&self.state.index, group),
-            takes_uncommitted: true,
-        };
-        let mut cut = Cut { api: self.api, stream: self.stream, request };
-        let mut page = cut.next_page().await?;
-        let head = page.head.take().ok_or_else(|| Error::malformed("the cut has no head"))?;
+        let base = base_of(&self.state.index, group);
+        let (mut cut, Beginning { head, removals, page }) =
+            Cut::begin((self.api, self.stream), (repository.reader(), id), base).await?;
         let earlier = std::mem::take(&mut self.state.index);
         let (terms, earlier_terms) = (Terms::among(&head.sources), Terms::among(&earlier.head.sources));
         if page.continues_base && terms.divergence(&earlier_terms, earlier.through).is_some() {
@@ -122,7 +109,7 @@ impl Capture<'_> {
         }
         let (through, segments) =
             if page.continues_base { (earlier.through, earlier.segments) } else { (0, Vec::new()) };
-        self.state.index = StreamIndex { head, through, segments, ..StreamIndex::default() };
+        self.state.index = StreamIndex { head, through, segments, removals, ..StreamIndex::default() };
 
         let described = self.read_description(&mut cut, page, group).await;
         self.state.index.segments.retain(|segment| segment.messages > 0);
@@ -212,12 +199,6 @@ impl Capture<'_> {
 }
 
 impl Cut<'_> {
-    async fn next_page(&mut self) -> Result<Page, Error> {
-        let (target, body) = call::backup_read(self.stream, &self.request);
-        (self.request.page, self.request.base) = (self.request.page + 1, None);
-        Ok(Page::from_response(&self.api.request(&target, body).await?)?)
-    }
-
     /// Collects messages from `page` on. Also returns the page that follows, if the cut has one.
     async fn next_segment(
         &mut self,

@@ -48,6 +48,11 @@ pub(super) fn is_permanent(error: &io::Error) -> bool {
     )
 }
 
+/// Whether the call failed for lack of space.
+pub(super) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
 /// Reads one directory, and removes the temporary files (`name#1`) of uploads that a crash interrupted.
 fn visit(
     root: &Path,

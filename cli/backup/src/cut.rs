@@ -1,0 +1,50 @@
+//! Reads a cut: a stream as of one commit, page by page.
+
+use bytes::Bytes;
+use levee_protocol::api::backup::{Base, CutHead, Page, ReadRequest};
+use levee_protocol::api::call;
+use levee_protocol::api::removal_log::RemovalLog;
+
+use crate::Error;
+use crate::cluster::Api;
+
+/// An open cut. After any failure, the reader must begin another.
+pub(crate) struct Cut<'a> {
+    api: &'a Api,
+    stream: &'a str,
+    request: ReadRequest,
+}
+
+/// What the first page of a cut has.
+pub(crate) struct Beginning {
+    pub(crate) head: CutHead,
+    pub(crate) removals: Option<RemovalLog>,
+    /// The rest of the page.
+    pub(crate) page: Page,
+}
+
+impl<'a> Cut<'a> {
+    /// Begins the cut `id`, which ends the earlier one of the same `reader`.
+    pub(crate) async fn begin(
+        (api, stream): (&'a Api, &'a str),
+        (reader, id): (String, u64),
+        base: Option<Base>,
+    ) -> Result<(Self, Beginning), Error> {
+        let request = ReadRequest { reader, cut: id, page: 0, base, takes_uncommitted: true };
+        let mut cut = Self { api, stream, request };
+        let response = cut.next_response().await?;
+        let mut page = Page::from_response(&response)?;
+        let head = page.head.take().ok_or_else(|| Error::malformed("the cut has no head"))?;
+        Ok((cut, Beginning { head, removals: RemovalLog::from_response(&response)?, page }))
+    }
+
+    pub(crate) async fn next_page(&mut self) -> Result<Page, Error> {
+        Ok(Page::from_response(&self.next_response().await?)?)
+    }
+
+    async fn next_response(&mut self) -> Result<Bytes, Error> {
+        let (target, body) = call::backup_read(self.stream, &self.request);
+        (self.request.page, self.request.base) = (self.request.page + 1, None);
+        self.api.request(&target, body).await
+    }
+}
