@@ -128,6 +128,15 @@ pub(crate) struct Restore {
     /// Delete the streams that exist before their replacements are filled, if there is no room for both.
     #[arg(long, requires = "overwrite")]
     delete_first: bool,
+    /// Skip the sequences that clients may have seen, also in streams that do not exist. Overwritten streams always do.
+    #[arg(long, conflicts_with = "rename")]
+    leave_gap: bool,
+    /// Continue overwritten streams with the sequences after their backups. Restart their clients afterwards.
+    #[arg(long, conflicts_with = "leave_gap")]
+    no_gap: bool,
+    /// Restore a stream without the damaged parts of its backup, instead of leaving it out.
+    #[arg(long)]
+    skip_damaged: bool,
     /// Accept the plan and its warnings without being asked.
     #[arg(long, short)]
     yes: bool,
@@ -253,6 +262,12 @@ impl Restore {
             no_placement: self.no_placement,
             no_resources: self.no_resources,
             delete_first: self.delete_first,
+            gap: match (self.leave_gap, self.no_gap) {
+                (true, _) => restore::Gap::Always,
+                (_, true) => restore::Gap::Never,
+                _ => restore::Gap::WhenOverwriting,
+            },
+            skip_damaged: self.skip_damaged,
             yes: self.yes,
             dry_run: self.dry_run,
         };

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use async_nats::{Client, ConnectOptions, HeaderMap};
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_tests::client::{api, api_ok, leader, read_all};
+use levee_tests::client::{api, api_ok, leader, read_all, sequences};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::tier::ObjectStore;
@@ -92,7 +92,7 @@ impl Backups {
         Ok((output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned()))
     }
 
-    fn start(&self, command: &mut Command) -> Result<Child> {
+    pub(crate) fn start(&self, command: &mut Command) -> Result<Child> {
         command
             .envs(self.store.backup_variables())
             .env("LEVEE_BACKUP_KEY", self.key)
@@ -225,7 +225,7 @@ pub(crate) async fn take(client: &Client, name: &str, is_acked: bool) -> Result<
 /// Each message with its sequence, time, subject, headers and payload.
 pub(crate) async fn messages(client: &Client, name: &str) -> Result<Vec<Value>> {
     let state = stream(client, "INFO", name, Value::Null).await?["state"].take();
-    let seqs = state["first_seq"].as_u64().unwrap_or(1).max(1)..=state["last_seq"].as_u64().unwrap_or(0);
+    let seqs = sequences(client, name, &state).await?;
     let endpoint = format!("STREAM.MSG.GET.{name}");
     let gets = futures::stream::iter(seqs).map(async |seq| {
         let mut found = api(client, &endpoint, &json!({ "seq": seq })).await?;
@@ -233,6 +233,11 @@ pub(crate) async fn messages(client: &Client, name: &str) -> Result<Vec<Value>> 
         Ok(found.get_mut("message").map(Value::take))
     });
     Ok(gets.buffered(32).try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
+}
+
+/// The present time by the clock of a stream's leader, for `--until`.
+pub(crate) async fn now(client: &Client, name: &str) -> Result<String> {
+    Ok(stream(client, "INFO", name, Value::Null).await?["ts"].as_str().context("no time")?.to_owned())
 }
 
 /// The payloads of a stream's messages.

@@ -78,7 +78,10 @@ async fn a_stream_whose_sequences_mean_something_else_is_read_again() -> Result<
     stream(&client, "DELETE", "RECREATED", Value::Null).await?;
     create(&client, "RECREATED", json!({})).await?;
     backups
-        .ok(&format!("restore --stream RESTORED --overwrite --backup {}", empty.as_str().unwrap_or_default()))
+        .ok(&format!(
+            "restore --stream RESTORED --overwrite --no-gap --backup {}",
+            empty.as_str().unwrap_or_default()
+        ))
         .await?;
     cluster.kill(0)?;
     cluster.start(0)?;
@@ -91,7 +94,7 @@ async fn a_stream_whose_sequences_mean_something_else_is_read_again() -> Result<
     }
     backups.create().await?;
 
-    backups.ok("restore --overwrite").await?;
+    backups.ok("restore --overwrite --no-gap").await?;
     for (name, expected) in &expected {
         check(&client, name, expected).await?;
     }
@@ -118,7 +121,7 @@ async fn a_backup_continues_with_a_new_cut_after_a_leader_change() -> Result<()>
 
     ensure!(ran.code == Some(0) && ran.json["uploaded_bytes"].as_u64() < Some(9 << 20), "{ran:?}");
     let expected = contents(&client, "S").await?;
-    backups.ok("restore --overwrite").await?;
+    backups.ok("restore --overwrite --no-gap").await?;
     check(&client, "S", &expected).await
 }
 
@@ -151,6 +154,6 @@ async fn the_backup_of_a_copied_store_is_no_base_for_the_original() -> Result<()
 
     backups.create().await?;
 
-    backups.ok("restore --overwrite").await?;
+    backups.ok("restore --overwrite --no-gap").await?;
     check(&client, "S", &expected).await
 }

@@ -1,6 +1,7 @@
 //! `levee backup`, with a real S3 server (SeaweedFS) and with a directory.
 
 mod buckets;
+mod damage;
 mod disaster;
 mod fixture;
 mod format;
@@ -8,7 +9,9 @@ mod incremental;
 mod model;
 mod plan;
 mod readers;
+mod removals;
 mod repository;
 mod restore;
+mod running;
 mod stores;
 mod sweeps;

@@ -281,6 +281,10 @@ impl World {
         let (is_whole, mut words) = (chosen.len() > 1, format!("restore {}", point.option));
         let streams = self.families[chosen.clone()].iter().flat_map(|family| &family.streams);
         let names: Vec<String> = streams.map(|one| one.name.clone()).collect();
+        // Behind a gap, an origin that was created again would reach the sequences of its mirrors.
+        if point.after[chosen.clone()].iter().flat_map(|family| &family.streams).any(|one| !one.is_fed) {
+            words += " --no-gap";
+        }
         match self.rng.random_range(0..6) {
             0 => return self.restore_copy(&point, one).await,
             1 => words += " --overwrite --delete-first",
@@ -344,7 +348,7 @@ impl World {
 
     /// Checks that the family's edges work and what its streams have, and continues the model from there.
     async fn check_family(&mut self, point: &Point, family: usize) -> Result<()> {
-        let (probe, probe_seq) = self.send(family, PROBE).await?;
+        let (probe, _) = self.send(family, PROBE).await?;
         let mut restored = point.after[family].clone();
         // Downstream first, because a queue has passed everything on once its source has the probe.
         for (at, one) in restored.streams.iter_mut().enumerate().rev() {
@@ -357,12 +361,21 @@ impl World {
             });
             let found = modeled(found.await?);
             let is_reached = one.is_fed && !is_queue && restored.kind != Kind::Partitioned;
-            self.check(point, (family, at), &found, if is_reached { probe_seq - 1 } else { 0 })
+            let origin_seq = if is_reached { self.restored_to(family).await? } else { 0 };
+            self.check(point, (family, at), &found, origin_seq)
                 .with_context(|| format!("{} has {found:?}", one.name))?;
             one.ids = found;
         }
         self.families[family] = restored;
         Ok(())
+    }
+
+    /// The last sequence that the family's first stream has got from its backups.
+    async fn restored_to(&self, family: usize) -> Result<u64> {
+        let endpoint = format!("LEVEE.SITE.INFO.{}", self.families[family].streams[0].name);
+        let state = api_ok(&self.client, &endpoint, &Value::Null).await?;
+        let mark = state["lineage"]["promotions"].as_array().and_then(|forks| forks.iter().nth_back(1));
+        mark.and_then(|mark| mark["after_seq"].as_u64()).context("no mark")
     }
 
     /// Checks the ids in a restored stream, which has to have what its origin had stored up to `origin_seq`.

@@ -106,7 +106,9 @@ async fn a_stream_works_until_its_replacement_is_whole_also_if_the_command_and_t
     check(&client, "S", &old).await?;
     let first = backups.ok("list").await?["backups"][0]["id"].take();
     assert_eq!(backups.ok("create").await?["streams"], 1);
-    backups.ok(&format!("restore --overwrite --backup {}", first.as_str().context("no id")?)).await?;
+    backups
+        .ok(&format!("restore --overwrite --no-gap --backup {}", first.as_str().context("no id")?))
+        .await?;
     // The request is repeated if its response was lost.
     let group = api_ok(&client, "LEVEE.SITE.INFO.S", &json!({ "survey": true })).await?["group"].take();
     api_ok(&client, "LEVEE.BACKUP.REPLACE.S", &json!({ "staged": [group] })).await?;
@@ -187,7 +189,7 @@ async fn the_summary_counts_what_is_in_place_and_what_has_expired() -> Result<()
     let counts = [0, 1].map(|at| [&report["streams"][at]["messages"], &report["streams"][at]["expired"]]);
     assert_eq!(counts, [[1, 0], [1, 1]]);
     ensure!(report["notices"].to_string().contains("no backup has 1 of"), "{report}");
-    ensure!(report["notices"].to_string().contains("have removed 1 of its messages"), "{report}");
+    assert_eq!(report["plan"][0]["messages"], 1);
     backups.ok(&format!("restore --until {time} --stream TTL --as COPY")).await?;
     assert_eq!(bodies(&client, "COPY").await?, ["stays", "expires"]);
 

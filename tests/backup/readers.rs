@@ -50,7 +50,7 @@ async fn a_mirror_in_another_account_stops_and_its_queue_keeps_the_new_messages(
     publish_all(&a, "Q.a", &["2", "3"]).await?;
     holds(&b, "M", 3).await?;
 
-    backups.ok("restore --overwrite --stream Q").await?;
+    backups.ok("restore --overwrite --no-gap --stream Q").await?;
     publish_all(&a, "Q.a", &["new 2", "new 3", "new 4"]).await?;
 
     wait_until("the mirror stops", PATIENCE, async || {
@@ -106,7 +106,7 @@ async fn readers_of_one_restore_notice_the_restore_of_a_later_backup() -> Result
     let early = early.as_str().context("no id")?;
     publish_all(&a, "S.a", &["2", "3"]).await?;
     backups.create().await?;
-    backups.ok(&format!("restore --overwrite --stream S --backup {early}")).await?;
+    backups.ok(&format!("restore --overwrite --no-gap --stream S --backup {early}")).await?;
     publish_all(&a, "S.a", &["other 2"]).await?;
     create(&b, "MIRROR", json!({ "mirror": of_a("S") })).await?;
     create(&b, "SOURCE", json!({ "sources": [of_a("S")] })).await?;
@@ -114,7 +114,7 @@ async fn readers_of_one_restore_notice_the_restore_of_a_later_backup() -> Result
         holds(&b, reader, 2).await?;
     }
 
-    backups.ok("restore --overwrite --stream S").await?;
+    backups.ok("restore --overwrite --no-gap --stream S").await?;
 
     holds(&b, "SOURCE", 4).await?;
     assert_eq!(bodies(&b, "SOURCE").await?, ["1", "other 2", "2", "3"]);

@@ -77,7 +77,7 @@ async fn a_prune_keeps_what_kept_and_unfinished_backups_need_and_no_two_commands
     ensure!(backups.create().await? < 15 << 19, "the killed backup's work was lost");
     backups.ok("verify --all").await?;
     let kept = pruned["kept"][0].as_str().context("no id")?;
-    backups.ok(&format!("restore --overwrite --backup {kept}")).await?;
+    backups.ok(&format!("restore --overwrite --no-gap --backup {kept}")).await?;
     check(&client, "S", &expected).await?;
 
     backups.flip(&format!("backups/{kept}"))?;

@@ -19,21 +19,21 @@ async fn a_half_restored_stream_is_unusable_until_another_run_finishes_it() -> R
     create(&client, "S", json!({ "allow_direct": true })).await?;
     fill(&client, "S.early", 5).await?;
     backups.create().await?;
-    let early = backups.below("parts/")?;
     fill(&client, "S.late", 1).await?;
     backups.create().await?;
-    let late = backups
-        .below("parts/")?
-        .into_iter()
-        .find(|(name, bytes)| *bytes > 1 << 19 && !early.contains_key(name));
-    let (late, expected) = (late.context("no segment")?.0, contents(&client, "S").await?);
+    let expected = contents(&client, "S").await?;
     backups.fails("restore", PROBLEMS, "it exists already").await?;
     stream(&client, "DELETE", "S", Value::Null).await?;
 
-    backups.flip(&late)?;
-    backups.fails("restore", PROBLEMS, &late).await?;
+    // The limit delays the second segment.
+    let mut restoring = backups.spawn("restore --bandwidth 128KB")?;
+    wait_until("a part of the messages is restored", PATIENCE, async || {
+        Ok((stream(&client, "INFO", "S", Value::Null).await?["state"]["messages"].as_u64() > Some(0))
+            .then_some(()))
+    })
+    .await?;
+    restoring.kill().await?;
 
-    ensure!(stream(&client, "INFO", "S", Value::Null).await?["state"]["messages"].as_u64() > Some(0));
     let consumer = json!({ "stream_name": "S", "config": {} });
     for (endpoint, request) in [
         ("STREAM.MSG.GET.S", json!({ "seq": 1 })),
@@ -46,7 +46,6 @@ async fn a_half_restored_stream_is_unusable_until_another_run_finishes_it() -> R
     for subject in ["S.new", "$JS.API.DIRECT.GET.S"] {
         ensure!(client.request(subject, r#"{"seq":1}"#.into()).await.is_err(), "{subject} has a responder");
     }
-    backups.flip(&late)?;
     backups.ok("restore").await?;
     check(&client, "S", &expected).await?;
     assert_eq!(backups.ok("restore").await?["streams"][0]["outcome"], "already_restored");
@@ -127,7 +126,7 @@ async fn a_restore_until_a_time_undoes_a_later_purge_and_a_copy_leaves_the_origi
 
     backups.fails(&format!("restore --until {time} --stream LATER"), PROBLEMS, "did not exist").await?;
     backups.ok(&format!("restore --until {time} --overwrite")).await?;
-    assert_eq!(publish(&client, "S.kept", "4", "four").await?["seq"], 3);
+    assert_eq!(publish(&client, "S.kept", "4", "four").await?["seq"], 1_000_000_000_001_u64);
     holds(&client, "ALL", 3).await?;
     assert_eq!(bodies(&client, "ALL").await?, ["one", "two", "four"]);
     Ok(())
@@ -159,9 +158,9 @@ async fn a_restore_until_a_time_follows_the_history_that_the_stream_had_then() -
     backups.create().await?;
 
     for (name, time, expected) in [
-        ("A", &before_restore, ["first", "abandoned"]),
-        ("B", &after_restore, ["first", "second"]),
-        ("C", &after_both, ["first", "another second"]),
+        ("A", &before_restore, &["abandoned"][..]),
+        ("B", &after_restore, &["first", "second"]),
+        ("C", &after_both, &["first", "another second"]),
     ] {
         let report = backups.ok(&format!("restore --until {time} --stream S --as {name}")).await?;
         assert_eq!(report["backup"], oldest, "{name}");

@@ -76,7 +76,7 @@ async fn object_lock_and_credentials_that_may_not_delete_prevent_only_a_prune() 
         ensure!(backup["uploaded_bytes"].as_u64() > Some(1 << 20), "it used an old checkpoint: {backup}");
     }
     ensure!(backups.create().await? < 1 << 16);
-    backups.ok("restore --overwrite").await?;
+    backups.ok("restore --overwrite --no-gap").await?;
     check(&client, "S", &expected).await?;
     backups.fails("prune --keep-last 1", 1, "AccessDenied: no policy allows s3:DeleteObject").await?;
 

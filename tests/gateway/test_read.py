@@ -58,7 +58,8 @@ async def test_an_expired_start_is_announced_once(node):
     assert (gap["event"], json.loads(gap["data"]), first["id"]) == ("gap", {"requested": 2, "first": 4}, "4")
 
 
-async def test_an_id_with_a_history_goes_back_to_where_a_restored_stream_forked(node, tmp_path):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+async def test_an_id_with_a_history_goes_back_to_where_a_restored_stream_forked(node, tmp_path, gap):
     async def read(count, headers=None, **query):
         url = node.url + "/v1/streams/BUS_orders/events"
         async with asyncio.timeout(TIMEOUT), node.http.get(url, params=query, headers=headers) as response:
@@ -71,7 +72,7 @@ async def test_an_id_with_a_history_goes_back_to_where_a_restored_stream_forked(
     levee_backup(node, tmp_path, "create")
     await node.send(event("lost"))
     (kept, lost), _ = await read(2, history="true", **{"from": "all"})
-    levee_backup(node, tmp_path, "restore", "--overwrite")
+    levee_backup(node, tmp_path, "restore", "--overwrite", gap)
     await node.send([event("new"), event("newer")])
 
     ids, resumed = await read(3, {"last-event-id": lost})

@@ -119,7 +119,8 @@ def test_a_restore_names_the_topic_that_a_client_created_in_its_place(servers, b
 @pytest.mark.parametrize("selection", [[], ["--stream", "orders"]], ids=["with its group", "alone"])
 @pytest.mark.parametrize("commits_itself", [False, True], ids=["manual commits", "auto commit"])
 @pytest.mark.slow
-def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selection, commits_itself):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selection, commits_itself, gap):
     """kafka-python forgets the leader epoch of its position after an empty fetch."""
     (node,) = servers.start()
     kafka = Kafka([node])
@@ -142,7 +143,7 @@ def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selec
         until(lambda: has_received(pairs(10, 10)))
         consumer.poll(timeout_ms=1500)
 
-        backup(node, "restore", "--overwrite", *selection)
+        backup(node, "restore", "--overwrite", gap, *selection)
         kafka.produce("orders", pairs(20, 100))
 
         until(lambda: has_received(pairs(20, 100)))
@@ -190,18 +191,19 @@ def test_a_group_starts_over_in_a_partition_that_is_created_again(servers):
     assert rows(kafka.consume("billing", "orders", 60)) == rows(new)
 
 
-def test_an_offset_goes_back_to_where_a_longer_history_differs(servers, backup):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+def test_an_offset_goes_back_to_where_a_longer_history_differs(servers, backup, gap):
     (node,) = servers.start()
     kafka = Kafka([node])
     kafka.produce("orders", pairs(10))
     early = json.loads(backup(node, "create", "--json"))["id"]
     later = kafka.produce("orders", pairs(40, 10))
     backup(node, "create")
-    backup(node, "restore", "--stream", "orders", "--overwrite", "--backup", early)
+    backup(node, "restore", "--stream", "orders", "--overwrite", gap, "--backup", early)
     kafka.produce("orders", pairs(10, 100))
     kafka.consume("billing", "orders", 20)
 
-    backup(node, "restore", "--stream", "orders", "--overwrite")
+    backup(node, "restore", "--stream", "orders", "--overwrite", gap)
 
     assert rows(kafka.consume("billing", "orders", 40)) == rows(later)
 

@@ -120,7 +120,8 @@ def test_groups_fetches_and_backups_cross_the_gap_of_a_promotion(two_sites, back
 
 
 @pytest.mark.slow
-def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, backup):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, backup, gap):
     east, west = two_sites
     active, standby = Kafka([east]), Kafka([west])
     active.produce("orders", pairs(10))
@@ -130,7 +131,7 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
     site(west, "protect", *FROM_EAST)
     catch_up(east, west, ["orders", GROUPS])
     # The topic's standby has diverged after this, while that of the groups goes on.
-    backup(east, "restore", "--stream", "orders", "--overwrite")
+    backup(east, "restore", "--stream", "orders", "--overwrite", gap)
     active.produce("orders", pairs(10, 100))
     active.consume("billing", "orders", 10)
     catch_up(east, west, [GROUPS])
@@ -144,7 +145,8 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
 
 
 @pytest.mark.slow
-def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, backup):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, backup, gap):
     east, west = two_sites
     active, standby = Kafka([east]), Kafka([west])
     sent = active.produce("orders", pairs(10))
@@ -156,7 +158,7 @@ def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_o
     sent += standby.produce("orders", pairs(20, 200))
     west.kill()
     east.restart()
-    backup(east, "restore", "--overwrite")
+    backup(east, "restore", "--overwrite", gap)
     sent += Kafka([east]).produce("orders", pairs(5, 100))
     east.create("copy", subjects=[], sources=[{"name": "orders"}])
     until(lambda: east.count("copy") == 15)
@@ -212,7 +214,7 @@ def test_a_batch_whose_records_are_gone_is_known_after_a_switchover_and_a_restor
     site(west, "switchover", *FROM_EAST)
     assert Wire(west).produce("jobs", done) == [(0, 0)]
     backup(west, "create")
-    backup(west, "restore", "--stream", "jobs", "--overwrite")
+    backup(west, "restore", "--stream", "jobs", "--overwrite", "--no-gap")
 
     assert [Wire(west).produce("jobs", one) for one in (done, following)] == [[(0, 0)], [(0, 2)]]
 

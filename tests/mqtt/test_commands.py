@@ -3,6 +3,7 @@
 import json
 import subprocess
 
+import pytest
 from support.brokers import NatsServer
 from support.harness import LEVEE, TIMEOUT, levee_backup
 from support.mqtt_clients import DISCONNECT, PUBACK, V3, Raw
@@ -46,7 +47,8 @@ def test_a_migration_skips_the_streams_of_nats_server_with_a_warning(start, paho
     assert list(json.loads(levee(target, "export", "--json"))["streams"]) == ["ORDERS"]
 
 
-def test_sessions_get_the_messages_to_which_a_restore_gives_their_sequences(start, tmp_path):
+@pytest.mark.parametrize("gap", ["--leave-gap", "--no-gap"])
+def test_sessions_get_the_messages_to_which_a_restore_gives_their_sequences(start, tmp_path, gap):
     node = start()[0]
     publisher = Raw.connected(node.mqtt, "publisher")
 
@@ -66,7 +68,7 @@ def test_sessions_get_the_messages_to_which_a_restore_gives_their_sequences(star
     clients["resumed"].send(DISCONNECT)
     assert clients["resumed"].read() is None
 
-    levee_backup(node, tmp_path, "restore", "--stream", "$MQTT_messages", "--overwrite")
+    levee_backup(node, tmp_path, "restore", "--stream", "$MQTT_messages", "--overwrite", gap)
     publish(b"new")
 
     clients["resumed"] = Raw.connected(node.mqtt, "resumed", flags=0)

@@ -103,7 +103,7 @@ class Processes(Deployment):
         return await self.report(site, "create", "--to", self.directory / f"{site}.backups", "--wait", "5s")
 
     async def restore(self, site, repository, **flags):
-        words = ["--from", self.directory / f"{repository}.backups", "--overwrite"]
+        words = ["--from", self.directory / f"{repository}.backups", "--overwrite", "--no-gap"]
         for name, value in flags.items():
             if value:
                 words.append("--" + name.replace("_", "-") + ("" if value is True else f"={value}"))

@@ -148,7 +148,7 @@ async fn a_restore_continues_the_epoch_and_has_the_standby_rebuilt() -> Result<(
     west.holds(3).await?;
     east.api("STREAM.DELETE", Value::Null).await?;
     assert!(restore_and_rejoin().await? >= Some(7));
-    assert_eq!(sequences(&Stream::named(&west.client, "O_DIVERGED_5").holds(1).await?), [3]);
+    assert_eq!(sequences(&Stream::named(&west.client, "O_DIVERGED_5").holds(1).await?), [1_000_000_000_001]);
     Ok(())
 }
 

@@ -16,6 +16,9 @@ use crate::checker::Stored;
 use crate::sites::ATTEMPT_TIMEOUT;
 use crate::wait::{PATIENCE, wait_until};
 
+/// The gap of a promotion or a restore has at least this many sequences.
+pub const GAP_MIN: u64 = 500_000_000_000;
+
 /// Connects, and later reconnects, only to these URLs.
 ///
 /// # Errors
@@ -230,11 +233,9 @@ pub async fn read_replica(client: &Client, stream: &str, node: &str) -> Result<V
 pub async fn read_left(client: &Client, stream: &str) -> Result<(Vec<Stored>, u64)> {
     let info = api_ok(client, &format!("STREAM.INFO.{stream}"), &Value::Null).await?;
     let state = &info["state"];
-    let first = state["first_seq"].as_u64().context("first sequence")?.max(1);
-    let last = state["last_seq"].as_u64().context("last sequence")?;
     let js = async_nats::jetstream::new(client.clone());
     let handle = js.get_stream_no_info(stream).await?;
-    let read: Vec<Option<Stored>> = futures::stream::iter(first..=last)
+    let read: Vec<Option<Stored>> = futures::stream::iter(sequences(client, stream, state).await?)
         .map(|seq| {
             let handle = &handle;
             async move {
@@ -264,6 +265,28 @@ pub async fn read_left(client: &Client, stream: &str) -> Result<(Vec<Stored>, u6
         .await?;
     let count = state["messages"].as_u64().context("messages")?;
     Ok((read.into_iter().flatten().collect(), count))
+}
+
+/// The sequences at which a stream with this state may have messages. It skips the gap of a promotion or a restore.
+///
+/// # Errors
+/// When the stream has a gap, and a message can not be read.
+pub async fn sequences(client: &Client, stream: &str, state: &Value) -> Result<Vec<u64>> {
+    let first = state["first_seq"].as_u64().context("first sequence")?.max(1);
+    let last = state["last_seq"].as_u64().context("last sequence")?;
+    if last.saturating_sub(first) < GAP_MIN {
+        return Ok((first..=last).collect());
+    }
+    let mut found = Vec::new();
+    loop {
+        let request = json!({ "seq": found.last().map_or(first, |seq| seq + 1), "next_by_subj": ">" });
+        let response = api(client, &format!("STREAM.MSG.GET.{stream}"), &request).await?;
+        ensure!(response["error"].is_null() || response["error"]["code"] == 404, "{response}");
+        match response["message"]["seq"].as_u64().filter(|seq| *seq <= last) {
+            Some(seq) => found.push(seq),
+            None => return Ok(found),
+        }
+    }
 }
 
 /// Fetches a JSON document over HTTP.

@@ -2,10 +2,10 @@
 //!
 //! | step | modules |
 //! |---|---|
-//! | read what the backups have | `point`, `histories`, `partitions`, `saved` |
+//! | read what the backups have | `point`, `histories`, `partitions`, `saved`, `removals`, `salvage` |
 //! | read what the cluster has | `target`, `discards` |
 //! | decide, without I/O | `plan` |
-//! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `bucket`, `readers`, `resources` |
+//! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `bucket`, `readers`, `watchers`, `resources` |
 //! | sum up | `report` |
 
 mod bucket;
@@ -19,11 +19,14 @@ mod passed;
 mod plan;
 mod point;
 mod readers;
+mod removals;
 mod report;
 mod resources;
+mod salvage;
 mod saved;
 mod stream;
 mod target;
+mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,10 +72,26 @@ pub struct Options {
     pub no_resources: bool,
     /// Delete the streams that are replaced before the new ones are filled.
     pub delete_first: bool,
+    /// Which streams continue after a gap in their sequences.
+    pub gap: Gap,
+    /// Restore a stream without its damaged parts, instead of leaving it out.
+    pub skip_damaged: bool,
     /// Accept the plan's questions.
     pub yes: bool,
     /// Return the plan, and change nothing.
     pub dry_run: bool,
+}
+
+/// Which restored streams skip the sequences that running clients may have seen. A mirror and a copy never do.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Gap {
+    /// Those that overwrite a stream.
+    #[default]
+    WhenOverwriting,
+    /// All of them.
+    Always,
+    /// None.
+    Never,
 }
 
 struct Run<'a> {
@@ -105,8 +124,7 @@ pub async fn run(
     options: &Options,
     progress: &dyn Progress,
 ) -> Result<Report, Error> {
-    let point =
-        Point::find(repository, options.backup.as_deref(), options.until.map(|until| until.0)).await?;
+    let point = Point::find(repository, options).await?;
     let mut run = Run { repository, cluster, options, progress, point, payload_max: 0 };
     let (accounts, mut report) = run.plan().await?;
     let mut planned = report.clone();
@@ -190,7 +208,12 @@ impl Run<'_> {
             }
             resources => resources?,
         };
-        let target = Target::read(&api, &saved, capacity).await?;
+        let target = Target::read(&api, &saved, capacity, self.point.cluster()).await?;
+        if self.options.gap == Gap::Always && !target.can_leave_gap && target.refusal.is_none() {
+            return Err(Error::Refused(
+                "--leave-gap needs feature level 7; run `levee upgrade finalize`".to_owned(),
+            ));
+        }
         let request = Request {
             options: self.options,
             time: self.point.time(),
@@ -213,6 +236,8 @@ impl Run<'_> {
         let passed = passed::notices(&target, &plan, &discarded);
         plan.affects_sources = !passed.is_empty();
         plan.notices.extend(passed);
+        let deleted = readers::deleted(&api, &plan).await;
+        plan.notices.extend(deleted);
         Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 

@@ -111,7 +111,7 @@ pub(super) fn planned(report: &Report) -> String {
         [
             account_name(&stream.account, &report.name_tags),
             stream.stream.clone(),
-            action.to_owned(),
+            if stream.leaves_gap { format!("{action}, with a gap") } else { action.to_owned() },
             HumanCount(stream.messages).to_string(),
             HumanCount(stream.expired).to_string(),
             stream.backup.clone(),

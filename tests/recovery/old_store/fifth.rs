@@ -53,6 +53,6 @@ async fn a_backup_of_the_fifth_release_is_restored_with_its_terms_and_returned_m
 pub(super) async fn read_and_continue(aged: &Aged) -> Result<()> {
     aged.read_and_continue().await?;
     aged.promote("TASKS").await?;
-    restore(&aged.old, &["--stream", "FEED", "--overwrite", "--yes"]).await?;
+    restore(&aged.old, &["--stream", "FEED", "--overwrite", "--no-gap", "--yes"]).await?;
     aged.old.replay("resumed").await
 }

@@ -37,6 +37,8 @@ pub(super) async fn restore(world: &Arc<World>, site: Site, streams: Vec<String>
     let options = restore::Options {
         streams,
         overwrite: true,
+        // The harder case for readers and standbys.
+        gap: restore::Gap::Never,
         yes: true,
         no_resources: true,
         ..restore::Options::default()

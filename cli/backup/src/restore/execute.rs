@@ -8,7 +8,7 @@
 //!
 //! All are replaced before any is promoted, so that no restored stream reads what the restore undoes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::ReplaceRequest;
@@ -19,7 +19,7 @@ use levee_protocol::feed::{Changes, ConsumerState};
 use super::import::Import;
 use super::plan::{Step, check_role, unchanged_because_of};
 use super::stream::{Filled, unreserved};
-use super::{Account, Outcome, Outcomes, Report, Run, keep, readers};
+use super::{Account, Outcome, Outcomes, Report, Run, keep, readers, salvage};
 use crate::cluster::Api;
 use crate::format::family_name;
 use crate::verify::Verifier;
@@ -30,13 +30,22 @@ struct Work<'a> {
     account: &'a Account,
     steps: BTreeMap<&'a str, &'a Step>,
     failed: BTreeMap<&'a str, String>,
+    /// Those of the failed ones that a damaged part has stopped, and those that wait for another stream.
+    damaged: BTreeSet<&'a str>,
+    waiting: BTreeSet<&'a str>,
 }
 
 impl Run<'_> {
     pub(super) async fn execute(&self, account: &Account, report: &mut Report) -> Result<Outcomes, Error> {
         let (api, plan) = (&account.api, &account.plan);
         let steps = plan.steps.iter().map(|(name, step)| (name.as_str(), step)).collect();
-        let mut work = Work { account, steps, failed: BTreeMap::new() };
+        let mut work = Work {
+            account,
+            steps,
+            failed: BTreeMap::new(),
+            damaged: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+        };
         for name in &plan.leftovers {
             // If it stays, the creation of its successor fails and says why.
             drop(keep(name, api.find(call::stream_delete(name)).await)?);
@@ -48,11 +57,12 @@ impl Run<'_> {
         }
         work.each(|_| true, async |name, step| self.complete(account, step, &filled[name]).await).await?;
         let counts = work.promote().await?;
+        work.delete_unfinishable().await?;
 
         let mut outcomes = plan.settled.clone();
         for (name, Step { saved, .. }) in work.steps {
             let (mut messages, expired) = (saved.messages - saved.expired, saved.expired);
-            // Its limits apply to what later backups have added. A queue may have passed its messages on already.
+            // It may have got lower limits from the stream that it joins. A queue may have passed its messages on already.
             if saved.config.retention == RetentionPolicy::Limits {
                 messages = counts.get(name).map_or(messages, |count| messages.min(*count));
             }
@@ -140,6 +150,7 @@ impl Run<'_> {
         let fill = async |name: &str, step: &Step| {
             let readers = readers.get(name).map_or(&[][..], Vec::as_slice);
             self.fill(api, step, readers).await.map_err(|error| match error {
+                error @ Error::Damaged { .. } if !step.replaces || step.is_staged() => error,
                 error if error.ends_command() || !step.replaces => error,
                 error if step.is_staged() => Error::Refused(not_created(&error)),
                 error => Error::Refused(format!(
@@ -159,6 +170,9 @@ impl Run<'_> {
             if !consumers.is_empty() {
                 let mut import = Import::new(self, api, &step.saved, &step.standby);
                 import.change(Changes { consumers, ..Changes::default() }).await?;
+            }
+            if step.updates_watchers() {
+                Box::pin(self.update_watchers(api, step)).await?;
             }
             self.check_role_again(api, step).await?;
             Ok(group)
@@ -211,6 +225,10 @@ impl<'a> Work<'a> {
         for (name, result) in tasks.buffer_unordered(CONCURRENT_STREAMS).try_collect::<Vec<_>>().await? {
             match result {
                 Ok(value) => drop(done.insert(name, value)),
+                Err(error @ Error::Damaged { .. }) => {
+                    self.damaged.insert(name);
+                    self.fail(name, format!("{error}; {}", salvage::ADVICE));
+                }
                 Err(error) => self.fail(name, error.to_string()),
             }
         }
@@ -239,6 +257,21 @@ impl<'a> Work<'a> {
         true
     }
 
+    /// Deletes the streams that this run has created and that damage keeps from being finished. Later backups would leave them out.
+    async fn delete_unfinishable(&self) -> Result<(), Error> {
+        let Account { api, plan, .. } = self.account;
+        if self.damaged.is_empty() && !plan.has_damage {
+            return Ok(());
+        }
+        for name in self.damaged.union(&self.waiting) {
+            // An earlier run may have got the part before it was damaged.
+            if !plan.steps[*name].replaces && !plan.steps[*name].is_begun {
+                drop(keep(name, api.find(call::stream_delete(name)).await)?);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns how many messages each stream has then.
     async fn promote(&mut self) -> Result<BTreeMap<&'a str, u64>, Error> {
         let Account { api, plan, .. } = self.account;
@@ -257,6 +290,7 @@ impl<'a> Work<'a> {
                             "it waits for stream {cause}; to go on without that, name it with --stream"
                         );
                         self.fail(name, why);
+                        self.waiting.insert(name);
                         absent.push(name);
                     }
                 }

@@ -21,12 +21,8 @@ fn operations(lineage: &Lineage) -> impl Iterator<Item = Operation<'_>> {
     let mut rest = lineage.promotions.iter().peekable();
     std::iter::from_fn(move || {
         let first = rest.next()?;
-        let may_be_mark = first.is_rollback && first.last_time == 0;
-        let completes = |next: &&Promotion| {
-            next.is_rollback
-                && (next.epoch, next.after_seq) == (first.epoch.saturating_add(1), first.after_seq)
-        };
-        let second = rest.next_if(|next| may_be_mark && completes(next));
+        let second =
+            rest.next_if(|next| next.epoch == first.epoch.saturating_add(1) && next.completes_restore(first));
         Some(Operation { mark: second.map(|_| first), promotion: second.unwrap_or(first) })
     })
 }

@@ -20,15 +20,15 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::Run;
-use super::saved::{Piece, Saved};
+use super::saved::{Saved, records};
 use crate::Error;
 use crate::cluster::Api;
-use crate::format::{self, List, Part};
+use crate::format::{List, Part};
 
 /// A standby commits one update at a time, so a large one shares the wait for the disks.
 pub(super) const UPDATE_BYTES: usize = 4 << 20;
 /// The most messages and ids in an update.
-const UPDATE_ITEMS_MAX: usize = 16_384;
+pub(super) const UPDATE_ITEMS_MAX: usize = 16_384;
 /// The most that an [`ImportPart`] adds to its data.
 const PART_OVERHEAD_BYTES: usize = 32;
 const CONCURRENT_DOWNLOADS: usize = 2;
@@ -94,22 +94,15 @@ impl<'a> Import<'a> {
         let (repository, saved) = (self.run.repository, self.saved);
         let needed_from = (self.state.last_seq + 1).min(self.positions_from);
         let pieces = saved.pieces.iter().filter(|piece| piece.segment.last >= needed_from);
-        let downloads = futures::stream::iter(pieces)
-            .map(async |piece: &'a Piece| repository.segment(&piece.segment).await.map(|read| (piece, read)));
+        let downloads = futures::stream::iter(pieces).map(|piece| piece.read(repository));
         // Through a channel, so that the downloads go on while an update waits for its commit.
         let (sender, mut segments) = mpsc::channel(0);
         let download = downloads.buffered(CONCURRENT_DOWNLOADS).map(Ok).forward(sender);
         let import = async move {
             let mut renamed = Vec::new();
-            while let Some((piece, (batches, live))) = segments.next().await.transpose()? {
-                let live = piece.among(&live);
-                let mut wanted = format::sequences(&live).peekable();
-                for batch in &batches {
-                    for (seq, position) in format::sequences(&batch.seqs).zip(0..) {
-                        if wanted.next_if_eq(&seq).is_some() {
-                            self.add_renamed(seq, batch.block.record(position), &mut renamed).await?;
-                        }
-                    }
+            while let Some((batches, live)) = segments.next().await.transpose()? {
+                for (seq, record) in records(&batches, &live) {
+                    self.add_renamed(seq, record, &mut renamed).await?;
                 }
             }
             self.add_ids_below(saved.last_seq + 1).await?;
@@ -132,6 +125,21 @@ impl<'a> Import<'a> {
             self.change(Changes { consumers, ..Changes::default() }).await?;
         }
         Ok(left_out)
+    }
+
+    /// Adds a message behind all others, and returns its sequence.
+    pub(super) async fn append(&mut self, record: RecordRef<'_>) -> Result<u64, Error> {
+        let seq = self.last_added() + 1;
+        self.add(seq, record).await.map(|()| seq)
+    }
+
+    /// Sends the messages that were appended.
+    pub(super) async fn flush_appended(&mut self) -> Result<(), Error> {
+        self.flush(self.last_added()).await
+    }
+
+    fn last_added(&self) -> u64 {
+        self.seqs.last().copied().unwrap_or(self.state.last_seq)
     }
 
     /// `subject` is a buffer.
@@ -198,7 +206,7 @@ impl<'a> Import<'a> {
     }
 
     /// Sends what was added, as everything up to a sequence.
-    async fn flush(&mut self, through: u64) -> Result<(), Error> {
+    pub(super) async fn flush(&mut self, through: u64) -> Result<(), Error> {
         if through <= self.state.last_seq {
             return Ok(());
         }

@@ -5,6 +5,7 @@
 mod gaps;
 mod mirrors;
 mod room;
+mod sequences;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,8 @@ pub(super) struct Plan {
     pub(super) settled: Outcomes,
     /// Those of them that were refused. What a neighbor passed to them would be lost.
     pub(super) absent: BTreeSet<String>,
+    /// Whether a part of any selected stream is damaged.
+    pub(super) has_damage: bool,
     /// The partitions of each stream that is selected as a whole.
     pub(super) wholes: BTreeMap<String, Vec<String>>,
     /// The streams that are replaced are deleted before any step, and nothing is staged.
@@ -81,6 +84,8 @@ pub(super) struct Step {
     pub(super) standby: String,
     /// An earlier run has created that.
     pub(super) is_begun: bool,
+    /// The last of the sequences that it skips, if this run leaves a gap.
+    pub(super) gap_end: Option<u64>,
 }
 
 /// What the cluster has under the name of a stream of the backup.
@@ -118,6 +123,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     planner.plan.ends = going_back.map(|(name, one)| (name.clone(), one.last_seq)).collect();
     let histories = saved.iter().map(|(name, one)| (name.clone(), one.cut.head.lineage.history())).collect();
     saved.retain(|_, one| one.is_selected);
+    planner.plan.has_damage = saved.values().any(|one| one.damage.is_some());
     let node = |one: &Saved| Node { config: one.config.clone(), dead_letters: one.cut.dead_letters.clone() };
     let nodes = saved.iter().map(|(name, one)| (name.clone(), node(one))).collect();
     planner.plan.flow = Flow::of(&target.domain, &nodes, planner.request.resources);
@@ -137,6 +143,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     }
     planner.choose_order();
     planner.resume_staged();
+    planner.plan_gaps();
     planner.check_capacity();
     planner.check_consumer_limits();
     planner.check_kept_mirrors();
@@ -146,6 +153,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     planner.check_lacking_partitions();
     planner.check_early_ends();
     planner.check_states();
+    planner.check_removals();
     planner.note_standbys();
     planner.finish()
 }
@@ -277,7 +285,7 @@ impl Planner<'_> {
         }
         let refuse = |why: String| Err(Obstacle::Refused(why));
         if let Some(damage) = &saved.damage {
-            return refuse(damage.clone());
+            return refuse(format!("{damage}; {}", super::salvage::ADVICE));
         }
         if let Some(limits) = saved.needed.unmet_by(&saved.config) {
             return refuse(format!(
@@ -343,7 +351,7 @@ impl Planner<'_> {
         let predecessor = self.target.named(saved.unit()).next().map(|old| old.config.name.clone());
         self.plan.steps.insert(
             name.clone(),
-            Step { saved, lineage, home, replaces, predecessor, standby: name, is_begun },
+            Step { saved, lineage, home, replaces, predecessor, standby: name, is_begun, gap_end: None },
         );
     }
 
@@ -512,15 +520,15 @@ impl Planner<'_> {
                     saved.backups.id
                 ));
             }
-            let head = &saved.cut.head;
-            let added = saved.messages.checked_sub(head.messages).filter(|_| saved.backups.is_base);
-            let sequences = saved.last_seq.saturating_sub(head.last_seq);
-            if added.is_some() && sequences >= gap::WIDTH_MIN {
+            let (sequences, lacking) =
+                if saved.backups.is_base { saved.sequences_after_base() } else { (0, 0) };
+            // A mirror has the gaps of its origin, which its own lineage does not show.
+            if lacking >= gap::WIDTH_MIN {
                 note(format!(
-                    "it was promoted after backup {}, and lacks any later messages that were removed before the next",
+                    "it has passed a gap since backup {}, and lacks any later messages that were removed before the next",
                     saved.backups.id
                 ));
-            } else if let Some(lacking @ 1..) = added.map(|added| sequences.saturating_sub(added)) {
+            } else if lacking > 0 {
                 note(format!(
                     "no backup has {lacking} of the {sequences} messages that follow backup {}, because they were removed \
                      before the next; some may be from after that time",

@@ -2,7 +2,8 @@
 //!
 //! For a point in time, the state is that of the *base*: the last backup before it from which the stream's history of that time
 //! continues. Later backups add what they have of that history, up to the time. Starting from a later backup instead would
-//! repeat the purge or the overwrite that the operator wants to undo.
+//! repeat the purge or the overwrite that the operator wants to undo. What was removed between the base and the time is then
+//! [taken out](super::removals) again.
 
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::site::terms::Terms;
@@ -11,8 +12,9 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
 use tokio::sync::OnceCell;
 
-use super::histories;
+use super::removals::Evidence;
 use super::saved::{Backups, Piece, Saved};
+use super::{Options, histories};
 use crate::format::{self, Manifest, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
 
@@ -21,6 +23,7 @@ pub(super) struct Point {
     /// Oldest first. There are several only for a point in time.
     pub(super) manifests: Vec<Manifest>,
     pub(super) until: Option<i64>,
+    skips_damaged: bool,
     /// The ids of the backups before those, oldest first. They are read only for a stream that has gone back beyond the first.
     earlier: Vec<(String, OnceCell<Manifest>)>,
     /// Likewise the backups after them. They are read only for a stream that the last one lacks.
@@ -49,16 +52,13 @@ struct Cut {
 }
 
 impl Point {
-    /// `id` names the latest backup that may be used.
-    pub(super) async fn find(
-        repository: &Repository,
-        id: Option<&str>,
-        until: Option<i64>,
-    ) -> Result<Self, Error> {
-        let latest = repository.choose(id).await?;
+    /// With a time, `--backup` names the latest backup that may be used.
+    pub(super) async fn find(repository: &Repository, options: &Options) -> Result<Self, Error> {
+        let (until, skips_damaged) = (options.until.map(|until| until.0), options.skip_damaged);
+        let latest = repository.choose(options.backup.as_deref()).await?;
         let Some(until) = until else {
             let manifests = vec![repository.manifest(&latest).await?];
-            return Ok(Self { manifests, until, earlier: Vec::new(), later: Vec::new() });
+            return Ok(Self { manifests, until, skips_damaged, earlier: Vec::new(), later: Vec::new() });
         };
         let mut ids = repository.ids().await?;
         ids.retain(|id| *id <= latest);
@@ -79,12 +79,17 @@ impl Point {
             )));
         }
         let unread = |ids: Vec<String>| ids.into_iter().map(|id| (id, OnceCell::new())).collect();
-        Ok(Self { manifests, until: Some(until), earlier: unread(ids), later: unread(later) })
+        Ok(Self { manifests, until: Some(until), skips_damaged, earlier: unread(ids), later: unread(later) })
     }
 
     /// The backup that gives the state, unless a stream has gone back beyond it.
     pub(super) fn first(&self) -> &Manifest {
         &self.manifests[0]
+    }
+
+    /// The uid of the cluster that the last of the backups is of.
+    pub(super) fn cluster(&self) -> &str {
+        self.manifests.last().map_or("", |last| &last.cluster)
     }
 
     /// The moment that the restore goes back to. It marks the lineage of each restored stream.
@@ -146,12 +151,17 @@ impl Point {
             replacing,
         };
         let uncommitted = uncommitted(repository, &cuts, &lineage).await?;
-        let mut saved = combine(&cuts[state], &cuts[state..], (&lineage, &uncommitted), &backups)?;
-        saved.count(repository).await?;
+        let starting_at = async |start: usize| {
+            let mut saved = combine(&cuts[state], &cuts[start..], (&lineage, &uncommitted), &backups)?;
+            if self.skips_damaged {
+                saved.skip_damaged(repository).await?;
+            }
+            saved.count(repository).await.map(|()| saved)
+        };
+        let mut saved = starting_at(state).await?;
         // The base is pruned, or the stream went back beyond all backups. Each has only a part of the messages then.
         for start in 0..state {
-            let mut other = combine(&cuts[state], &cuts[start..], (&lineage, &uncommitted), &backups)?;
-            other.count(repository).await?;
+            let other = starting_at(start).await?;
             if other.messages > saved.messages {
                 saved = other;
             }
@@ -169,6 +179,11 @@ impl Point {
             }
             for cut in &cuts[state..] {
                 saved.note_held(repository, &cut.index).await?;
+            }
+            if let [base, later @ ..] = &cuts[state..]
+                && !later.is_empty()
+            {
+                saved.apply_removals(repository, &evidence(base, later, &lineage, until)?).await?;
             }
         }
         Ok(Some(saved))
@@ -245,6 +260,37 @@ fn keep_one_store(cuts: &mut Vec<Cut>, lineage: &Lineage, until: i64) {
     }
 }
 
+/// What the cuts after the base show of the removals up to the time.
+fn evidence<'a>(
+    base: &'a Cut,
+    later: &'a [Cut],
+    lineage: &Lineage,
+    until: i64,
+) -> Result<Evidence<'a>, Error> {
+    let after = later
+        .iter()
+        .rfind(|cut| cut.finished > until && histories::lasts_until(&cut.index.head.lineage, lineage, until));
+    let log = after.and_then(|cut| cut.index.removals.as_ref());
+    let history = |cut: &Cut| cut.index.head.lineage.history().id();
+    let is_complete = after.is_some_and(|after| history(after) == history(base))
+        && log.zip(base.index.removals.as_ref()).is_some_and(|(log, earlier)| log.continues(earlier));
+    let mut rolls_up = false;
+    for cut in later.iter().chain([base]) {
+        let config = cut.index.config()?;
+        rolls_up |= config.allow_rollup_hdrs && !config.deny_purge;
+    }
+    Ok(Evidence {
+        after: after.map(|cut| (&cut.index, histories::shared_seq(&cut.index.head, lineage))),
+        removals: log
+            .into_iter()
+            .flat_map(|log| &log.entries)
+            .filter(|removal| removal.at <= until)
+            .collect(),
+        is_complete,
+        rolls_up,
+    })
+}
+
 /// The messages that belong to an open transaction in one of the cuts, and that no other has as committed.
 async fn uncommitted(repository: &Repository, cuts: &[Cut], lineage: &Lineage) -> Result<Runs, Error> {
     let shared = |index: &StreamIndex, runs: &Runs| {
@@ -281,13 +327,13 @@ fn combine(
         let added = index.segments.iter().filter(|segment| segment.first.max(from) <= segment.last.min(to));
         pieces.extend(added.map(|segment| {
             let uncommitted = format::within(uncommitted, segment.first, segment.last);
-            Piece { segment: segment.clone(), from, to, uncommitted }
+            Piece { segment: segment.clone(), from, to, uncommitted, removed: Runs::default() }
         }));
         if to > last_seq {
             (last_seq, terms) = (to, Terms::among(&index.head.sources));
         }
     }
-    let mut cut = StreamIndex { segments: Vec::new(), ..state.index.clone() };
+    let mut cut = StreamIndex { segments: Vec::new(), removals: None, ..state.index.clone() };
     cut.head.lineage = lineage.clone();
     // The messages end with the last cut.
     cut.head.transactions = cuts.iter().rev().find_map(|cut| cut.index.head.transactions.clone());

@@ -1,14 +1,23 @@
-//! Keeps the consumers of mirrors and sources when an interest stream is replaced. The backup lacks those of readers that are
-//! newer, and the restored stream would drop its messages until these have reconnected.
+//! The consumers of a replaced stream that its backup lacks. An interest stream keeps those of mirrors and sources, or it would
+//! drop its messages until these have reconnected. The plan names the others.
 
+use std::collections::BTreeMap;
+
+use futures::StreamExt as _;
 use levee_protocol::api::{
     ConsumerConfig, DeliverPolicy, NamesRequest, RetentionPolicy, StreamConfig, call, code,
 };
 use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::feed::ConsumerState;
 
+use super::plan::Plan;
+use super::saved::Saved;
 use crate::cluster::Api;
+use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Progress};
+
+/// The most consumers that a notice names.
+const NAMES_SHOWN: usize = 10;
 
 /// The readers' consumers of the stream that `restored` replaces.
 pub(super) async fn of_replaced(
@@ -16,30 +25,58 @@ pub(super) async fn of_replaced(
     restored: &StreamConfig,
     progress: &dyn Progress,
 ) -> Result<Vec<ConsumerState>, Error> {
-    let (name, mut readers, mut offset) = (&restored.name, Vec::new(), 0);
     if restored.retention != RetentionPolicy::Interest {
-        return Ok(readers);
+        return Ok(Vec::new());
     }
+    match durables(api, &restored.name).await {
+        Ok(configs) => Ok(configs.into_iter().filter(|config| config.sourcing).map(from_the_start).collect()),
+        Err(error) if error.ends_command() => Err(error),
+        Err(error) => {
+            progress.note(&format!(
+                "{}: its consumers cannot be listed, so it keeps no messages for a mirror or source in another account or \
+                 site that is newer than the backup, until that has reconnected: {error}",
+                restored.name
+            ));
+            Ok(Vec::new())
+        }
+    }
+}
+
+/// A notice for each stream whose replacement lacks some of its durable consumers, as far as those can be listed.
+pub(super) async fn deleted(api: &Api, plan: &Plan) -> Vec<(String, String)> {
+    let replacing = plan.steps.values().filter(|step| step.replaces);
+    let units: BTreeMap<&str, &Saved> = replacing.map(|step| (step.saved.unit(), &step.saved)).collect();
+    let notices = futures::stream::iter(units).map(async |(unit, saved)| {
+        let configs = durables(api, unit).await.ok()?.into_iter().filter(|config| !config.sourcing);
+        let names: Vec<String> = configs
+            .map(|config| config.durable_name)
+            .filter(|name| !saved.consumers.contains(name))
+            .collect();
+        let (count, shown) = (names.len(), names.chunks(NAMES_SHOWN).next()?.join(", "));
+        let text = format!(
+            "the backup lacks {count} of its consumers, whose applications must create them again: {shown}"
+        );
+        Some((unit.to_owned(), text))
+    });
+    notices.buffered(CONCURRENT_REQUESTS).collect::<Vec<_>>().await.into_iter().flatten().collect()
+}
+
+/// The durable consumers of a stream; none if it does not exist.
+async fn durables(api: &Api, stream: &str) -> Result<Vec<ConsumerConfig>, Error> {
+    let (mut configs, mut offset) = (Vec::new(), 0);
     loop {
         let request = NamesRequest { offset: offset as i64, ..NamesRequest::default() };
         // Without retries, because a stream is often replaced for having no leader.
-        let page = match api.call_once(&call::consumer_list(name, &request)).await {
-            Ok(page) => page,
-            Err(error) if error.has_code(&[code::STREAM_NOT_FOUND]) => return Ok(readers),
-            Err(error) if error.ends_command() => return Err(error),
-            Err(error) => {
-                progress.note(&format!(
-                    "{name}: its consumers cannot be listed, so it keeps no messages for a mirror or source in another account or \
-                     site that is newer than the backup, until that has reconnected: {error}"
-                ));
-                return Ok(readers);
-            }
+        let page = match api.call_once(&call::consumer_list(stream, &request)).await {
+            Err(error) if error.has_code(&[code::STREAM_NOT_FOUND]) => return Ok(configs),
+            page => page?,
         };
-        let configs = page.consumers.into_iter().filter_map(|info| info.config);
-        readers.extend(configs.filter(|config| config.sourcing && config.is_durable()).map(from_the_start));
+        configs.extend(
+            page.consumers.into_iter().filter_map(|info| info.config).filter(ConsumerConfig::is_durable),
+        );
         offset += page.limit.max(1);
         if offset >= page.total {
-            return Ok(readers);
+            return Ok(configs);
         }
     }
 }

@@ -46,6 +46,8 @@ pub struct Planned {
     pub expired: u64,
     /// The messages of the stream that it replaces which it will lack.
     pub discarded: u64,
+    /// Whether it continues after a gap in its sequences.
+    pub leaves_gap: bool,
     /// The id of the backup that gives its state.
     pub backup: String,
 }
@@ -97,7 +99,7 @@ pub enum Outcome {
 impl Report {
     pub(super) fn add_plan(&mut self, Account { name: account, plan, discarded, .. }: &Account) {
         let mut units: BTreeMap<&str, Planned> = BTreeMap::new();
-        for Step { saved, replaces, is_begun, .. } in plan.steps.values() {
+        for Step { saved, replaces, is_begun, gap_end, .. } in plan.steps.values() {
             let planned = units.entry(saved.unit()).or_insert_with(|| Planned {
                 account: account.clone(),
                 stream: saved.unit().to_owned(),
@@ -110,10 +112,13 @@ impl Report {
                 messages: 0,
                 expired: 0,
                 discarded: discarded.get(saved.unit()).copied().unwrap_or(0),
+                leaves_gap: gap_end.is_some(),
                 backup: saved.backups.id.clone(),
             });
             planned.messages += saved.messages - saved.expired;
             planned.expired += saved.expired;
+            self.left_out
+                .extend(saved.skipped.iter().map(|what| Omission::new(account, &saved.config.name, what)));
             if saved.backups.id < planned.backup {
                 planned.backup.clone_from(&saved.backups.id);
             }

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use super::bucket::Renaming;
 use super::held::NeededLimits;
+use super::removals::Removed;
 use crate::format::{self, List, Segment, StreamIndex};
+use crate::repository::Batch;
 use crate::{Error, Repository};
 
 /// In the name of a stream that keeps a mirror's last messages: what follows the mirror's name, and precedes a sequence.
@@ -41,8 +43,10 @@ pub(super) struct Saved {
     pub(super) expired: u64,
     /// Their sequences. Only of a mirror and of a mirror's origin.
     pub(super) live: Runs,
-    /// How many consumers it has, and their highest `max_ack_pending`.
-    pub(super) consumers: i64,
+    /// What became of the messages that were removed between its backups.
+    pub(super) removed: Removed,
+    /// The names of its consumers, and their highest `max_ack_pending`.
+    pub(super) consumers: BTreeSet<String>,
     pub(super) ack_pending_max: i64,
     pub(super) backups: Backups,
     /// The limits that it has from another backup than its state, because they are higher there.
@@ -64,6 +68,8 @@ pub(super) struct Saved {
     pub(super) bucket: Option<Result<Renaming, &'static str>>,
     /// Why its parts cannot be read.
     pub(super) damage: Option<String>,
+    /// What it lacks because of `--skip-damaged`.
+    pub(super) skipped: Vec<String>,
 }
 
 /// Where a stream comes from. The numbers are positions in [`Point::manifests`](super::point::Point::manifests).
@@ -93,6 +99,8 @@ pub(super) struct Piece {
     pub(super) to: u64,
     /// Those that no backup shows as committed.
     pub(super) uncommitted: Runs,
+    /// Those that were removed before the time.
+    pub(super) removed: Runs,
 }
 
 impl Saved {
@@ -260,8 +268,8 @@ impl Saved {
                     for consumer in repository.get::<List>(part).await?.consumers {
                         let document: Value = serde_json::from_slice(&consumer.document).unwrap_or_default();
                         let max = document["config"]["max_ack_pending"].as_i64().unwrap_or(0);
-                        (self.consumers, self.ack_pending_max) =
-                            (self.consumers + 1, self.ack_pending_max.max(max));
+                        self.ack_pending_max = self.ack_pending_max.max(max);
+                        self.consumers.insert(consumer.name);
                     }
                 }
             }
@@ -278,32 +286,31 @@ impl Saved {
         self.pieces.iter().map(|piece| &piece.segment)
     }
 
+    /// Whether a message is past its age or its TTL.
+    pub(super) fn is_expired(&self, record: RecordRef<'_>, now: Timestamp) -> bool {
+        let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
+        match ttl.filter(|_| self.config.allow_msg_ttl) {
+            Some(Ttl::Never) => false,
+            Some(Ttl::After(span)) if record.timestamp.plus(span) <= now => true,
+            _ => self.is_aged(record.timestamp, now),
+        }
+    }
+
+    fn is_aged(&self, stored: Timestamp, now: Timestamp) -> bool {
+        !self.config.max_age.is_zero() && stored.plus(self.config.max_age) <= now
+    }
+
     /// Reads all segments if messages may have TTLs, and otherwise only the one in which `max_age` ends.
     async fn count_expired(&self, repository: &Repository, now: Timestamp) -> Result<u64, Error> {
         let (config, mut expired) = (&self.config, 0);
-        let is_aged = |stored: Timestamp| !config.max_age.is_zero() && stored.plus(config.max_age) <= now;
-        let is_expired = |record: RecordRef<'_>| match PublishIntent::parse(record.header)
-            .ok()
-            .and_then(|intent| intent.ttl)
-        {
-            Some(Ttl::Never) if config.allow_msg_ttl => false,
-            Some(Ttl::After(span)) if config.allow_msg_ttl && record.timestamp.plus(span) <= now => true,
-            _ => is_aged(record.timestamp),
-        };
         for piece in self.pieces.iter().filter(|_| config.allow_msg_ttl || !config.max_age.is_zero()) {
-            if !config.allow_msg_ttl && is_aged(Timestamp(piece.segment.newest)) {
+            if !config.allow_msg_ttl && self.is_aged(Timestamp(piece.segment.newest), now) {
                 expired += piece.count(repository).await?;
                 continue;
             }
-            let (batches, live) = repository.segment(&piece.segment).await?;
-            let live = piece.among(&live);
-            let mut wanted = format::sequences(&live).peekable();
-            for batch in &batches {
-                for (seq, at) in format::sequences(&batch.seqs).zip(0..) {
-                    expired +=
-                        u64::from(wanted.next_if_eq(&seq).is_some() && is_expired(batch.block.record(at)));
-                }
-            }
+            let (batches, live) = piece.read(repository).await?;
+            expired +=
+                records(&batches, &live).filter(|(_, record)| self.is_expired(*record, now)).count() as u64;
             if !config.allow_msg_ttl {
                 break;
             }
@@ -315,14 +322,33 @@ impl Saved {
 impl Piece {
     /// Its sequences, given the live ones of its segment.
     pub(super) fn among(&self, live: &Runs) -> Runs {
-        format::within(live, self.from, self.to).without(&self.uncommitted)
+        format::within(live, self.from, self.to).without(&self.uncommitted).without(&self.removed)
+    }
+
+    /// The messages of its segment, and its own sequences.
+    pub(super) async fn read(&self, repository: &Repository) -> Result<(Vec<Batch>, Runs), Error> {
+        let (batches, live) = repository.segment(&self.segment).await?;
+        Ok((batches, self.among(&live)))
     }
 
     async fn count(&self, repository: &Repository) -> Result<u64, Error> {
-        let Self { segment, from, to, uncommitted } = self;
-        if *from <= segment.first && segment.last <= *to && uncommitted.is_empty() {
+        let Self { segment, from, to, uncommitted, removed } = self;
+        if *from <= segment.first && segment.last <= *to && uncommitted.is_empty() && removed.is_empty() {
             return Ok(segment.messages);
         }
         Ok(self.among(&repository.live(segment).await?).count())
     }
+}
+
+/// The messages with the `wanted` sequences, all of which are in `batches`.
+pub(super) fn records<'a>(
+    batches: &'a [Batch],
+    wanted: &'a Runs,
+) -> impl Iterator<Item = (u64, RecordRef<'a>)> {
+    let mut wanted = format::sequences(wanted).peekable();
+    let all = batches
+        .iter()
+        .flat_map(|batch| format::sequences(&batch.seqs).zip(0..).map(move |(seq, at)| (seq, batch, at)));
+    all.filter(move |(seq, ..)| wanted.next_if_eq(seq).is_some())
+        .map(|(seq, batch, at)| (seq, batch.block.record(at)))
 }

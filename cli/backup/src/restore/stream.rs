@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, PromoteRequest, Replication, standby_config};
 use levee_protocol::api::{Placement, StreamConfig, call, leader_tags};
-use levee_protocol::feed::{Changes, ConsumerState, OriginState, SourcePosition};
+use levee_protocol::feed::{Changes, ConsumerState, OriginState, SourcePosition, gap};
 use levee_protocol::history::Fork;
 use levee_protocol::ids::GroupId;
 
@@ -24,7 +24,7 @@ pub(super) struct Filled {
 }
 
 impl Run<'_> {
-    /// Gives the standby all messages and consumers. `readers` are those of a stream that it has replaced already.
+    /// Gives the standby all messages and consumers, and then its gap. `readers` are those of a stream that it has replaced already.
     pub(super) async fn fill(
         &self,
         api: &Api,
@@ -43,6 +43,9 @@ impl Run<'_> {
         import.messages().await?;
         let left_out = import.consumers().await?;
         check_count(step, &step.standby, (import.state.messages, import.state.last_seq))?;
+        if let Some(end) = step.gap_end {
+            import.flush(end).await?;
+        }
         Ok(Filled { positions: import.positions, left_out })
     }
 
@@ -190,7 +193,9 @@ pub(super) fn unreserved(config: &StreamConfig) -> StreamConfig {
 
 fn check_count(step: &Step, standby: &str, (messages, last_seq): (u64, u64)) -> Result<(), Error> {
     let wanted = step.saved.messages;
-    if (messages, last_seq) == (wanted, step.saved.last_seq) {
+    // A gap is left only once this check has passed. Behind it, a bucket gets more messages for its watchers.
+    let has_gap = last_seq.saturating_sub(step.saved.last_seq) >= gap::WIDTH_MIN;
+    if (messages, last_seq) == (wanted, step.saved.last_seq) || (has_gap && messages >= wanted) {
         return Ok(());
     }
     Err(Error::Refused(format!(

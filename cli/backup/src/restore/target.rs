@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use levee_protocol::api::backup::ExtendedContents;
 use levee_protocol::api::site::{InfoRequest, Replication};
 use levee_protocol::api::{AccountInfo, NamesRequest, StreamConfig, call, code};
 use levee_protocol::feed::{Home, Lineage};
@@ -24,6 +25,10 @@ pub(super) struct Target {
     pub(super) refusal: Option<String>,
     /// Whether the servers can put a staged stream in the place of another.
     pub(super) can_replace: bool,
+    /// Whether they know the gap that a restore leaves.
+    pub(super) can_leave_gap: bool,
+    /// Whether this is the cluster that was backed up, whose clients may still be running.
+    pub(super) is_backed_up_cluster: bool,
     /// Its limits and usage, unless the user may not read them.
     pub(super) info: Option<AccountInfo>,
     /// What the servers have left, unless the user may not read that.
@@ -63,9 +68,15 @@ pub(super) struct Existing {
 }
 
 impl Target {
-    pub(super) async fn read(api: &Api, saved: &[Saved], capacity: Option<Capacity>) -> Result<Self, Error> {
+    /// `backed_up` is the uid of the cluster that the backups are of.
+    pub(super) async fn read(
+        api: &Api,
+        saved: &[Saved],
+        capacity: Option<Capacity>,
+        backed_up: &str,
+    ) -> Result<Self, Error> {
         let mut target = Self { domain: api.domain.clone(), capacity, ..Self::default() };
-        target.refusal = match target.load(api, saved).await {
+        target.refusal = match target.load(api, saved, backed_up).await {
             Err(error) if error.ends_command() => return Err(error),
             Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
                 Some("its account is missing in this cluster, or has no JetStream".to_owned())
@@ -75,8 +86,10 @@ impl Target {
         Ok(target)
     }
 
-    async fn load(&mut self, api: &Api, saved: &[Saved]) -> Result<(), Error> {
-        self.can_replace = api.call(call::backup_contents()).await?.can_replace;
+    async fn load(&mut self, api: &Api, saved: &[Saved], backed_up: &str) -> Result<(), Error> {
+        let ExtendedContents { contents, can_leave_gap } = api.call(call::backup_extended_contents()).await?;
+        (self.can_replace, self.can_leave_gap) = (contents.can_replace, can_leave_gap);
+        self.is_backed_up_cluster = contents.cluster == backed_up;
         self.info = keep("", api.call(call::account_info()).await)?.1.ok();
         let offline = self.list(api).await?;
         let families = saved.iter().filter(|one| one.is_selected).map(|one| family_name(&one.config.name));

@@ -6,6 +6,7 @@ use levee_protocol::topic::partition_name;
 
 use super::{Plan, Planner, Step};
 use crate::restore::histories;
+use crate::restore::removals::Removed;
 
 impl Planner<'_> {
     /// A partition may have been excluded from the backup or left out of it, and a replacement deletes all of them.
@@ -50,6 +51,33 @@ impl Planner<'_> {
                     .push((name.clone(), format!("{text}, and those of the present stream are deleted")));
             } else {
                 notices.push((name.clone(), text));
+            }
+        }
+    }
+
+    /// Counts the removals whose times are unknown, and asks before damaged parts are skipped in a replacement.
+    pub(super) fn check_removals(&mut self) {
+        let Plan { steps, notices, questions, .. } = &mut self.plan;
+        for (name, Step { saved, replaces, .. }) in &*steps {
+            let (Removed { unknown, displaced, .. }, id) = (saved.removed, &saved.backups.id);
+            if unknown > 0 {
+                let text = format!(
+                    "it gets back {unknown} of the messages that were removed after backup {id}, although no backup shows \
+                     that they were still there at that time"
+                );
+                notices.push((name.clone(), text));
+            }
+            if displaced > 0 {
+                let text = format!(
+                    "its limits leave no room for {displaced} of the messages that were removed after backup {id} at an unknown \
+                     time, so the oldest stay out; to get them, restore that backup with --as"
+                );
+                let list = if *replaces { &mut *questions } else { &mut *notices };
+                list.push((name.clone(), text));
+            }
+            if *replaces && !saved.skipped.is_empty() {
+                let text = "it is replaced by a stream that lacks the damaged parts of its backup";
+                questions.push((name.clone(), text.to_owned()));
             }
         }
     }

@@ -120,7 +120,7 @@ impl Planner<'_> {
         (!is_taken && StreamName::parse(&name).is_ok()).then_some(rest)
     }
 
-    /// Asks before the restore stops a mirror that it leaves as it is.
+    /// Asks before the restore stops a mirror that it leaves as it is, or makes that differ from its origin.
     pub(super) fn check_kept_mirrors(&mut self) {
         let target = self.target;
         for (name, mirror) in target.streams.iter().filter(|(name, _)| !self.plan.steps.contains_key(*name)) {
@@ -145,8 +145,12 @@ impl Planner<'_> {
             let follows =
                 |lineage: &Lineage| state.last_seq == 0 || lineage.locate(&position) == Verdict::Valid;
             if live.is_none_or(follows) && !follows(&step.lineage) {
+                let fate = match step.gap_end {
+                    Some(_) => "also those that the restore discards",
+                    None => "but will miss new ones",
+                };
                 let text = format!(
-                    "its mirror {name} is at sequence {}, which the backup does not reach; it keeps its messages, but will miss new ones",
+                    "its mirror {name} is at sequence {}, which the backup does not reach; it keeps its messages, {fate}",
                     state.last_seq
                 );
                 self.plan.questions.push((origin.clone(), text));

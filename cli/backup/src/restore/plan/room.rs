@@ -119,7 +119,7 @@ impl Planner<'_> {
                 continue;
             };
             for (limit, max, own) in [
-                ("max_consumers", limits.max_consumers, saved.consumers),
+                ("max_consumers", limits.max_consumers, saved.consumers.len() as i64),
                 ("max_ack_pending", limits.max_ack_pending, saved.ack_pending_max),
             ] {
                 if max > 0 && own > max {
