@@ -33,6 +33,11 @@ async def test_one_shop_gets_through_all_maintenance_and_outages(tmp_path):
 
 
 @pytest.mark.slow
+async def test_the_shop_keeps_running_through_a_restore_to_a_time(tmp_path):
+    await check(tmp_path, [procedures.restore_to_a_time])
+
+
+@pytest.mark.slow
 async def test_a_restart_of_the_only_replica_misses_nothing(tmp_path):
     await check(tmp_path, [procedures.single_replica_restart], replicas=1)
 

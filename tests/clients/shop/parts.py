@@ -48,7 +48,7 @@ class Part:
     is_bridge: bool = False
     instances: int = 1
     lines: list = field(default_factory=list)
-    # The indexes of the lines whose items only a lost site may have stored.
+    # The indexes of the lines whose items only a lost site, or a stream that a restore has replaced, may have stored.
     unreplicated: range = range(0)
     processes: list = field(default_factory=list)
 

@@ -1,6 +1,7 @@
 """The procedures of the manual, and failures. Those that concern one server pick the leader of ORDERS."""
 
 import asyncio
+import secrets
 import shutil
 import signal
 
@@ -128,6 +129,30 @@ async def single_replica_restart(run):
     await server.stop()
     await asyncio.sleep(RESTART_SECONDS)
     await run.cluster.start_servers(server)
+
+
+async def restore_to_a_time(run):
+    """All streams go back by some seconds, and every reader has seen items that the restore discards."""
+    cluster, key = run.cluster, run.cluster.directory / "backup.key"
+    key.write_text(secrets.token_hex(32))
+
+    async def backup(command, place, *arguments):
+        await cluster.levee(
+            "backup", command, place, cluster.directory / "backups", "--key-file", key, *arguments
+        )
+
+    await backup("create", "--to")
+    await run.settle()
+    kept = {name: len(part.lines) for name, part in run.parts.items()}
+    moment = (await cluster.api("STREAM.INFO.ORDERS"))["ts"]
+    await run.settle()
+    await backup("create", "--to")
+    run.caused.add("restore_unfinished")
+    await backup("restore", "--from", "--until", moment, "--overwrite", "--yes")
+    for name, part in run.parts.items():
+        # An old stream may also have stored the item that is still in flight.
+        part.unreplicated = range(kept[name], len(part.lines) + 1)
+    await run.settle()
 
 
 # One cluster can go through these in this order. `upgrade` and `single_replica_restart` need one of their own.
