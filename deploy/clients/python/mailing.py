@@ -5,11 +5,14 @@ import os
 import sys
 
 import nats
+from nats.aio.client import DEFAULT_PING_INTERVAL
 
 
 async def main() -> None:
     servers = os.environ.get("NATS_URL", "nats://127.0.0.1:4222").split(",")
-    nc = await nats.connect(servers, max_reconnect_attempts=-1)
+    # A server that loses power closes no connection. Only unanswered pings show that it is gone.
+    ping_interval = 2 if "SHOP_SHORT_WAITS" in os.environ else DEFAULT_PING_INTERVAL
+    nc = await nats.connect(servers, max_reconnect_attempts=-1, ping_interval=ping_interval)
     js = nc.jetstream()
     replicas = int(os.environ.get("SHOP_REPLICAS", "3"))
     await js.add_stream(name="ORDERS", subjects=["orders.>"], num_replicas=replicas)

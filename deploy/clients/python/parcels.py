@@ -18,7 +18,8 @@ def connect(name: str) -> Client:
     client = Client(CallbackAPIVersion.VERSION2, client_id=name, clean_session=False)
     if "SHOP_SHORT_WAITS" in os.environ:
         client.reconnect_delay_set(max_delay=2)
-    client.connect(host, int(port))
+        client.keepalive = 4  # A server that loses power closes no connection.
+    client.connect(host, int(port), client.keepalive)
     return client
 
 

@@ -12,6 +12,9 @@ from confluent_kafka.cimpl import NewTopic
 CONNECTION = {"bootstrap.servers": os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")}
 if "SHOP_SHORT_WAITS" in os.environ:
     CONNECTION["reconnect.backoff.max.ms"] = "1000"
+    # A server that loses power closes no connection. Only these timeouts show that it is gone.
+    CONNECTION["socket.timeout.ms"] = "6000"
+    CONNECTION["socket.connection.setup.timeout.ms"] = "2000"
 
 
 def declare_topic() -> None:

@@ -35,7 +35,12 @@ func run(ctx context.Context, arguments []string) error {
 	if err != nil {
 		return err
 	}
-	nc, err := nats.Connect(cmp.Or(os.Getenv("NATS_URL"), nats.DefaultURL), nats.MaxReconnects(-1))
+	options := []nats.Option{nats.MaxReconnects(-1)}
+	if _, isSet := os.LookupEnv("SHOP_SHORT_WAITS"); isSet {
+		// A server that loses power closes no connection. Only unanswered pings show that it is gone.
+		options = append(options, nats.PingInterval(2*time.Second))
+	}
+	nc, err := nats.Connect(cmp.Or(os.Getenv("NATS_URL"), nats.DefaultURL), options...)
 	if err != nil {
 		return err
 	}
