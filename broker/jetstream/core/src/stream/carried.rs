@@ -79,6 +79,7 @@ impl StreamMachine {
             bytes: _,
             first_time: _,
             last_time: _,
+            last_used: _,
             log_start: _,
             times: _,
             subjects: _,

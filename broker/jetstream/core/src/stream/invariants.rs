@@ -74,6 +74,10 @@ impl Messages {
     fn check_bounds(&self) -> Checked {
         require(!self.first_time_unknown && self.last_unknown.is_empty(), "a command completes its lookups")?;
         require((self.count == 0) == (self.bytes == 0), "a stream has bytes exactly if it has messages")?;
+        require(
+            self.last_live() <= Some(self.last_used) && self.last_used <= self.last,
+            "the skipped sequences at the end have no message",
+        )?;
         if self.count > 0 {
             return require(self.is_live(self.first), "the first message is live");
         }

@@ -36,6 +36,8 @@ pub(crate) struct Messages {
     pub(crate) first: u64,
     /// The last assigned sequence.
     pub(crate) last: u64,
+    /// The last sequence that was given to a message here. Those behind it were skipped.
+    pub(crate) last_used: u64,
     pub(crate) count: u64,
     pub(crate) bytes: u64,
     pub(crate) first_time: Timestamp,
@@ -83,6 +85,7 @@ impl Default for Messages {
         Self {
             first: 0,
             last: 0,
+            last_used: 0,
             count: 0,
             bytes: 0,
             first_time: Timestamp::ZERO,
@@ -243,14 +246,14 @@ impl Messages {
         self.log_start = LogStart::at(first);
         if first > 0 {
             self.first = first;
-            self.last = first - 1;
+            (self.last, self.last_used) = (first - 1, first - 1);
         }
     }
 
     /// Assigns the next sequence to a message.
     pub(crate) fn append(&mut self, record: &RecordRef<'_>, bytes: u64, now: Timestamp) -> Appended {
         let seq = self.last + 1;
-        self.last = seq;
+        (self.last, self.last_used) = (seq, seq);
         self.last_time = now;
         // A mirror that is catching up receives messages older than those it has already checked for age.
         self.aged_time = self.aged_time.min(record.timestamp);

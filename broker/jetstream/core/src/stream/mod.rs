@@ -264,6 +264,10 @@ impl StreamMachine {
                     self.messages.transactions.holds.is_enabled = true;
                     self.site_mut().grant_leases();
                 }
+                if self.level < FeatureLevel::V7 && *level >= FeatureLevel::V7 {
+                    // Earlier levels do not store it, so replicas may differ.
+                    self.messages.derive_last_used();
+                }
                 self.level = self.level.max(*level);
                 self.messages.enable_sweeps(self.level);
                 self.dirty_level = true;

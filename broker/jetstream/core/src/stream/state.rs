@@ -211,6 +211,9 @@ struct StateValue {
     /// Feature level 6.
     #[prost(sint64, optional, tag = "41")]
     expiries_sweep_from: Option<i64>,
+    /// How many sequences at the end were skipped. Feature level 7.
+    #[prost(uint64, tag = "47")]
+    skipped_at_end: u64,
     /// Feature level 7.
     #[prost(message, optional, tag = "50")]
     possible_loss: Option<StoredLoss>,
@@ -311,6 +314,11 @@ impl StreamMachine {
         messages.sweeps.load(state.sweeps)?;
         messages.count = state.count;
         messages.bytes = state.bytes;
+        if self.level >= FeatureLevel::V7 {
+            messages.last_used = state.last.saturating_sub(state.skipped_at_end);
+        } else {
+            messages.derive_last_used();
+        }
         messages.first_time = Timestamp(state.first_time);
         messages.last_time = Timestamp(state.last_time);
         messages.storage = config.storage;
@@ -353,6 +361,11 @@ impl StreamMachine {
             ticked: self.ticked.0,
             first: self.messages.first,
             last: self.messages.last,
+            skipped_at_end: if self.level >= FeatureLevel::V7 {
+                self.messages.last - self.messages.last_used
+            } else {
+                0
+            },
             count: self.messages.count,
             bytes: self.messages.bytes,
             first_time: self.messages.first_time.0,

@@ -26,8 +26,12 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Position {
     /// A reader below this sequence has missed messages through retention.
     pub start: Seq,
-    /// The last assigned sequence.
+    /// The last sequence that was given to a message, or the one before `start`.
     pub last: Seq,
+    /// The last assigned sequence, which is beyond `last` while the log ends in a gap. A reader may stand anywhere up to there.
+    /// Only the leader's own server knows it.
+    #[serde(skip)]
+    pub skipped_to: Seq,
     /// Its role between sites.
     pub role: Role,
     /// Its identity and epochs.
@@ -57,13 +61,18 @@ impl Position {
     fn of(machine: &StreamMachine) -> Option<Self> {
         let role = machine.role();
         let lineage = if role == Role::Standby { machine.followed_lineage()? } else { machine.lineage() };
+        let last = machine.log_end();
         Some(Self {
             start: machine.log_start(),
-            last: machine.last_seq(),
+            last,
+            skipped_to: machine.last_seq(),
             role,
             lineage,
             restored_to: machine.restored_to(),
-            first_unstable: machine.has_unstable().then(|| machine.stable_seq().next()),
+            first_unstable: machine
+                .has_unstable()
+                .then(|| machine.stable_seq().next())
+                .filter(|seq| *seq <= last),
             transactions: machine.open_transactions().map(OpenTransaction::summary).collect(),
             evicted: machine.last_evicted(),
         })

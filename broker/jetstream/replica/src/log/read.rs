@@ -17,7 +17,7 @@ use crate::stream::Replica;
 pub struct Page {
     /// Every message up to this sequence was visited, or is removed.
     pub through: Seq,
-    /// The log's last sequence at the time.
+    /// The log's [last](super::Position::last) sequence at the time.
     pub last: Seq,
     /// Its last stable sequence.
     pub stable: Seq,
@@ -67,7 +67,8 @@ impl Log {
         let now = self.replica.now(self.host.server.clock());
         let (mut next, mut bytes) = (from, 0);
         let page = |machine: &StreamMachine, view: &dyn MessageView| {
-            let end = end(machine);
+            let last = machine.log_end();
+            let end = end(machine).min(last);
             let scanned = machine.scan_live((next, end), view, &mut |seq, record| {
                 bytes += record.framed_bytes();
                 if bytes > bytes_max && next > from {
@@ -82,7 +83,7 @@ impl Log {
             // The next read meets the same error.
             scanned.or_else(|error| if next > from && !error.is_uncached() { Ok(()) } else { Err(error) })?;
             let through = machine.next_kept(next).map_or(end, |unread| end.min(unread.previous()));
-            Ok(Page { through, last: machine.last_seq(), stable: machine.stable_seq() })
+            Ok(Page { through, last, stable: machine.stable_seq().min(last) })
         };
         with_tier(&self.replica, page).await
     }

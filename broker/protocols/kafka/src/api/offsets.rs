@@ -117,9 +117,9 @@ async fn epoch_end(
     asked: &OffsetForLeaderPartition,
 ) -> Result<Option<i64>, Refusal> {
     let Readable { log, .. } = user.readable(topic, asked.partition, asked.current_leader_epoch)?;
-    let Position { lineage, last, role, .. } = confirmed(&log).await?;
+    let Position { lineage, skipped_to, role, .. } = confirmed(&log).await?;
     match leader_epoch(lineage.epoch()) {
-        current if asked.leader_epoch == current => Ok(Some(offset(last.next()))),
+        current if asked.leader_epoch == current => Ok(Some(offset(skipped_to.next()))),
         // It has yet to learn of that epoch, and a consumer would reset its position.
         current if asked.leader_epoch > current && role == Role::Standby => {
             Err(Code::UnknownLeaderEpoch.into())
@@ -159,14 +159,15 @@ async fn delete_below(
     let stream = stream_name(topic)?;
     user.require(Endpoint::StreamPurge, &[&stream])?;
     let log = user.log(&stream, partition)?;
-    let (last, start, stream) = (confirmed(&log).await?.last, log.start(), log.stream());
+    let Position { last, skipped_to, .. } = confirmed(&log).await?;
+    let (start, stream) = (log.start(), log.stream());
     if stream.config.topic_config("cleanup.policy").is_some_and(|policy| items(policy).eq(["compact"])) {
         return Err(Code::PolicyViolation.into());
     }
     let below = if below == LATEST {
         last.next()
     } else {
-        seq(below).filter(|below| *below <= last.next()).ok_or(Code::OffsetOutOfRange)?
+        seq(below).filter(|below| *below <= skipped_to.next()).ok_or(Code::OffsetOutOfRange)?
     };
     if below > start.lowest {
         let request = PurgeRequest { seq: below.0, ..PurgeRequest::default() };

@@ -73,6 +73,7 @@ fn a_bucket_returns_to_its_last_complete_state_and_keeps_the_later_values_until_
     take_over(&mut standby);
 
     assert_eq!(live(&standby), (vec![(2, 21)], Seq(36)));
+    assert_eq!(standby.machine.log_end(), Seq(21));
     assert_eq!(standby.machine.lineage().promotions[0].after_seq, 21);
     assert_eq!(put_id(&mut standby, 0, 100), PublishReply::Duplicate { seq: Seq(21) });
     assert!(matches!(put(&mut standby, 0, "Nats-Expected-Last-Msg-Id: 100"), PublishReply::Stored { .. }));

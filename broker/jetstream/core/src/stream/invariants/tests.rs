@@ -68,6 +68,8 @@ fn faults_in_the_counts_and_the_index_are_noticed() {
             ("lookups", |it| it.messages.first_time_unknown = true),
             ("lookups", |it| it.messages.last_unknown.push(0)),
             ("has bytes", |it| it.messages.bytes = 0),
+            ("skipped sequences", |it| it.messages.last_used = 3),
+            ("skipped sequences", |it| it.messages.last_used = 5),
             ("first message", |it| it.messages.first = 3),
             ("empty stream", |it| (it.messages.count, it.messages.bytes) = (0, 0)),
             ("count agrees", |it| it.messages.deleted.insert(2)),

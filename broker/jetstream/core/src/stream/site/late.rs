@@ -174,6 +174,8 @@ impl SiteMut<'_> {
         let mut late = Removals::default();
         self.messages.remove_run((point + 1, last), &mut |_, _| true, reads, &mut late)?;
         self.messages.resolve_bounds(reads)?;
+        // In the new history, their sequences were skipped.
+        self.messages.last_used = self.messages.last_live().unwrap_or(0);
         // Their retries must be stored.
         effects.push(Effect::ForgetWrites { after: point });
         effects.push(Effect::SetLastMsgId(self.read().msg_id_of(Seq(point), view)?));

@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `producers` | runs, and the batches of idempotent producers |
 //! | `start` | the start of the log, which readers see move in steps |
+//! | `end` | the end of the log, which stays before a gap |
 //! | `times` | lookups by the time that a producer gave a record |
 //! | `compaction` | the removal of superseded records and old tombstones |
 
 mod compaction;
+mod end;
 mod producers;
 mod start;
 #[cfg(test)]

@@ -76,11 +76,11 @@ impl Cursor {
         };
         let is_in_range = |from: &Seq| *from >= position.start || *from >= log.start().lowest;
         let from = seq(asked.offset).filter(is_in_range).ok_or(Code::OffsetOutOfRange)?;
-        if from > position.last.next() {
+        if from > position.skipped_to.next() {
             // The consumer resets its position after this error, so a deposed leader or a lagging standby must not send it.
             let is_certain = position.role != Role::Standby
                 && log.confirm().await
-                && log.position().is_some_and(|now| from > now.last.next());
+                && log.position().is_some_and(|now| from > now.skipped_to.next());
             return Err(if is_certain { Code::OffsetOutOfRange } else { Code::NotLeaderOrFollower }.into());
         }
         let room = size(asked.bytes_max).clamp(1, READ_BYTES_MAX);
@@ -141,9 +141,10 @@ impl Cursor {
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        let end = self.position.last.next();
+        // A consumer that stands in a final gap is at the end too, which clients recognize only by an equal offset.
+        let end = self.position.last.next().max(self.from);
         let start = self.log.start().reported.min(end);
-        let stable = self.position.stable().next().max(start);
+        let stable = self.position.first_unstable.unwrap_or(end).max(start);
         Bounds { start: offset(start), stable: offset(stable), end: offset(end) }
     }
 
