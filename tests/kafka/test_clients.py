@@ -152,6 +152,10 @@ def test_every_client_reads_past_retention_compaction_and_a_final_gap(kafka, jav
     for topic, (config, deleted, _) in topics.items():
         kafka.create(topic, **config)
         kafka.produce(topic, sent + [(key, None) for key, _ in deleted])
+        if deleted:
+            # Compaction keeps a tombstone until another record follows it.
+            [extra] = kafka.produce(topic, [("extra", "deleted")])
+            node.api(f"STREAM.MSG.DELETE.{topic}", seq=extra.offset() + 1, no_erase=True)
     node.update(f"{name}-limit", max_msgs=10)
     until(lambda: all(node.count(topic) == len(left) for topic, (*_, left) in topics.items()))
     assert kafka.offset(f"{name}-limit", OffsetSpec.earliest()) == 0

@@ -142,10 +142,13 @@ def test_compaction_keeps_the_last_value_of_each_key_after_the_lag(kafka, node, 
     for topic in (patient, tombstones, name):
         kafka.produce(topic, [(key, value) for value in ("old", "new") for key in keys] + [(b"gone", None)])
 
-    until(lambda: (node.count(name), node.count(tombstones)) == (4, 5))
+    until(lambda: (node.count(name), node.count(tombstones)) == (5, 5))
+    assert kafka.read(name)[-1].offset() == 10, "a tombstone stays while it is the last record"
+    kafka.produce(name, [(b"last", b"new")])
+    until(lambda: values(kafka.read(name)) == [b"new"] * 5)
 
-    assert [(r.key(), r.value()) for r in kafka.read(name, 0)] == [(key, b"new") for key in keys[:4]]
-    assert bounds(kafka, name) == (0, 11)
+    assert [record.key() for record in kafka.read(name, 0)] == [*keys[:4], b"last"]
+    assert bounds(kafka, name) == (0, 12)
     assert node.message(name, 6)[0] == f"kafka.{name}.a%2Eb"
     assert values(kafka.read(tombstones)) == [b"new"] * 4 + [None]
     assert node.count(patient) == 11

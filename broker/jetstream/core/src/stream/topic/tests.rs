@@ -184,8 +184,11 @@ fn compaction_keeps_young_records_the_newest_of_each_key_and_those_without_one()
     assert_eq!(left_at(&mut stream, at(600)), [1, 2, 3, 4, 5]);
     assert_eq!(left_at(&mut stream, at(601)), [2, 3, 4, 5]);
     publish(&mut stream, at(1000), "s.b", "Kafka-Tombstone: true");
-    assert_eq!(left_at(&mut stream, at(87_999)), [3, 4, 5, 6]);
-    assert_eq!(left_at(&mut stream, at(88_000)), [3, 4, 5]);
+    publish(&mut stream, at(1000), "s.c", "Kafka-Tombstone: true");
+    assert_eq!(left_at(&mut stream, at(87_999)), [3, 4, 5, 6, 7]);
+    assert_eq!(left_at(&mut stream, at(88_000)), [3, 4, 5, 7], "the last record stays");
+    publish(&mut stream, at(88_000), "s.d", "A: b");
+    assert_eq!(left_at(&mut stream, at(88_000)), [3, 4, 5, 8]);
     assert_eq!(stream.machine.log_start(), Seq(1));
 }
 
