@@ -24,6 +24,7 @@ use levee_router::outbound::TrafficCount;
 use levee_runtime::clock;
 use levee_runtime::net::tcp::ReadHalf;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use self::frames::{Frame, Frames};
 pub(crate) use self::unread::UnreadBytes;
@@ -42,6 +43,9 @@ const PARTITION_BYTES: u64 = 512;
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 /// As on Kafka. Clients close their idle connections a minute earlier.
 const IDLE_MAX: Duration = Duration::from_secs(600);
+/// A client that is sent to another site gets this long to handle its last Metadata response. librdkafka returns to its bootstrap
+/// servers when its last connection closes. A response that it handles after that cancels the return, and it never tries again.
+const METADATA_SETTLE_TIME: Duration = Duration::from_millis(500);
 const CAUSE_CHARS_MAX: usize = 400;
 
 /// Why a connection ends.
@@ -89,6 +93,10 @@ struct Connection<'a> {
     throttled: Option<Throttled>,
     /// Another request. It starts when `produces` is empty, and no frame is taken meanwhile.
     exclusive: Option<BoxFuture<'static, Result<Reply, Closed>>>,
+    /// Whether that is a Metadata request.
+    awaits_metadata: bool,
+    /// When the last of those was answered.
+    metadata_sent_at: Option<Instant>,
 }
 
 pub(crate) async fn serve(server: Arc<Server>, mut client: Client<Settings>, reader: ReadHalf) {
@@ -138,6 +146,8 @@ async fn run(
         unread,
         throttled: None,
         exclusive: None,
+        awaits_metadata: false,
+        metadata_sent_at: None,
     };
     first.map_or(Ok(()), |request| connection.take(request, None))?;
     connection.run().await
@@ -160,6 +170,9 @@ impl Connection<'_> {
             }
             // A producer would send unacknowledged records to the other site again.
             if is_leaving && self.produces.is_empty() {
+                if let Some(sent_at) = self.metadata_sent_at {
+                    tokio::time::sleep_until(sent_at + METADATA_SETTLE_TIME).await;
+                }
                 return Err(CloseReason::Kicked.into());
             }
             let has_room = self.produces.len() < IN_FLIGHT_MAX && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX;
@@ -189,6 +202,9 @@ impl Connection<'_> {
                 Some(reply) = exclusive => {
                     self.exclusive = None;
                     reply?.send(self.client);
+                    if std::mem::take(&mut self.awaits_metadata) {
+                        self.metadata_sent_at = Some(clock::monotonic());
+                    }
                 }
                 Some(turn) = turn => {
                     let Throttled { header, request, .. } = self.throttled.take().expect("it had the turn");
@@ -231,6 +247,7 @@ impl Connection<'_> {
         } else {
             let user = Arc::clone(&self.user);
             self.client.record(TrafficCount::default());
+            self.awaits_metadata = matches!(body, Body::Metadata(_));
             let unread = matches!(body, Body::Fetch(_)).then(|| Arc::clone(&user.account.unread));
             let reply = api::respond(user, &self.fetcher, header, body);
             self.exclusive = Some(Box::pin(async move {
