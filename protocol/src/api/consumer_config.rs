@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::api::compiled_once::compiled_once;
+use crate::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
 use crate::api::envelope::json_words;
 use crate::api::stream_config::{RetentionPolicy, StreamConfig, is_false, is_zero};
+use crate::feature_level::FeatureLevel;
 use crate::time::{Nanos, Timestamp};
 
 /// The configuration of a consumer. Also the stored form: it round-trips through JSON.
@@ -132,6 +134,32 @@ impl ConsumerConfig {
     #[must_use]
     pub fn is_durable(&self) -> bool {
         !self.durable_name.is_empty()
+    }
+
+    /// Whether it is ephemeral, has no acks and asks for memory storage, like the ordered consumers of every library. Its client
+    /// keeps the position, and replaces the consumer if that is lost.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_disposable(&self) -> bool {
+        // Mirrors and sources read through consumers that look alike.
+        let is_for_copies = self.direct || self.sourcing;
+        !self.is_durable() && self.ack_policy == AckPolicy::None && self.mem_storage && !is_for_copies
+    }
+
+    /// Whether a client counts on finding it again after an outage: it is durable, or has asked to outlast the default inactive
+    /// threshold.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        let is_recreated = self.is_disposable() || self.direct || self.sourcing;
+        self.is_durable() || (!is_recreated && self.inactive_threshold > INACTIVE_THRESHOLD_DEFAULT)
+    }
+
+    /// Whether it moves to another site with a stream of this feature level. This is an apply rule: never change it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_carried(&self, level: FeatureLevel) -> bool {
+        if level >= FeatureLevel::V7 { self.is_lasting() } else { self.is_durable() }
     }
 
     /// The replica count: as configured, or else the stream's. A consumer with neither a durable name nor a

@@ -44,7 +44,7 @@ impl Ledger {
             .collect();
         // A KV watcher has every key selected, and its consumer is deleted when it leaves. A client that does
         // return to the restored consumer also gets overwritten values, each before the newest.
-        let chosen = marks.selection.as_ref().filter(|_| self.config.is_durable());
+        let chosen = marks.selection.as_ref().filter(|_| self.config.is_lasting());
         ConsumerState {
             delivered: pair(marks.delivered),
             ack_floor: pair(marks.floor),

@@ -24,7 +24,6 @@
 //! | `archived` | ack state in an archive |
 //! | `carried` | a consumer as it travels to another site |
 //! | [`update`] | create or update: what may change, and the rules between consumers of one stream |
-//! | `disposable` | consumers whose state no client relies on |
 //! | `span` | the parts of a consumer that spans partitions |
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
 //! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
@@ -51,7 +50,6 @@ mod backoff;
 pub(crate) mod carried;
 pub(crate) mod dead_letter;
 pub mod dispatch;
-mod disposable;
 mod keyed;
 pub mod ledger;
 pub mod notice;
@@ -82,7 +80,6 @@ pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
 };
 #[doc(hidden)]
-pub use disposable::is_disposable;
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice, Unfilled};
 pub use pending_scan::PendingScan;

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report, is_disposable};
+use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report};
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -233,7 +233,7 @@ impl<H: Host> Consumers<H> {
                 }
                 Event::ConsumerDeleted { name, config } => {
                     self.remove(name, self.reason_for_removal(name, config));
-                    if is_disposable(config) {
+                    if config.is_disposable() {
                         self.progress.discard_reports_of(name);
                     }
                 }
@@ -495,7 +495,7 @@ impl<H: Host> Consumers<H> {
         });
     }
 
-    /// A fence removes all consumers. But a durable one only moves to another site, and an ordered one is created again by its
+    /// A fence removes all consumers. But a carried one only moves to another site, and an ordered one is created again by its
     /// client, so their readers must not stop.
     fn reason_for_removal(&self, name: &ConsumerName, config: &ConsumerConfig) -> Ended {
         let continues =

@@ -14,7 +14,6 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::dead_letter::{self, DeadLetter};
-use crate::consumer::is_disposable;
 use crate::consumer::keyed::KEYS_AT_ONCE;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Notice, Unfilled};
@@ -75,7 +74,7 @@ impl Dispatch {
     pub fn deferrable_events(&self, stream: &StreamMachine) -> Option<u64> {
         let settles = self.progress.has_settlements() || self.config.ack_policy == AckPolicy::None;
         let is_awaited = self.waits_for_commit() || (settles && stream.acks_remove());
-        let events = if is_disposable(&self.config) { 1 } else { self.progress.events() };
+        let events = if self.config.is_disposable() { 1 } else { self.progress.events() };
         (!is_awaited && self.progress.is_routine()).then_some(events)
     }
 

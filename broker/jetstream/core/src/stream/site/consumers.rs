@@ -76,13 +76,19 @@ impl<'a> Site<'a> {
     /// The consumers that a standby of this stream gets.
     pub(crate) fn replicated_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
         let is_frozen = self.is_frozen();
-        let own = self.consumers.iter().filter(move |(_, ledger)| !is_frozen && ledger.config().is_durable());
+        let own = self.consumers.iter();
+        let own = own.filter(move |(_, ledger)| !is_frozen && ledger.config().is_carried(self.level));
         own.map(|(name, _)| name).chain(self.state.parked.keys())
     }
 
-    /// The state of one of them.
+    /// The stream's own consumer of this name, if it is of a kind that moves with the stream.
+    pub(super) fn carried_consumer(self, name: &ConsumerName) -> Option<&'a Ledger> {
+        self.consumers.get(name).filter(|ledger| ledger.config().is_carried(self.level))
+    }
+
+    /// The state of a consumer that a standby gets.
     pub(crate) fn replicated_consumer(self, name: &ConsumerName) -> Option<ConsumerState> {
-        match self.consumers.get(name).filter(|ledger| !self.is_frozen() && ledger.config().is_durable()) {
+        match self.carried_consumer(name).filter(|_| !self.is_frozen()) {
             Some(ledger) => Some(self.document(ledger, Some(Identity::of(ledger)))),
             None => self.state.parked.get(name).cloned(),
         }
@@ -255,7 +261,7 @@ impl SiteMut<'_> {
         let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
         self.consumers.has_stranded = false;
         for name in names {
-            if let Some(ledger) = self.consumers.get(&name).filter(|ledger| ledger.config().is_durable()) {
+            if let Some(ledger) = self.read().carried_consumer(&name) {
                 let state = self
                     .read()
                     .document(ledger, (self.level >= FeatureLevel::V3).then(|| Identity::of(ledger)));

@@ -28,7 +28,7 @@ pub(crate) struct Journal {
     pub(crate) state_version: u64,
     /// A durable consumer was created or updated.
     pub(crate) definitions_version: u64,
-    /// A durable consumer was deleted.
+    /// A consumer that standbys get was deleted, or is no longer of that kind.
     pub(crate) names_version: u64,
     consumers: BTreeMap<ConsumerName, u64>,
     /// Messages that consumers have settled.
@@ -138,7 +138,9 @@ impl SiteMut<'_> {
                 | Event::TransactionEnded
                 | Event::Released => {}
             }
-            if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
+            if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_carried(self.level))
+                || matches!(event, Event::ConsumerUpdated { name } if self.read().carried_consumer(name).is_none())
+            {
                 self.state.journal.names_version = self.state.journal.version;
             }
         }
@@ -148,6 +150,11 @@ impl SiteMut<'_> {
             }
             StreamCommand::Site { command: SiteCommand::Follow(changes), .. } => {
                 self.record_followed(changes)
+            }
+            // The new level may carry more kinds of consumers.
+            StreamCommand::RaiseLevel { .. } => {
+                let names: Vec<ConsumerName> = self.read().replicated_consumers().cloned().collect();
+                names.iter().for_each(|name| self.record_consumer(name));
             }
             // If these change a consumer, they report it with an event.
             StreamCommand::Configure { .. }
@@ -163,7 +170,6 @@ impl SiteMut<'_> {
             | StreamCommand::RestoreConsumer { .. }
             | StreamCommand::RestoreEnd { .. }
             | StreamCommand::ResetConsumer { .. }
-            | StreamCommand::RaiseLevel { .. }
             | StreamCommand::Site { .. }
             | StreamCommand::Tier { .. }
             | StreamCommand::UnconfirmedCopies { .. }
@@ -191,9 +197,9 @@ impl SiteMut<'_> {
     }
 
     fn record_consumer(&mut self, name: &ConsumerName) {
-        let is_durable = self.consumers.get(name).is_some_and(|ledger| ledger.config().is_durable());
+        let is_carried = self.read().carried_consumer(name).is_some();
         let journal = &mut self.state.journal;
-        if is_durable || self.state.parked.contains_key(name) {
+        if is_carried || self.state.parked.contains_key(name) {
             journal.consumers.insert(name.clone(), journal.version);
         } else {
             journal.consumers.remove(name);

@@ -354,3 +354,35 @@ fn a_stream_that_is_set_aside_holds_no_messages_for_its_stranded_consumers() {
     promoted.checkpoint();
     assert!(!promoted.machine.consumers.has_stranded && !promoted.loaded().consumers.has_stranded);
 }
+
+fn put_ephemeral(stream: &mut Bench, text: &str, seconds: i64, config: ConsumerConfig) {
+    let config = Box::new(ConsumerConfig { inactive_threshold: Nanos::from_secs(seconds), ..config });
+    let (name, action) = (name(text), ConsumerCreateAction::CreateOrUpdate);
+    let reply = stream
+        .apply(&StreamCommand::CreateConsumer { now: START, name, config, action, default_max: 0 })
+        .reply;
+    assert!(matches!(reply, Reply::Consumer(_)), "{reply:?}");
+}
+
+#[test]
+fn from_level_7_on_a_consumer_with_a_long_inactive_threshold_is_parked_and_promoted() {
+    let acked = || ConsumerConfig { ack_policy: AckPolicy::Explicit, ..ConsumerConfig::default() };
+    let ordered = ConsumerConfig { ack_policy: AckPolicy::None, mem_storage: true, ..acked() };
+    for (level, expected) in [(FeatureLevel::V6, vec![]), (FeatureLevel::V7, vec![("long", Seq(1))])] {
+        let mut origin = stream(config(RetentionPolicy::Limits), level);
+        (0..2).for_each(|_| publish(&mut origin, "s.a", "", START));
+        put_ephemeral(&mut origin, "long", 60, acked());
+        put_ephemeral(&mut origin, "brief", 0, acked());
+        put_ephemeral(&mut origin, "watcher", 300, ordered.clone());
+        finish(&mut origin, "long", 1, Settlement::Acked);
+        let mut standby = standby_of(&origin, 2);
+
+        promote(&mut standby, at(1));
+        origin.machine.site_mut().park_consumers();
+
+        let floors =
+            standby.machine.consumers().map(|(name, it)| (name.as_str(), it.ack_state().floor().stream));
+        assert_eq!(floors.collect::<Vec<_>>(), expected);
+        assert_eq!(origin.machine.site().state.parked.len(), expected.len());
+    }
+}
