@@ -35,6 +35,7 @@ mod subsystem;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod upgrade;
+mod waiting_readers;
 
 pub use self::api_stats::ApiCalls;
 pub use self::subsystem::JetStream;

@@ -111,4 +111,6 @@ pub enum Call {
     Pins = 185,
     /// The caller stops, and passes on its clients' pull requests. Feature level 5.
     PassPulls = 186,
+    /// What an account's clients were waiting for when the peer's site sent them away. Feature level 7.
+    WaitingReaders = 187,
 }

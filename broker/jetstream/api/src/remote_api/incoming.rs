@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use crate::proxy::requests::decode_client;
 use crate::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::remote_api::subject::Purpose;
-use crate::{JetStream, homes};
+use crate::{JetStream, homes, waiting_readers};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const INBOX_TOKEN_CHARS: usize = 22;
@@ -149,6 +149,10 @@ impl Requests {
             Kind::Request if frame.subject == homes::SUBJECT => {
                 let payload =
                     homes::respond(&self.jetstream.server, &self.site, &self.account, &frame.payload).await;
+                self.respond_privately(id, &payload).await?;
+            }
+            Kind::Request if frame.subject == waiting_readers::SUBJECT => {
+                let payload = waiting_readers::respond(&self.jetstream, &self.site, &self.account).await;
                 self.respond_privately(id, &payload).await?;
             }
             Kind::Request if frame.subject == names::SUBJECT => {

@@ -165,6 +165,14 @@ impl Notice {
         Self { to, header, reply: None, ticket: None, end: None }
     }
 
+    /// The heartbeat of a consumer that has delivered nothing. A library that has had a delivery takes it for a lost position, and
+    /// creates its ordered consumer again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn position_lost(to: Bytes) -> Self {
+        Self::heartbeat(to, Position::default(), None)
+    }
+
     /// An idle heartbeat without sequences, which each partition has of its own.
     pub(crate) fn spanning_heartbeat(to: Bytes) -> Self {
         Self { end: None, ..Self::status(to, 100, "Idle Heartbeat") }

@@ -11,11 +11,13 @@
 //! | `stop` | passing requests and acks on when this node stops |
 //! | `reconnects` | requests that wait for their clients to come back |
 //! | `moved` | requests for a consumer that is in another site |
+//! | `departures` | requests and watchers whose clients are sent to another site |
 //! | `workers` | the connections that have pulled, and the reports of their ends |
 //! | `leaders` | the way to a stream's leader, and whether it still responds |
 //! | `frames` | requests and reports between nodes |
 //! | `reply_subjects` | requests without reports, which a leader change ends |
 
+mod departures;
 mod frames;
 mod held_acks;
 mod kept;
@@ -149,6 +151,7 @@ impl Pulls {
             }),
         );
         pulls.listen_for_passed_pulls();
+        pulls.serve_waiting_readers();
         pulls
     }
 

@@ -11,6 +11,7 @@ use levee_protocol::api::site::clients::{
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::require_link;
 use crate::homes::{self, IfUnreadable};
+use crate::waiting_readers;
 
 pub(super) async fn status(cx: &Context<'_>, ClientsQuery { clients }: ClientsQuery) -> ApiResult {
     let server = &cx.jetstream.server;
@@ -51,9 +52,12 @@ pub(super) async fn move_clients(cx: &Context<'_>, request: MoveRequest) -> ApiR
         if request.confirm { homes::exchange(server, other, cx.account, Some(&home)).await } else { Ok(()) }
     };
     let (_, confirmed) = join(homes::call_servers(server, cx.account, Some(&home)), confirmation).await;
-    if homes::current(server, cx.account)? != Some(home) {
+    if homes::current(server, cx.account)?.as_ref() != Some(&home) {
         // The other site had a later version. The request is retried, and then outbids it.
         return Err(ApiError::not_available());
+    }
+    if request.confirm && confirmed.is_ok() && home.site != other && home.refusal(other).is_some() {
+        waiting_readers::fetch(cx.jetstream, other, cx.account).await;
     }
     Ok(cx.request.endpoint.success(&Moved { unconfirmed: confirmed.err().map(|error| error.description) }))
 }

@@ -23,7 +23,7 @@ use super::{Pulls, now, only_message};
 use crate::stream::forward;
 
 /// How long a client has to subscribe again.
-const RECONNECT_TIMEOUT: Nanos = Nanos::from_secs(60);
+pub(super) const RECONNECT_TIMEOUT: Nanos = Nanos::from_secs(60);
 /// A closing connection loses its subscriptions at most this long before it counts as closed.
 const CLOSE_TIME_MAX: Nanos = Nanos::from_secs(1);
 const INTEREST_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,6 +62,13 @@ impl Pulls {
     pub(super) fn pass_parked_on(&self) {
         let parked = self.parked.lock().take().unwrap_or_default();
         parked.iter().for_each(|it| self.pass_on(&it.account, &it.stream, &it.pull));
+    }
+
+    /// Removes the requests of an account whose clients reconnect to another site.
+    pub(super) fn take_parked(&self, account: &AccountName) -> Vec<PassedPull> {
+        let mut parked = self.parked.lock();
+        let taken = parked.iter_mut().flat_map(|all| all.extract_if(.., |it| it.account == *account));
+        taken.map(|it| PassedPull::of(&it.account, &it.stream, &it.pull)).collect()
     }
 
     /// Passes requests to a peer, and returns how many of the first ones it has taken.
@@ -194,12 +201,17 @@ impl Pulls {
 async fn watch(pulls: Weak<Pulls>) {
     let mut count = 0;
     loop {
-        tokio::time::sleep(INTEREST_POLL_INTERVAL + INTERVAL_PER_PULL * count).await;
-        count = pulls.upgrade().map_or(0, |pulls| pulls.resume_parked()) as u32;
+        tokio::time::sleep(poll_interval(count)).await;
+        count = pulls.upgrade().map_or(0, |pulls| pulls.resume_parked());
         if count == 0 {
             return;
         }
     }
+}
+
+/// The pause between two checks for the subscribers of this many subjects.
+pub(super) fn poll_interval(count: usize) -> Duration {
+    INTEREST_POLL_INTERVAL + INTERVAL_PER_PULL * count as u32
 }
 
 /// Passes requests to another owner. The response says whether the peer takes them.
@@ -249,7 +261,7 @@ impl PassedPull {
     }
 
     /// The account, the stream and the request, unless it is malformed.
-    fn into_parts(self) -> Option<(AccountName, String, Pull)> {
+    pub(super) fn into_parts(self) -> Option<(AccountName, String, Pull)> {
         let (account, _, message) =
             forward::decode(Bytes::from(self.frame)).ok().filter(|it| it.2.items.len() == 1)?;
         let (consumer, now) = (ConsumerName::parse(&self.consumer).ok()?, now());

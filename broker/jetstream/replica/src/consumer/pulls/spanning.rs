@@ -145,6 +145,23 @@ impl Pulls {
         }
     }
 
+    /// Parks the requests of an account's closed connections now, instead of at the next check.
+    pub(super) fn park_closed_spanning(self: &Arc<Self>, account: &AccountName) {
+        let spans: Vec<_> = self
+            .spans
+            .lock()
+            .by_account
+            .get(account)
+            .into_iter()
+            .flat_map(HashMap::values)
+            .cloned()
+            .collect();
+        for span in spans {
+            span.state.lock().slicer.request_check();
+            self.advance(&span, false);
+        }
+    }
+
     pub(super) fn on_spanning_report(&self, report: &Report) {
         let number = Slicer::<Holder>::number_of(report.ticket);
         let Some(span) = self.spans.lock().by_number.get(&number).cloned() else { return };

@@ -247,6 +247,18 @@ impl Pulls {
         ended.into_iter().for_each(|(account, group, pulls)| self.conclude(&account, group, pulls));
     }
 
+    /// Parks the requests of an account's closed connections, without waiting for their leaders to drop them.
+    pub(super) fn park_closed_whole(self: &Arc<Self>, account: &AccountName) {
+        let mut ended = Vec::new();
+        for (group, stream) in self.whole.lock().streams.iter_mut().filter(|(_, it)| it.account == *account) {
+            ended.push((
+                *group,
+                stream.pulls.end(|_, pull| self.has_closed(pull).then_some(Ending::Disconnected)),
+            ));
+        }
+        ended.into_iter().for_each(|(group, pulls)| self.conclude(account, group, pulls));
+    }
+
     fn decide(
         &self,
         (account, group): (&AccountName, GroupId),
