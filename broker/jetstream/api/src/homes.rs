@@ -147,6 +147,7 @@ pub(crate) async fn call_servers(server: &Server, account: &AccountName, home: O
     let mut sum = Census::default();
     for Json(census) in join_all(calls).await.into_iter().flatten() {
         sum.connections += census.connections;
+        sum.slow.merge(census.slow);
         for (stream, count) in census.misdirected {
             *sum.misdirected.entry(stream).or_default() += count;
         }

@@ -1,11 +1,16 @@
 //! Which site serves an account's clients (broker/design/sites.md). Feature level 6.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 /// The most sites that a [`Home`] names besides its own.
 pub const OTHERS_MAX: usize = 64;
+/// A client that pings less often stays with a dead server for half a minute or more.
+pub const SLOW_PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The most descriptions in [`SlowClients`].
+pub const SLOW_NAMES_MAX: usize = 20;
 
 /// Where an account's clients belong. The greater of two wins. Field names are stored, and sent between sites.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -100,6 +105,44 @@ pub struct Census {
     pub connections: u64,
     /// By fenced stream or standby, those that have recently written to it.
     pub misdirected: BTreeMap<String, u64>,
+    /// Those that would be slow to notice the loss of their server. An earlier release counts none.
+    #[serde(skip_serializing_if = "SlowClients::is_empty")]
+    pub slow: SlowClients,
+}
+
+/// The NATS and MQTT connections that ping less often than every [`SLOW_PING_INTERVAL`].
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct SlowClients {
+    /// How many there are.
+    pub count: u64,
+    /// The counts of the first [`SLOW_NAMES_MAX`] descriptions, each of which has a name, a library and a host.
+    pub names: BTreeMap<String, u64>,
+}
+
+impl SlowClients {
+    /// Counts one connection.
+    pub fn add(&mut self, description: String) {
+        self.merge(Self { count: 1, names: [(description, 1)].into() });
+    }
+
+    /// Adds those of another server.
+    pub fn merge(&mut self, other: Self) {
+        self.count += other.count;
+        for (name, count) in other.names {
+            *self.names.entry(name).or_default() += count;
+        }
+        // Every server drops the same end, so the counts that remain are complete.
+        while self.names.len() > SLOW_NAMES_MAX {
+            self.names.pop_last();
+        }
+    }
+
+    /// Whether there are none.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
 }
 
 /// Gives an account's clients another [`Home`]. The response comes when this site's servers act on it.

@@ -194,6 +194,12 @@ impl<S> Client<S> {
         self.port.sessions.site_refusal(&self.handle)
     }
 
+    /// Records how often it has promised to ping, for `levee site drill`. Zero means never.
+    #[doc(hidden)]
+    pub fn declare_ping_interval(&self, interval: Duration) {
+        self.handle.liveness.pings.set_interval(if interval.is_zero() { Duration::MAX } else { interval });
+    }
+
     /// Whether this site would turn it away whichever user it is, apart from those of the system account.
     #[doc(hidden)]
     #[must_use]

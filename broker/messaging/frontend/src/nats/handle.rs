@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::admission;
 use crate::nats::listener_config::WebSocketInfo;
+use crate::nats::pings::Pings;
 use crate::nats::reload_signal::ReloadSignal;
 
 /// A client that has sent nothing for this long is taken to expect no reply.
@@ -82,6 +83,8 @@ pub(crate) struct Liveness {
     pub(crate) auth_due: AtomicU64,
     /// The deadline for the first complete operation; 0 once it has arrived.
     pub(crate) first_op_due: AtomicU64,
+    /// The client's own pings.
+    pub(crate) pings: Pings,
 }
 
 impl SessionHandle {

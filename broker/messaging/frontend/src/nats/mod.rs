@@ -12,6 +12,7 @@
 //! | [`handle`] | the shared part of a session |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
 //! | [`moved`] | sends clients to another site |
+//! | [`pings`] | finds the clients that would be slow to notice a lost server |
 //! | [`observer`] | connection events, and system requests about one client |
 //! | [`listener_config`] | the settings of each client listener |
 //! | [`reauthorize`], [`reload_signal`] | applies a configuration reload to connected clients |
@@ -31,6 +32,7 @@ mod ops;
 mod other_account;
 #[cfg(test)]
 mod permission_tests;
+mod pings;
 mod reauthorize;
 pub mod registry;
 pub(crate) mod reload_signal;

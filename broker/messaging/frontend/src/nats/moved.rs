@@ -16,7 +16,7 @@ use levee_router::closing::CloseReason;
 use levee_runtime::{clock, tasks};
 use tokio::time::{sleep, timeout};
 
-use crate::nats::{SessionHandle, Sessions, authenticate};
+use crate::nats::{SessionHandle, Sessions, authenticate, pings};
 
 /// A login waits this long for its account to arrive. Libraries give up after 2 s.
 const ARRIVAL_WAIT: Duration = Duration::from_millis(1500);
@@ -127,9 +127,11 @@ async fn respond(sessions: Arc<Sessions>, Json(call): Json<ClientsCall>) -> Json
         }
     }
     let misdirected = router.count_misdirected().into_iter().filter(|((owner, _), _)| *owner == account);
+    let movable = sessions.movable_of(&account);
     Json(Census {
         misdirected: misdirected.map(|((_, stream), count)| (stream, count)).collect(),
-        connections: sessions.movable_of(&account).len() as u64,
+        connections: movable.len() as u64,
+        slow: pings::slow_clients(&movable),
     })
 }
 

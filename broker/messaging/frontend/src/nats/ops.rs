@@ -207,6 +207,7 @@ impl Session {
 
     fn ping(&mut self) {
         self.publisher.stage.own().extend_from_slice(encode::PONG);
+        self.handle.note_ping(&self.options.lang);
         if self.connected && !self.ponged {
             self.ponged = true;
             if self.options.protocol >= 1 {

@@ -86,6 +86,7 @@ pub(super) async fn accept(
             return None;
         }
     };
+    client.declare_ping_interval(Duration::from_secs(connect.keep_alive.into()));
     let capacity =
         connect.receive_max.map_or(u16::MAX, NonZeroU16::get).min(client.settings().max_ack_pending);
     let mut connection = Box::new(Connection {
