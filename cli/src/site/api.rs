@@ -118,6 +118,11 @@ impl Api {
         Self::new(self.client.clone(), self.timeout, "")
     }
 
+    /// How long a request is retried.
+    pub(super) const fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// How long a stream may make no progress before a command stops waiting for it.
     pub(super) fn stall_timeout(&self) -> Duration {
         self.timeout.saturating_mul(3)

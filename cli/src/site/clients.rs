@@ -134,7 +134,7 @@ pub(super) fn require_level(site: &Snapshot) -> Result<()> {
     Ok(())
 }
 
-async fn read(site: &Snapshot, detail: Detail) -> Result<ClientsStatus> {
+pub(super) async fn read(site: &Snapshot, detail: Detail) -> Result<ClientsStatus> {
     if require_level(site).is_err() {
         return Ok(ClientsStatus::default());
     }

@@ -123,6 +123,16 @@ impl Drill {
         let resources = resources.of_streams(|name| selects(name) && !is_excluded(name));
         report.notes.extend(resources.trigger_warnings(&here.api).await);
         report.add_resources(account, resources);
+        if let Some(there) = &there {
+            let streams = promotable(here, from, Some(there)).filter(|name| selects(name));
+            let (consumers, clients) = tokio::join!(
+                super::staying_consumers::warning(there, streams),
+                super::slow_clients::warning(there)
+            );
+            report
+                .notes
+                .extend(consumers.into_iter().chain(clients).map(|note| accounts::note(account, &note)));
+        }
         Ok(report)
     }
 

@@ -20,7 +20,9 @@ mod rejoin;
 mod report;
 mod republish;
 mod resources;
+mod slow_clients;
 mod status;
+mod staying_consumers;
 mod switchover;
 mod topology;
 

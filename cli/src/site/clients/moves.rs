@@ -65,7 +65,7 @@ impl<'a> Moves<'a> {
         let (from, site) = (self.from, here.name());
         format!(
             "{from} will send the NATS, Kafka and MQTT clients away, and only {site} will admit them.\n\
-             They leave their ephemeral consumers behind. Leaf nodes, HTTP clients and other accounts' clients stay in {from}.\n"
+             Leaf nodes, HTTP clients and other accounts' clients stay in {from}.\n"
         )
     }
 

@@ -11,7 +11,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::contents::{self, Pair};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{CONCURRENCY, Options, exclusions, resources, topology};
+use crate::site::{CONCURRENCY, Options, exclusions, resources, staying_consumers, topology};
 
 pub(super) struct Plan<'a> {
     pub(super) here: &'a Snapshot,
@@ -116,6 +116,8 @@ impl<'a> Plan<'a> {
         }
         report.add_findings(here.account(), &findings);
         report.add_resources(here.account(), resources);
+        let moving = self.streams.standbys.keys().map(String::as_str);
+        report.note(here.account(), staying_consumers::warning(&self.there, moving).await);
         Ok(report)
     }
 
