@@ -10,6 +10,7 @@ mod memory;
 mod partitions;
 mod sites;
 mod tier;
+mod writable;
 
 use std::collections::BTreeSet;
 
@@ -22,6 +23,8 @@ use levee_storage::SpaceClass;
 use serde::Serialize;
 
 pub use self::list::{is_quorum_at_risk, list};
+#[doc(hidden)]
+pub use self::writable::write_failure;
 use crate::JetStream;
 
 const DISK_FULL: &str = "the disk is nearly full: this server stores no new messages";
