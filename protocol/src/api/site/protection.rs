@@ -18,11 +18,21 @@ const PATTERNS_MAX: usize = 64;
 pub struct DeletionRequest;
 
 /// What the site that a standby follows remembers of its origin.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
 pub struct Deletion {
-    /// Whether it has a record of deleting that stream. An earlier release omits it.
-    #[serde(default)]
+    /// Whether it has a record of deleting that stream, and has none of that name. An earlier release omits it.
     pub is_deleted: bool,
+    /// Whether it has such a record, and another stream of that name. An earlier release omits it.
+    pub is_replaced: bool,
+}
+
+impl Deletion {
+    /// A site that has lost its disks has no record.
+    #[must_use]
+    pub const fn is_on_record(self) -> bool {
+        self.is_deleted || self.is_replaced
+    }
 }
 
 /// Patterns for the names of streams that need no standby. `*` stands for any text.

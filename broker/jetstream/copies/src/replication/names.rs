@@ -11,6 +11,7 @@ use levee_meta::remote_request::{REQUEST_TIMEOUT, request_as_server};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::site::protection::Deletion;
 use levee_protocol::api::site::{IMPORT_SITE, Replication};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::topic::{partition_name, split_partition_name};
@@ -64,16 +65,19 @@ pub(super) async fn request(
     Ok(Some(reports))
 }
 
-/// Whether a site remembers a stream of this name and identity that it no longer has. One that has lost its disks does not.
-pub async fn has_deleted(
+/// Whether a site remembers a stream of this name and identity that it no longer has. One that has lost its disks does not. `None` if
+/// it runs a release that keeps no records.
+pub async fn deletion(
     server: &Server,
     at: (&str, &AccountName),
     name: &str,
     identity: &str,
-) -> Result<bool, ApiError> {
-    let reports = request(server, at, Request::from([(name.to_owned(), false)])).await?.unwrap_or_default();
-    Ok(reports.get(name).is_some_and(|report| {
-        !report.exists && report.holding.former.as_ref().is_some_and(|former| former.identity == identity)
+) -> Result<Option<Deletion>, ApiError> {
+    let reports = request(server, at, Request::from([(name.to_owned(), false)])).await?;
+    Ok(reports.map(|mut reports| {
+        let Report { exists, holding, .. } = reports.remove(name).unwrap_or_default();
+        let is_on_record = holding.former.is_some_and(|former| former.identity == identity);
+        Deletion { is_deleted: is_on_record && !exists, is_replaced: is_on_record && exists }
     }))
 }
 

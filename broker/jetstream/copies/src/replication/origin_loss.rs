@@ -1,18 +1,20 @@
 //! Records in a standby's metadata that its origin was deleted or created again.
 //!
 //! The error that tells a standby so lasts only until the origin's site is gone or the standby's leader changes, and that is
-//! when `levee site promote` needs it. See broker/design/failover.md.
+//! when `levee site promote` needs it. A site that returns with empty disks sends the same error, so from feature level 7 on that
+//! site must also have a record of the deletion. See broker/design/failover.md.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::api::site::OriginLoss;
-use levee_protocol::api::site::protection::OriginLossRequest;
+use levee_protocol::api::site::protection::{Deletion, OriginLossRequest};
+use levee_protocol::api::site::{InfoRequest, OriginLoss};
 use levee_protocol::api::{ApiError, call};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::Replica;
 use tokio::sync::watch;
 
-use crate::replication::Replicator;
+use crate::replication::{Replicator, names};
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -50,7 +52,9 @@ impl LossRecorder {
                         break;
                     }
                     match record(&replicator, &replica, origin_loss).await {
-                        Ok(()) => recorded = origin_loss,
+                        Ok(true) => recorded = origin_loss,
+                        // The standby's next failure asks again.
+                        Ok(false) => break,
                         Err(error) => {
                             if !std::mem::replace(&mut has_warned, true) {
                                 let name = replica.assignment().config.name.clone();
@@ -68,13 +72,38 @@ impl LossRecorder {
     }
 }
 
-/// Returns when the stream's leader has the change.
+/// Returns when the stream's leader has the change. False if the origin's site does not confirm it.
 async fn record(
     replicator: &Replicator,
     replica: &Replica,
     origin_loss: Option<OriginLoss>,
-) -> Result<(), ApiError> {
+) -> Result<bool, ApiError> {
     let assignment = replica.assignment();
+    let is_new = origin_loss.is_some() && assignment.config.origin_loss().is_none();
+    if is_new && !is_confirmed(replicator, replica).await? {
+        return Ok(false);
+    }
     let request = OriginLossRequest { group: assignment.group, origin_loss };
-    replicator.api.call(&assignment.account, call::site_origin_loss(&assignment.config.name, &request)).await
+    replicator
+        .api
+        .call(&assignment.account, call::site_origin_loss(&assignment.config.name, &request))
+        .await?;
+    Ok(true)
+}
+
+async fn is_confirmed(replicator: &Replicator, replica: &Replica) -> Result<bool, ApiError> {
+    let (server, assignment) = (&replicator.host.server, replica.assignment());
+    let lineage = replica.read(|machine, _| machine.replication(&InfoRequest::default()).lineage);
+    // A standby that has never reached its origin is unknown there, and has nothing to lose.
+    let (Some(site), Some(source), Some(lineage)) =
+        (assignment.config.standby_of(), &assignment.config.mirror, lineage)
+    else {
+        return Ok(true);
+    };
+    if server.nodes.meta().read(|meta| meta.level() < FeatureLevel::V7) {
+        return Ok(true);
+    }
+    let deletion =
+        names::deletion(server, (site, &assignment.account), &source.name, &lineage.identity).await?;
+    Ok(deletion.is_none_or(Deletion::is_on_record))
 }

@@ -1,8 +1,7 @@
-//! What `levee site prune` has the origin's site confirm.
+//! What the site commands have the origin's site confirm.
 
 use levee_copies::replication::{describe, names};
 use levee_protocol::api::site::InfoRequest;
-use levee_protocol::api::site::protection::Deletion;
 use levee_protocol::api::{ApiError, code};
 
 use crate::api::context::{ApiResult, Context};
@@ -14,14 +13,13 @@ pub(super) async fn confirm_deletion(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
     let config = assignment(cx)?.config;
     let lineage = describe(&cx.jetstream.server, &led, &InfoRequest::default()).lineage;
-    let is_deleted = match (config.standby_of(), &config.mirror, &lineage) {
+    let deletion = match (config.standby_of(), &config.mirror, &lineage) {
         (Some(site), Some(source), Some(lineage)) => {
-            names::has_deleted(&cx.jetstream.server, (site, cx.account), &source.name, &lineage.identity)
-                .await?
+            names::deletion(&cx.jetstream.server, (site, cx.account), &source.name, &lineage.identity).await?
         }
-        _ => false,
+        _ => None,
     };
-    Ok(cx.request.endpoint.success(&Deletion { is_deleted }))
+    Ok(cx.request.endpoint.success(&deletion.unwrap_or_default()))
 }
 
 /// Fails unless the stream is a standby, and `site` confirms now that its origin is gone.
