@@ -59,6 +59,12 @@ pub async fn catch_up(server: &Server) {
             asked.extend(record.peers.iter().map(|site| (account.clone(), site.clone())));
         }
     });
+    // An account may have clients here and no streams.
+    for (account, home) in server.router().homes().all() {
+        if home.site == server.nodes.domain() {
+            asked.extend(home.others.into_iter().map(|site| (account.clone(), site)));
+        }
+    }
     let mut questions = Vec::new();
     for (account, site) in &asked {
         questions.push(ask(server, site, account));
@@ -230,10 +236,18 @@ async fn accept(server: &Server, site: &str, account: &AccountName, request: &[u
         .0
 }
 
-/// The system account has no streams, so its clients are never moved.
 fn binds_both(server: &Server, site: &str, account: &AccountName, home: &Home) -> bool {
     home.names(site)
         && home.names(server.nodes.domain())
         && home.others.len() <= OTHERS_MAX
-        && server.accounts().may_have_streams(account)
+        && may_move(server, account)
+}
+
+/// Whether an account can have a home. The system account has none, because its clients operate their own site.
+pub(crate) fn may_move(server: &Server, account: &AccountName) -> bool {
+    let accounts = server.accounts();
+    accounts.may_have_streams(account)
+        || (accounts.exists(account)
+            && account != accounts.system()
+            && server.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V7))
 }

@@ -6,7 +6,7 @@ use crate::api::endpoints::{Endpoint, codec};
 use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
-use crate::api::site::clients::{ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
+use crate::api::site::clients::{AccountsPage, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
 use crate::api::site::gap::GapRequest;
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::outlook::Outlook;
@@ -187,6 +187,13 @@ pub fn dry_run(request: &DryRun) -> Call<DryRunOutcome> {
 /// A page of the accounts, and the sites that each is linked with.
 #[must_use]
 pub fn site_accounts(request: &StatusRequest) -> Call<AccountList> {
+    typed(Endpoint::SiteAccounts, &[], json(request))
+}
+
+/// The same request, with all of its response.
+#[doc(hidden)]
+#[must_use]
+pub fn site_accounts_page(request: &StatusRequest) -> Call<AccountsPage> {
     typed(Endpoint::SiteAccounts, &[], json(request))
 }
 

@@ -12,6 +12,7 @@ use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
 use levee_protocol::api::endpoints::{Endpoint, Request};
+use levee_protocol::api::site::clients::AccountsPage;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::AccountName;
@@ -19,13 +20,20 @@ use levee_protocol::ids::AccountName;
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::api::site::body;
+use crate::homes;
 
 pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset, .. } = body(cx)?;
     let known = cx.jetstream.server.accounts();
     let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
     let accounts = page.map(|(account, _)| links_of(cx, &account)).collect();
-    Ok(cx.request.endpoint.success(&AccountList { total: known.with_streams().count(), accounts }))
+    let list = AccountList { total: known.with_streams().count(), accounts };
+    let has_only_clients = |account: &&AccountName| {
+        offset == 0 && !known.may_have_streams(account) && homes::may_move(&cx.jetstream.server, account)
+    };
+    let others = known.names().filter(has_only_clients).map(|account| links_of(cx, account));
+    let without_jetstream = others.filter(|links| !links.linked.is_empty()).collect();
+    Ok(cx.request.endpoint.success(&AccountsPage { list, without_jetstream }))
 }
 
 fn links_of(cx: &Context<'_>, account: &AccountName) -> AccountLinks {
@@ -46,7 +54,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     let AccountRequest { site, request, body } =
         serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
     let account = AccountName::parse(cx.request.account).ok();
-    let account = account.filter(|account| cx.jetstream.server.accounts().may_have_streams(account));
+    let account = account.filter(|account| homes::may_move(&cx.jetstream.server, account));
     let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
     // Without accounts, any user would get around the permissions for the enclosed request.
     if account == *cx.account {
@@ -54,8 +62,13 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     }
     let subject = format!("{SUBJECT_START}{request}");
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-    if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request, &body)) {
-        return Err(ApiError::replication_refused("the site commands make no such request"));
+    let enclosed = Endpoint::parse(&subject, None).filter(|request| is_of_site_command(*request, &body));
+    let enclosed =
+        enclosed.ok_or_else(|| ApiError::replication_refused("the site commands make no such request"))?;
+    let is_about_clients =
+        matches!(enclosed.identify(&body).endpoint, Endpoint::ClientsStatus | Endpoint::ClientsMove);
+    if !is_about_clients && !cx.jetstream.server.accounts().may_have_streams(&account) {
+        return Err(ApiError::not_enabled_for_account());
     }
     if site.is_empty() {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
