@@ -63,7 +63,7 @@ impl Snapshot {
         let (mut streams, mut unprotected, mut offset) = (BTreeMap::new(), Vec::new(), 0);
         let (mut triggers, mut without_standby) = (Vec::new(), Vec::new());
         loop {
-            let StatusPage { mut status, protection, without_standby: lacking } =
+            let StatusPage { mut status, protection, without_standby: lacking, .. } =
                 api.call(call::site_status_page(&StatusRequest { offset, triggers: offset == 0 })).await?;
             streams.extend(status.streams.drain(..).map(|stream| (stream.stream.clone(), completed(stream))));
             unprotected.append(&mut status.unprotected);

@@ -12,6 +12,8 @@
 //! | `FENCE.<stream>` | [`FenceRequest`] | [`Replication`] |
 //! | `PROMOTE.<stream>` | [`PromoteRequest`] | [`Promoted`] |
 //! | `REJOIN.<stream>` | [`RejoinRequest`] | [`Rejoined`] |
+//! | `SYNC.<stream>`, from feature level 7 on | the `site` for zero-loss mode | empty |
+//! | `PUBLISH.<subject>`, only from a linked site | a message for the stream that captures the subject | its PubAck |
 //! | `IMPORT.<stream>` | [`ImportPart`](crate::feed::ImportPart), protobuf | [`ImportResponse`] |
 //! | `ACCOUNTS`, for the system account | [`StatusRequest`] | [`AccountList`] |
 //! | `ACCOUNT.<account>`, for the system account | [`AccountRequest`] | that of the enclosed request |
@@ -50,6 +52,8 @@ pub mod outlook;
 pub mod protection;
 #[doc(hidden)]
 pub mod records;
+#[doc(hidden)]
+pub mod rejoin;
 pub mod resources;
 #[doc(hidden)]
 pub mod stop_reason;
@@ -358,9 +362,8 @@ impl Lag {
     #[doc(hidden)]
     #[must_use]
     pub fn rival(here: &str, site: String, stream: String) -> Self {
-        let error = format!(
-            "{RIVAL}; to keep the stream of {site}, run `{REJOIN} --from {site}` in {here}, or else the reverse"
-        );
+        let error =
+            format!("{RIVAL}; to keep the stream of {site}, run `{REJOIN}` in {here}, or else the reverse");
         Self { site, stream, error, ..Self::default() }
     }
 

@@ -4,9 +4,10 @@
 //! server, in another site, or behind an import with any prefix.
 
 use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::site::rejoin::enclosed_subject;
 
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
-const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];
+const ROLE_CHANGES: [&str; 5] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN", "SYNC"];
 /// Stands for the right to read and write the gateway's stored documents, and to record a backup, which ends an alert.
 /// Without accounts every user may call the system account's endpoints, and `$JS.API.>` is a common permission of
 /// applications.
@@ -15,7 +16,10 @@ const BACKUP_SECRETS: &str = "$SYS.REQ.BACKUP.SECRETS";
 /// The subject that a user must also be allowed to publish to, if it publishes to `subject`.
 pub(super) fn implied_subject(subject: &[u8]) -> Option<String> {
     let subject = std::str::from_utf8(subject).ok()?;
-    of_role_change(subject).or_else(|| of_backup(subject))
+    enclosed_subject(subject)
+        .map(str::to_owned)
+        .or_else(|| of_role_change(subject))
+        .or_else(|| of_backup(subject))
 }
 
 fn of_role_change(subject: &str) -> Option<String> {
@@ -47,6 +51,17 @@ mod tests {
         assert_eq!(implied("$JS.west.API.LEVEE.SITE.REJOIN.S").unwrap(), "$JS.west.API.STREAM.UPDATE.S");
         assert_eq!(implied("$JS.API.LEVEE.SITE.INFO.S"), None);
         assert_eq!(implied("$JS.API.LEVEE.SITE.STATUS"), None);
+    }
+
+    #[test]
+    fn a_publish_in_another_site_needs_the_permission_for_its_own_subject() {
+        let implied = |subject: &str| implied_subject(subject.as_bytes());
+
+        assert_eq!(implied("$JS.west.API.LEVEE.SITE.PUBLISH.orders.new").unwrap(), "orders.new");
+        assert_eq!(
+            implied("$JS.west.API.LEVEE.SITE.PUBLISH.a.LEVEE.SITE.FENCE.S").unwrap(),
+            "a.LEVEE.SITE.FENCE.S"
+        );
     }
 
     #[test]

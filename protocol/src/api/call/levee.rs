@@ -14,6 +14,7 @@ use crate::api::site::protection::{
     Deletion, DeletionRequest, LaterAccountsRequest, NameRecordRequest, Notice, OriginLossRequest, Policy,
     PruneRequest, StatusPage,
 };
+use crate::api::site::rejoin::SyncRequest;
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::witnesses::{LeaseReport, LeaseRequest, WitnessRequest, Witnesses};
@@ -309,6 +310,13 @@ pub fn site_gap(stream: &str) -> Call<()> {
 #[must_use]
 pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {
     typed(Endpoint::SiteRejoin, &[stream], json(request))
+}
+
+/// Turns zero-loss mode on for a whole stream. Feature level 7.
+#[doc(hidden)]
+#[must_use]
+pub fn site_sync(stream: &str, request: &SyncRequest) -> Call<()> {
+    command(Endpoint::SiteSync.target(&[stream]), json(request))
 }
 
 /// Aligns a standby's configuration with its origin's.

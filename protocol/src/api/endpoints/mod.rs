@@ -212,6 +212,8 @@ endpoints! {
     SitePromote "LEVEE.SITE.PROMOTE" Stream Meta Json Anyone "levee_site_promote_response" "";
     /// Make a former origin a standby.
     SiteRejoin "LEVEE.SITE.REJOIN" Stream Meta Json Anyone "levee_site_rejoin_response" "";
+    /// Turn zero-loss mode on again after a rejoin.
+    SiteSync "LEVEE.SITE.SYNC" Stream Meta Json Anyone "levee_site_sync_response" "";
     /// Align a standby's configuration with its origin's.
     SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Json Anyone "levee_site_refresh_response" "";
     /// Fill the target of a migration.

@@ -21,6 +21,8 @@ pub const IMPORT_SITE: &str = "$IMPORT";
 const ORIGIN_SUBJECTS_KEY: &str = "_levee.origin.subjects";
 /// Subjects beyond this size are left out of [`ORIGIN_SUBJECTS_KEY`], because metadata is limited.
 const ORIGIN_SUBJECTS_BYTES_MAX: usize = 16 * 1024;
+/// Metadata of a standby: it was an origin in zero-loss mode, and the stream that took over has not returned to that mode.
+const LEFT_ZERO_LOSS_KEY: &str = "_levee.origin.left_zero_loss";
 /// Refers to the servers of one site, so it is not carried to another.
 const LEADER_TAGS_KEY: &str = "levee.leader_tags";
 
@@ -52,6 +54,19 @@ impl StreamConfig {
     pub fn set_origin_loss(&mut self, loss: Option<OriginLoss>) {
         self.metadata.remove(ORIGIN_LOSS_KEY);
         self.metadata.extend(loss.map(|loss| (ORIGIN_LOSS_KEY.to_owned(), loss.as_str().to_owned())));
+    }
+
+    /// Whether this standby was an origin in zero-loss mode, and its own origin has not returned to that mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_left_zero_loss(&self) -> bool {
+        self.standby_of().is_some() && self.metadata.contains_key(LEFT_ZERO_LOSS_KEY)
+    }
+
+    /// Records that. Feature level 7.
+    #[doc(hidden)]
+    pub fn mark_left_zero_loss(&mut self) {
+        self.metadata.insert(LEFT_ZERO_LOSS_KEY.to_owned(), "true".to_owned());
     }
 
     /// The subjects that a standby captures once it is promoted. None for other streams.
@@ -141,6 +156,7 @@ pub fn standby_config(origin: &StreamConfig, site: &str, replicas: i32) -> Strea
     config.metadata.remove(LEADER_TAGS_KEY);
     config.metadata.insert(STANDBY_KEY.to_owned(), "true".to_owned());
     config.set_origin_loss(None);
+    config.metadata.remove(LEFT_ZERO_LOSS_KEY);
     config.metadata.remove(ORIGIN_SUBJECTS_KEY);
     let room = METADATA_BYTES_MAX.saturating_sub(metadata_bytes(&config.metadata)) / 2;
     let subjects = listed(&origin.subjects, room.min(ORIGIN_SUBJECTS_BYTES_MAX));
@@ -166,6 +182,10 @@ fn listed(subjects: &[String], bytes_max: usize) -> String {
 pub fn refreshed_config(local: &StreamConfig, origin: &StreamConfig, site: &str) -> StreamConfig {
     let mut config = localized(standby_config(origin, site, local.num_replicas), local);
     config.set_origin_loss(local.origin_loss());
+    // No stream names its own site, so such an `origin` is what the standby itself was before its rejoin.
+    if local.has_left_zero_loss() && origin.sync_site().is_none_or(|sync_site| sync_site == site) {
+        config.mark_left_zero_loss();
+    }
     config
 }
 

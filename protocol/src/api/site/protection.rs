@@ -154,6 +154,9 @@ pub struct StatusPage {
     pub protection: Protection,
     /// The streams of this page that lack a standby, each with the site that should have it.
     pub without_standby: Vec<Unprotected>,
+    /// The standbys of this page that were origins in zero-loss mode, and whose own origins have not returned to that mode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_zero_loss: Vec<String>,
 }
 
 #[cfg(test)]

@@ -75,6 +75,6 @@ mod tests {
         assert_eq!(StopReason::parse(""), None);
         assert_eq!((RECREATED, REJOIN), ("deleted and created again", "levee site rejoin"));
         assert_eq!(ApiError::stream_not_found().description, DELETED);
-        assert_eq!(Lag::rival("east", "west".into(), "S".into()).error, rival);
+        assert_eq!(Lag::rival("east", "west".into(), "S".into()).error, rival.replace(" --from west", ""));
     }
 }

@@ -586,6 +586,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         | Endpoint::SiteLeader
         | Endpoint::SitePromote
         | Endpoint::SiteRejoin
+        | Endpoint::SiteSync
         | Endpoint::SiteRefresh
         | Endpoint::SiteImport
         | Endpoint::SiteGap

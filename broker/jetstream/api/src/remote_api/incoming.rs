@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use crate::proxy::requests::decode_client;
 use crate::remote_api::outgoing::SUBSCRIPTIONS_MAX;
-use crate::remote_api::subject::Purpose;
+use crate::remote_api::subject::{Purpose, enclosed};
 use crate::{JetStream, homes, waiting_readers};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -206,6 +206,9 @@ impl Requests {
             }
             return;
         }
+        let is_captured =
+            |subject: &&[u8]| self.jetstream.server.directory().capturing(&self.account, subject).is_some();
+        let subject = enclosed(subject).filter(is_captured).unwrap_or(subject);
         // No subject with a purpose names a site, so none takes a second link.
         let resolved = purpose
             .is_some()

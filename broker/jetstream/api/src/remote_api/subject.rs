@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `$JS.<site>.API.<request>` | `$JS.API.<request>` |
 //! | `$JS.<site>.API.$KV.<key>`, `$JS.<site>.API.$OBJ.<name>` | `$KV.<key>`, `$OBJ.<name>` |
+//! | `$JS.<site>.API.LEVEE.SITE.PUBLISH.<subject>` | the same without the site, and passes it on as `<subject>` |
 //! | `$JS.ACK.<site>._.<stream>.<consumer>.<five numbers>._` | `$JS.ACK.<stream>.<consumer>.<five numbers>` |
 //! | `$JS.FC.<site>._.<stream>.<consumer>.<token>` | `$JS.FC.<stream>.<consumer>.<token>` |
 //!
@@ -11,6 +12,7 @@
 //! server can route an ack, and a local consumer of the same name never gets it.
 
 use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::site::rejoin::PUBLISH;
 use levee_protocol::api::{AckReply, ApiError, PubAck, call, envelope};
 use levee_protocol::subject::has_empty_token;
 use levee_protocol::wire::headers::HeaderBuilder;
@@ -55,6 +57,12 @@ impl<'a> Remote<'a> {
         out.extend_from_slice(self.prefix.as_bytes());
         out.extend_from_slice(self.rest.as_bytes());
     }
+}
+
+/// The subject of a message that is meant for whichever stream captures it. It never leads to the API, or over a second link.
+pub(super) fn enclosed(served: &[u8]) -> Option<&[u8]> {
+    let subject = served.strip_prefix(call::DEFAULT_PREFIX.as_bytes())?.strip_prefix(PUBLISH.as_bytes())?;
+    Some(subject).filter(|subject| !subject.starts_with(b"$JS."))
 }
 
 fn is_store(subject: &str) -> bool {

@@ -16,6 +16,7 @@ mod rejoin;
 mod resources;
 mod status;
 mod stream;
+mod zero_loss;
 
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
@@ -49,6 +50,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SiteResources => resources::resources(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
+        Endpoint::SiteSync => Box::pin(zero_loss::turn_on(cx)).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,
         Endpoint::SiteInfo => stream::info(cx),
         Endpoint::SiteFence => stream::fence(cx).await,

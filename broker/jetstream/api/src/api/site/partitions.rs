@@ -171,7 +171,7 @@ pub(in crate::api) async fn check_new_standby(
     match sibling {
         Some(sibling) if has_lost_origin(cx, &sibling, site).await => {
             Err(ApiError::replication_refused(format_args!(
-                "the standby {whole} is a copy of a stream that site {site} has deleted; delete the standby, or run `{REJOIN} --from {site}`"
+                "the standby {whole} is a copy of a stream that site {site} has deleted; delete the standby, or run `{REJOIN}`"
             )))
         }
         Some(_) | None => Ok(()),

@@ -14,7 +14,7 @@ use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{
-    assignment, body, change_role, leases, partitions, replication, require_link, validate,
+    assignment, body, change_role, leases, partitions, replication, require_link, validate, zero_loss,
 };
 use crate::api::tiers;
 
@@ -48,8 +48,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }),
     };
     if let Some(change) = change {
-        let config = origin.origin_config.ok_or_else(ApiError::not_available)?;
-        let mut config = refreshed_config(&current.config, &config, &from);
+        let theirs = origin.origin_config.ok_or_else(ApiError::not_available)?;
+        let mut config = refreshed_config(&current.config, &theirs, &from);
+        zero_loss::remember(cx, &mut config, &current.config, &theirs);
         if dry_run {
             validate(cx, &mut config)?;
             let limits = tiers::meta_limits(cx, &config)?;

@@ -21,7 +21,7 @@ const TRIGGER_SUBJECTS_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset, triggers: wants_triggers } = body(cx)?;
-    let (status, page) = cx.jetstream.nodes.meta().read(|meta| {
+    let (status, page, left_zero_loss) = cx.jetstream.nodes.meta().read(|meta| {
         let rules = meta.protect_rules().filter(|(account, _)| account == cx.account);
         let status = SiteStatus {
             site: cx.jetstream.nodes.domain().to_owned(),
@@ -31,8 +31,13 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
             total: meta.streams(cx.account).count(),
             ..SiteStatus::default()
         };
-        let page = meta.streams(cx.account).skip(offset).take(STATUS_PAGE);
-        (status, page.map(configured).collect::<Vec<_>>())
+        let page = || meta.streams(cx.account).skip(offset).take(STATUS_PAGE);
+        let left_zero_loss = page().map(|stream| &stream.config).filter(|config| config.has_left_zero_loss());
+        (
+            status,
+            page().map(configured).collect::<Vec<_>>(),
+            left_zero_loss.map(|config| config.name.clone()).collect::<Vec<_>>(),
+        )
     });
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
     let (links, streams) = join(cx.jetstream.server.links().cluster_status(), streams).await;
@@ -44,7 +49,7 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
         cx.jetstream.nodes.meta().read(|meta| {
             (protection::of_account(meta, cx.account), without_standby(meta, cx.account, &status))
         });
-    Ok(cx.request.endpoint.success(&StatusPage { status, protection, without_standby }))
+    Ok(cx.request.endpoint.success(&StatusPage { status, protection, without_standby, left_zero_loss }))
 }
 
 fn triggers(cx: &Context<'_>) -> Vec<Trigger> {

@@ -13,7 +13,7 @@ use levee_protocol::topic::{partition_name, whole_config};
 use super::{Whole, change_roles, index, state, surplus};
 use crate::api::context::Context;
 use crate::api::site::rejoin::{check_replaceable, compare, diverged, fence, log, origin};
-use crate::api::site::{require_link, validate};
+use crate::api::site::{require_link, validate, zero_loss};
 use crate::api::tiers;
 
 /// A partition in both sites.
@@ -60,6 +60,7 @@ pub(in crate::api::site) async fn handle(
     let changed = partitions.values().any(|one| one.changed);
     let mut config = refreshed_config(&whole.config, &origin, from);
     config.set_origin_loss(None);
+    zero_loss::remember(cx, &mut config, &whole.config, &origin);
     if changed && *dry_run {
         validate(cx, &mut config)?;
         let limits = tiers::meta_limits(cx, &config)?;
