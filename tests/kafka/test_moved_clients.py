@@ -193,8 +193,8 @@ def test_a_lost_site_turns_clients_away_until_it_has_the_account_back(two_sites)
     assert "clients were moved" in update["error"]["description"]
     assert login(east, name="levee connect orders (sink)") == moved_to("west")
 
-    assert "east admits clients again" in site(east, "switchover", *FROM_WEST)
-    assert (login(east), login(west)) == ("PONG", "PONG")
+    assert "east admits the clients" in site(east, "switchover", *FROM_WEST)
+    assert (login(east), login(west)) == ("PONG", moved_to("east"))
 
 
 def test_a_move_lasts_through_a_restart_and_can_be_undone_without_the_other_site(two_sites):
@@ -205,7 +205,7 @@ def test_a_move_lasts_through_a_restart_and_can_be_undone_without_the_other_site
     west.restart()
 
     assert login(west) == moved_to("east")
-    assert "Clients are admitted in east" in site(west, "status")
+    assert "The clients belong to east" in site(west, "status")
     assert "not among the remotes" in site(west, "clients", "--from", "west", "--to", "typo", "-y", expect=1)
     assert "has not confirmed" in site(west, "clients", "--anywhere", "--yes")
     assert login(west) == "PONG"

@@ -17,7 +17,7 @@ PATIENCE = 20
 # Seconds that the operator waits for copies before the next step. No check depends on it.
 PAUSE = 3
 ADVICE_ROUNDS = 4
-COMMAND = re.compile(r"levee site (rejoin|promote|protect)(?: --from (east|west))?")
+COMMAND = re.compile(r"levee site (rejoin|promote|protect)(?:` in (east|west))?")
 REPEATS = "since then a second time"
 IN_THE_WAY = re.compile(r"the stream (\S+) of an earlier rejoin still exists")
 DELETION = re.compile(r"delete (the standby|it)\b", re.IGNORECASE)
@@ -325,5 +325,5 @@ class Operator:
 
 def advice(site, text):
     """The steps that a text of a site proposes, each with the site to take it in."""
-    steps = [(other(origin) if origin else site, command) for command, origin in COMMAND.findall(text)]
+    steps = [(named or site, command) for command, named in COMMAND.findall(text)]
     return steps + ([(site, "delete")] if DELETION.search(text) else [])

@@ -60,7 +60,7 @@ async fn a_site_is_lost_its_standbys_take_over_and_it_comes_back() -> Result<()>
 
     let promoted = site(&sites.west, "promote --from east --all --yes").await?.success()?;
     assert!(
-        promoted.contains("LAST KNOWN LAG") && promoted.contains("site rejoin --from west --all"),
+        promoted.contains("LAST KNOWN LAG") && promoted.contains("run there: levee site rejoin\n"),
         "{promoted}"
     );
     let retried = stored(&west, "ORDERS", 7).await?;
@@ -147,7 +147,7 @@ async fn later_streams_are_protected_after_a_rejoin_but_a_switchover_copies_no_l
 
     let switched = site(&sites.west, "switchover --from east --all --yes").await?.success()?;
 
-    assert!(switched.contains("unless you run in east: levee site protect --from west --all"), "{switched}");
+    assert!(switched.contains("unless you run in east: levee site protect\n"), "{switched}");
     assert!(!site(&sites.east, "status").await?.success()?.contains("LOCAL"));
 
     let rejoined = site(&sites.east, "rejoin --from west --all --yes").await?.success()?;
@@ -253,7 +253,7 @@ async fn failures_name_their_stream_and_cause_and_do_not_stop_the_others() -> Re
     check(&sites.west, "promote --from east --all --yes", &["no standbys of east"]).await?;
     check(&sites.west, "protect --from north --all", &["no remote north", "east"]).await?;
     check(&sites.west, "protect --from west --all", &["this is site west"]).await?;
-    check(&sites.west, "protect --from east", &["required"]).await?;
+    check(&sites.west, "protect", &["west has streams of its own", "TAKEN"]).await?;
     check(&sites.west, "protect --from east --stream NONE", &["NONE", "FAILED", "no such stream"]).await?;
     check(&sites.west, "protect --from east --all", &["TAKEN", "FAILED", "different stream"]).await?;
     shows(&sites.west, "GOOD", "role", "standby").await?;

@@ -79,10 +79,7 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
     let status =
         wait_until("the sites are up", PATIENCE, async || dev.run(&["status"]).await.map(Some)).await?;
     let (east, west) = (connect_to(&urls(&status, "east")).await?, connect_to(&urls(&status, "west")).await?);
-    ensure!(
-        dev.output()
-            .contains(&format!("levee site protect --server {} --from east", urls(&status, "west")[0]))
-    );
+    ensure!(dev.output().contains(&format!("levee site protect --server {}\n", urls(&status, "west")[0])));
     ensure!(!dev.output().contains("[INF]"));
     for node in column(&status, "", |line| line.split(' ').next()) {
         let log = std::fs::read_to_string(dev.dir.path().join(node).join("levee.log"))?;

@@ -165,7 +165,7 @@ impl Evidence<'_> {
                 return StreamRow::new(
                     name,
                     Verdict::Skipped,
-                    format!("{}; promote --all skips it", loss.describe(from)),
+                    format!("{}; a promotion skips it", loss.describe(from)),
                 );
             }
             Some(loss @ OriginLoss::Recreated) => {
@@ -220,7 +220,7 @@ impl Evidence<'_> {
                 return skipped("it was promoted here");
             }
             (Some(local), Some(origin)) if is_same_stream(local, origin) => {
-                format!("the copy here does not follow it; run `levee site rejoin --from {}`", self.from)
+                "the copy here does not follow it; run `levee site rejoin`".to_owned()
             }
             _ if self.obstacles.contains_key(name) => self.obstacles[name].clone(),
             (Some(_), _) => "this site has a different stream of that name".to_owned(),

@@ -82,7 +82,7 @@ impl<'a> Plan<'a> {
         self.refuse(|stream| {
             let other = there.streams.get(&stream.stream).filter(|other| is_same_stream(stream, other))?;
             (stream.role == Role::Fenced && other.role == Role::Origin).then(|| format!(
-                "{from} has taken it over and accepts writes; run `levee site rejoin --from {from}`, and then a switchover"
+                "{from} has taken it over and accepts writes; run `levee site rejoin`, and then a switchover"
             ))
         });
     }

@@ -61,6 +61,6 @@ fn existing(local: &Replication, origin: &Replication, from: &str, selection: Se
     } else if outranks(local, origin) {
         LeftOut::not_applicable(name, selection, "it was promoted here".to_owned())
     } else {
-        failed(&format!("it already exists here; run `levee site rejoin --from {from}`"))
+        failed("it already exists here; run `levee site rejoin`")
     }
 }

@@ -102,10 +102,8 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, (here, from):
             // Only a start from an older disk or an interrupted switchover leaves no writer.
             let is_later =
                 outranks(local, remote) || (!outranks(remote, local) && local.last_seq >= remote.last_seq);
-            let (site, other) = if is_later { (here, from) } else { (from, here) };
-            Work::Impossible(format!(
-                "neither site accepts writes; run `levee site promote --from {other}` in {site} first"
-            ))
+            let site = if is_later { here } else { from };
+            Work::Impossible(format!("neither site accepts writes; run `levee site promote` in {site} first"))
         }
         (_, Role::Standby) => Work::Impossible(format!("it has not been promoted in {from}")),
         (_, Role::Fenced) => Work::NotApplicable(format!("{from} has handed it over to {}", remote.site)),
@@ -137,7 +135,7 @@ mod tests {
 
     #[test]
     fn without_a_writer_the_later_copy_is_to_be_promoted() {
-        for (epoch, advice) in [(1, "--from east` in west"), (3, "--from west` in east")] {
+        for (epoch, advice) in [(1, "promote` in west"), (3, "promote` in east")] {
             let (local, remote) =
                 (stream(Role::Standby, "west", epoch, "a"), stream(Role::Standby, "east", 2, "a"));
             let found = work(Some(&local), Some(&remote), ("east", "west"));

@@ -175,7 +175,7 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, site: &str, f
     match (local.role, remote.role) {
         (Role::Standby, _) if local.site != from => unprotected(),
         (Role::Standby, _) if is_other_stream(local, remote) => Work::Impossible(format!(
-            "{}; run `levee site rejoin --from {from}` to follow the new stream",
+            "{}; run `levee site rejoin` to follow the new stream",
             OriginLoss::Recreated.describe(from)
         )),
         (Role::Standby, Role::Fenced) if remote.site != site => {
@@ -185,12 +185,10 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, site: &str, f
         (Role::Standby, _) => Work::Everything,
         _ if is_name_clash(local, remote) => Work::Impossible(NAME_CLASH.to_owned()),
         _ if !is_same_stream(local, remote) => unprotected(),
-        (Role::Fenced, _) => {
-            Work::Impossible(format!("it is fenced here; run `levee site rejoin --from {}`", local.site))
-        }
+        (Role::Fenced, _) => Work::Impossible("it is fenced here; run `levee site rejoin`".to_owned()),
         (_, Role::Standby) => Work::Nothing,
         _ if outranks(local, remote) || remote.role == Role::Fenced => Work::Rejoin,
-        _ => Work::Impossible(format!("both sites accept writes; run `levee site rejoin --from {from}`")),
+        _ => Work::Impossible("both sites accept writes; run `levee site rejoin`".to_owned()),
     }
 }
 

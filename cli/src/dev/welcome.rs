@@ -41,13 +41,14 @@ pub(super) fn two_sites(dir: &Path, nodes: &[NodeStatus]) {
 Try, in a second terminal in this directory:
 
   nats -s {east} {ADD_STREAM}
-  levee site protect --server {west} --from east --all
+  levee site protect --server {west}
   nats -s {east} pub orders.new hello
   levee site status --server {west}
   levee dev kill east{dir_flag}
-  levee site promote --server {west} --from east --all
+  levee site promote --server {west}
   levee dev start east{dir_flag}
-  levee site rejoin --server {east} --from west --all
+  levee site rejoin --server {east}
+  levee site switchover --server {east}
 
 Stop: Ctrl-C
 "

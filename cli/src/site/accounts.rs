@@ -1,15 +1,19 @@
-//! The accounts that a command acts on: that of its user, or with `--all-accounts` all that concern the other site.
+//! The accounts that a command acts on: that of its user, or for the system account all that concern the other site.
 
-use anyhow::{Context as _, Result, ensure};
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_client::Client;
-use levee_protocol::api::call;
-use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, StatusRequest};
+use levee_protocol::api::site::clients::AccountsPage;
+use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, IMPORT_SITE, Role, StatusRequest};
+use levee_protocol::api::{call, code};
 use levee_protocol::ids::AccountName;
 use serde::Serialize;
 
+use crate::api_error;
 use crate::connection::Connection;
-use crate::site::api::{Api, Snapshot};
+use crate::site::api::{Api, NO_REMOTES, Snapshot};
 
 /// Accounts that are worked on at a time.
 pub(super) const CONCURRENCY: usize = 16;
@@ -19,8 +23,29 @@ const NAMED_MAX: usize = 20;
 pub(super) struct Accounts {
     /// This site's state in each. Never empty.
     pub(super) snapshots: Vec<Snapshot>,
+    /// The accounts that have only clients to move.
+    pub(super) without_jetstream: Vec<Snapshot>,
     /// Names the accounts that were left out.
     pub(super) notes: Vec<String>,
+}
+
+/// Which accounts a command acts on.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Scope {
+    Own,
+    All,
+    /// All for a user of the system account, and otherwise the user's own.
+    Managed,
+}
+
+impl Scope {
+    pub(super) const fn of(all_accounts: bool, is_bare: bool) -> Self {
+        match (all_accounts, is_bare) {
+            (true, _) => Self::All,
+            (false, true) => Self::Managed,
+            (false, false) => Self::Own,
+        }
+    }
 }
 
 /// An entry of the output. It names its account if the command acts on all.
@@ -34,25 +59,32 @@ pub(super) struct InAccount<T> {
 
 impl Accounts {
     /// `from` is the other site, or `None` for any.
-    pub(super) async fn connect(
-        connection: &Connection,
-        all_accounts: bool,
-        from: Option<&str>,
-    ) -> Result<Self> {
-        ensure!(!all_accounts || connection.account.is_none(), "pass either --account or --all-accounts");
+    pub(super) async fn connect(connection: &Connection, scope: Scope, from: Option<&str>) -> Result<Self> {
+        ensure!(
+            scope != Scope::All || connection.account.is_none(),
+            "pass either --account or --all-accounts"
+        );
         let client = connection.client("levee site").await?;
         let read = async |account: &str| {
             Snapshot::read(Api::new(client.clone(), connection.timeout(), account)).await
         };
-        if !all_accounts {
-            return Ok(Self { snapshots: vec![read("").await?], notes: Vec::new() });
-        }
-        let all = list(&client).await?;
+        let only = |own| Self { snapshots: vec![own], without_jetstream: Vec::new(), notes: Vec::new() };
+        let (all, without_jetstream) = match scope {
+            Scope::Own => return read("").await.map(only),
+            Scope::All => list(&client).await?,
+            Scope::Managed => match read("").await {
+                // The system account has no JetStream, and no other such account may list the accounts.
+                Err(error) if api_error::has_code(&error, code::NOT_ENABLED_FOR_ACCOUNT) => {
+                    list(&client).await.map_err(|_| error)?
+                }
+                own => return own.map(only),
+            },
+        };
         // On a server without accounts, the only one is the user's own. The system account has no status.
         if matches!(&all[..], [only] if only.account == AccountName::global().as_str())
             && client.call(call::site_status(&StatusRequest::default())).await.is_ok()
         {
-            return Ok(Self { snapshots: vec![read("").await?], notes: Vec::new() });
+            return read("").await.map(only);
         }
         let concerns_site = |links: &AccountLinks| {
             links.linked.iter().chain(&links.follows).any(|site| from.is_none_or(|from| from == site))
@@ -60,13 +92,17 @@ impl Accounts {
         let (listed, others): (Vec<_>, Vec<_>) = all.into_iter().partition(concerns_site);
         let link = from.map_or_else(|| "any link".to_owned(), |from| format!("a link to {from}"));
         ensure!(!listed.is_empty(), "no account with JetStream is listed in {link}");
-        let snapshots = futures::stream::iter(&listed)
+        let snapshots: Vec<Snapshot> = futures::stream::iter(&listed)
             .map(async |links| {
                 read(&links.account).await.with_context(|| format!("account {}", links.account))
             })
             .buffered(CONCURRENCY)
             .try_collect()
             .await?;
+        let without_jetstream = without_jetstream.into_iter().filter(concerns_site).map(|links| {
+            snapshots[0].without_streams(Api::new(client.clone(), connection.timeout(), &links.account))
+        });
+        let without_jetstream = without_jetstream.collect();
         let names: Vec<&str> = others.iter().take(NAMED_MAX).map(|links| links.account.as_str()).collect();
         let more = if others.len() > NAMED_MAX {
             format!(" and {} more", others.len() - NAMED_MAX)
@@ -77,21 +113,53 @@ impl Accounts {
             "Accounts that are not listed in {link}, and so are not replicated: {}{more}.",
             names.join(", ")
         );
-        Ok(Self { snapshots, notes: (!others.is_empty()).then_some(note).into_iter().collect() })
+        let notes = (!others.is_empty()).then_some(note).into_iter().collect();
+        Ok(Self { snapshots, without_jetstream, notes })
+    }
+
+    /// Whether they are those of a user of the system account.
+    pub(super) fn are_all(&self) -> bool {
+        !self.snapshots[0].account().is_empty()
+    }
+
+    /// The site that `--from` names, or else the only other one.
+    pub(super) fn other_site(&self, named: Option<&str>) -> Result<String> {
+        if let Some(named) = named {
+            return Ok(named.to_owned());
+        }
+        let here = &self.snapshots[0];
+        let mut sites: BTreeSet<&str> = here.status.links.iter().map(|link| link.site.as_str()).collect();
+        // A site that is lost for good may have been removed from the configuration.
+        let streams = self.snapshots.iter().flat_map(|here| here.streams.values());
+        let following = streams.filter(|stream| stream.role == Role::Standby && stream.site != IMPORT_SITE);
+        sites.extend(following.map(|stream| stream.site.as_str()));
+        match Vec::from_iter(sites)[..] {
+            [only] => Ok(only.to_owned()),
+            [] => bail!(NO_REMOTES),
+            ref several => {
+                bail!(
+                    "site {} has several others, so name one with --from: {}",
+                    here.name(),
+                    several.join(", ")
+                )
+            }
+        }
     }
 }
 
-async fn list(client: &Client) -> Result<Vec<AccountLinks>> {
-    let (mut accounts, mut offset) = (Vec::new(), 0);
+/// The accounts with JetStream, and those without.
+async fn list(client: &Client) -> Result<(Vec<AccountLinks>, Vec<AccountLinks>)> {
+    let (mut accounts, mut others, mut offset) = (Vec::new(), Vec::new(), 0);
     loop {
-        let page = client
-            .call(call::site_accounts(&StatusRequest { offset, ..StatusRequest::default() }))
+        let AccountsPage { list, without_jetstream } = client
+            .call(call::site_accounts_page(&StatusRequest { offset, ..StatusRequest::default() }))
             .await
             .context("list the accounts")?;
-        accounts.extend(page.accounts);
+        accounts.extend(list.accounts);
+        others.extend(without_jetstream);
         offset += ACCOUNTS_PAGE;
-        if offset >= page.total {
-            return Ok(accounts);
+        if offset >= list.total {
+            return Ok((accounts, others));
         }
     }
 }

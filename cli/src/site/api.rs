@@ -12,11 +12,14 @@ use levee_protocol::api::site::{
     InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected,
 };
 use levee_protocol::api::{ApiError, Call, Target, call, code};
+use levee_protocol::feature_level::FeatureLevel;
 use tokio::time::Instant;
 
 use crate::api_error;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const NO_REMOTES: &str =
+    "this server has no remote sites; they are configured in levee { links { } }";
 
 /// The API of one site.
 #[derive(Clone)]
@@ -35,6 +38,8 @@ pub(super) struct Snapshot {
     pub(super) protection: Protection,
     /// Its own streams that lack a standby.
     pub(super) without_standby: Vec<Unprotected>,
+    /// Its standbys that were origins in zero-loss mode, and whose own origins have not returned to that mode.
+    pub(super) left_zero_loss: Vec<String>,
     view: SiteView,
 }
 
@@ -61,20 +66,47 @@ impl Snapshot {
 
     pub(super) async fn read(api: Api) -> Result<Self> {
         let (mut streams, mut unprotected, mut offset) = (BTreeMap::new(), Vec::new(), 0);
-        let (mut triggers, mut without_standby) = (Vec::new(), Vec::new());
+        let (mut triggers, mut without_standby, mut left_zero_loss) = (Vec::new(), Vec::new(), Vec::new());
         loop {
-            let StatusPage { mut status, protection, without_standby: lacking, .. } =
+            let StatusPage { mut status, protection, without_standby: lacking, left_zero_loss: left } =
                 api.call(call::site_status_page(&StatusRequest { offset, triggers: offset == 0 })).await?;
-            streams.extend(status.streams.drain(..).map(|stream| (stream.stream.clone(), completed(stream))));
+            // From that level on, a standby records the loss of its origin only if the other site confirms it.
+            let confirms_losses = status.feature_level >= Some(FeatureLevel::V7);
+            for stream in status.streams.drain(..) {
+                let (recorded, mut stream) = (stream.origin_loss, completed(stream));
+                stream.origin_loss = stream.origin_loss.filter(|_| recorded.is_some() || !confirms_losses);
+                streams.insert(stream.stream.clone(), stream);
+            }
+            left_zero_loss.extend(left);
             unprotected.append(&mut status.unprotected);
             triggers.append(&mut status.triggers);
             without_standby.extend(lacking);
             offset += STATUS_PAGE;
             if offset >= status.total {
                 let status = SiteStatus { unprotected, triggers, ..status };
-                return Ok(Self { api, protection, without_standby, view: SiteView { status, streams } });
+                let view = SiteView { status, streams };
+                return Ok(Self { api, protection, without_standby, left_zero_loss, view });
             }
         }
+    }
+
+    /// The same site for an account without JetStream.
+    pub(super) fn without_streams(&self, api: Api) -> Self {
+        let SiteStatus { site, feature_level, links, .. } = self.status.clone();
+        let status = SiteStatus { site, feature_level, links, ..SiteStatus::default() };
+        Self {
+            api,
+            protection: Protection::default(),
+            without_standby: Vec::new(),
+            left_zero_loss: Vec::new(),
+            view: SiteView { status, streams: BTreeMap::new() },
+        }
+    }
+
+    /// The streams that this site's clients use, as opposed to standbys and diverged messages.
+    pub(super) fn own_streams(&self) -> impl Iterator<Item = &str> {
+        let own = self.streams.values().filter(|stream| matches!(stream.role, Role::Origin | Role::Mirror));
+        own.map(|stream| stream.stream.as_str()).filter(|name| !name.contains("_DIVERGED_"))
     }
 
     /// Empty unless the command acts on all accounts.
@@ -89,10 +121,7 @@ impl Snapshot {
             site != here,
             "this is site {here}: connect to the site to act on, and name the other one with --from"
         );
-        ensure!(
-            !links.is_empty(),
-            "this server has no remote sites; they are configured in levee {{ links {{ }} }}"
-        );
+        ensure!(!links.is_empty(), NO_REMOTES);
         let remotes: Vec<&str> = links.iter().map(|link| link.site.as_str()).collect();
         ensure!(remotes.contains(&site), "site {here} has no remote {site}; it has {}", remotes.join(", "));
         Ok(())

@@ -8,6 +8,7 @@ use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Conflict, Confl
 use levee_protocol::api::{StreamConfig, call};
 
 use crate::site::api::Snapshot;
+use crate::site::clients;
 use crate::site::resources::Resources;
 
 /// Half of the default limit of a message.
@@ -108,8 +109,8 @@ impl Findings {
     pub(super) fn warn_of_updates(&mut self, site: &str, effect: &str) {
         if self.promotes_by_update {
             self.notes.push(format!(
-                "Warning: an application that updates its streams in {site} would {effect}. Set \
-                 `levee.links.promote_by_update: false` in {site}."
+                "Warning: an application that updates its streams in {site} would {effect}. Run `levee site protect` in the site \
+                 with the standbys, or set `levee.links.promote_by_update: false` in {site}."
             ));
         }
     }
@@ -136,7 +137,7 @@ impl Findings {
             };
             conflicts.into_iter().for_each(|conflict| findings.add(conflict));
             findings.differences.extend(differences);
-            findings.promotes_by_update |= promote_by_update;
+            findings.promotes_by_update |= promote_by_update && !clients::are_tied(at, &request.from).await;
         }
         Ok(findings)
     }

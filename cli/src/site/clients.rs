@@ -1,6 +1,8 @@
-//! `levee site clients`: shows or sets which site admits an account's clients. [`moves`] does that within a failover.
+//! `levee site clients`: shows or sets which site admits an account's clients. [`moves`] does that within a failover, and [`ties`]
+//! within `protect`.
 
 pub(super) mod moves;
+pub(super) mod ties;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
@@ -10,7 +12,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use serde_json::json;
 
 use crate::connection::AccountConnection;
-use crate::site::accounts::{self, Accounts, InAccount};
+use crate::site::accounts::{self, Accounts, InAccount, Scope};
 use crate::site::api::Snapshot;
 use crate::site::site_name;
 use crate::{progress, table};
@@ -44,7 +46,7 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(super) async fn run(&self) -> Result<()> {
-        let mut sites = Accounts::connect(&self.connection, self.all_accounts, None).await?.snapshots;
+        let mut sites = self.connect(None).await?;
         let site = sites[0].name().to_owned();
         if let Some((from, to)) = self.from.as_ref().zip(self.to.as_ref()) {
             ensure!(
@@ -53,7 +55,7 @@ impl Clients {
             );
             require_level(&sites[0])?;
             let other = if *to == site { from } else { to };
-            sites = Accounts::connect(&self.connection, self.all_accounts, Some(other)).await?.snapshots;
+            sites = self.connect(Some(other)).await?;
         }
         let notes = self.change(&sites).await?;
         let mut statuses = Vec::new();
@@ -71,6 +73,19 @@ impl Clients {
             table::render(["ACCOUNT", "ADMITTED IN", "CONNECTIONS HERE"], rows) + &notes
         });
         Ok(())
+    }
+
+    /// An account without JetStream counts only if its clients were moved before.
+    async fn connect(&self, other: Option<&str>) -> Result<Vec<Snapshot>> {
+        let scope = Scope::of(self.all_accounts, true);
+        let Accounts { mut snapshots, without_jetstream, .. } =
+            Accounts::connect(&self.connection, scope, other).await?;
+        for here in without_jetstream {
+            if !matches!(read(&here, Detail::Home).await, Ok(ClientsStatus { home: None, .. })) {
+                snapshots.push(here);
+            }
+        }
+        Ok(snapshots)
     }
 
     /// Makes the change that the flags ask for, if any, and returns notes on it.
@@ -98,7 +113,7 @@ impl Clients {
         }
         plan.iter().for_each(|line| eprintln!("{}", table::printable(line)));
         progress::confirm("Continue?", self.yes)?;
-        let unconfirmed = send(requests).await?.into_iter();
+        let unconfirmed = send(requests).await?.into_iter().flatten();
         Ok(unconfirmed.map(|why| format!("{why}. That site follows as soon as it can.")).collect())
     }
 }
@@ -116,8 +131,7 @@ fn admitted_in(home: Option<&Home>) -> String {
 /// What `levee site status` says about the clients.
 pub(super) async fn status_notes(here: &Snapshot) -> Vec<String> {
     let ClientsStatus { home, census } = read(here, Detail::Census).await.unwrap_or_default();
-    let home = home.filter(|home| home.state != HomeState::Anywhere);
-    let home = home.map(|home| format!("Clients are admitted in {}.", admitted_in(Some(&home))));
+    let home = home.and_then(|home| describe(&home, here));
     let misdirected = census.misdirected.iter().map(|(stream, count)| {
         let clients = table::count(*count, "client");
         format!("{stream} is fenced or a standby, and still gets writes from {clients}; see `levee site clients --help`.")
@@ -125,10 +139,45 @@ pub(super) async fn status_notes(here: &Snapshot) -> Vec<String> {
     home.into_iter().chain(misdirected).map(|note| accounts::note(here.account(), &note)).collect()
 }
 
+/// Where the clients are admitted, as far as this site can know, and what to run if that may be nowhere.
+fn describe(home: &Home, here: &Snapshot) -> Option<String> {
+    let (site, to) = (here.name(), home.site.as_str());
+    match home.state {
+        HomeState::Anywhere => None,
+        HomeState::Moved if to == site || !home.names(site) || here.is_connected_to(to) => {
+            Some(format!("Clients are admitted in {to}."))
+        }
+        HomeState::Moved => Some(format!(
+            "The clients belong to {to}, which is not reachable, so possibly no site admits them. If {to} is lost, run \
+             `levee site promote` here. Otherwise see `levee site status` there."
+        )),
+        HomeState::Moving => {
+            let unreachable = home.sites().find(|other| *other != site && !here.is_connected_to(other));
+            let state = format!(
+                "site admits the clients, because the failover to {to} is unfinished. `levee site switchover` in {to} finishes it."
+            );
+            Some(match unreachable {
+                None => format!("No {state}"),
+                Some(other) => format!(
+                    "As far as this site knows, no {state} But {other} is not reachable. If it is lost, or its status does not \
+                     say that it admits them, run `levee site promote` here."
+                ),
+            })
+        }
+    }
+}
+
+/// Whether the clients were given to one site, after which no update promotes a standby of `other`.
+pub(super) async fn are_tied(here: &Snapshot, other: &str) -> bool {
+    let home = read(here, Detail::Home).await.ok().and_then(|status| status.home);
+    home.is_some_and(|home| home.state != HomeState::Anywhere && home.names(other))
+}
+
 pub(super) fn require_level(site: &Snapshot) -> Result<()> {
     ensure!(
         site.status.feature_level >= Some(FeatureLevel::V6),
-        "moving clients needs feature level 6: upgrade site {}, and run `levee upgrade finalize` there",
+        "moving clients needs feature level 6: upgrade site {}, and run `levee upgrade finalize` there. Until then, \
+         --all acts on the streams alone",
         site.name()
     );
     Ok(())
@@ -145,8 +194,8 @@ fn request(clients: HomeState, (from, to): (&str, &str), confirm: bool) -> MoveR
     MoveRequest { clients, from: from.to_owned(), to: to.to_owned(), confirm }
 }
 
-/// Sends all requests, even if one fails. Returns why the other site has not confirmed some.
-async fn send(requests: Vec<(&Snapshot, MoveRequest)>) -> Result<Vec<String>> {
+/// Sends all requests, even if one fails. Returns for each why the other site has not confirmed it.
+async fn send(requests: Vec<(&Snapshot, MoveRequest)>) -> Result<Vec<Option<String>>> {
     let send = async |(here, request): (&Snapshot, MoveRequest)| {
         let in_account = |text: &str| accounts::note(here.account(), text);
         match here.api.call(call::site_move_clients(&request)).await {
@@ -158,5 +207,5 @@ async fn send(requests: Vec<(&Snapshot, MoveRequest)>) -> Result<Vec<String>> {
     };
     let results: Vec<Result<Option<String>>> =
         futures::stream::iter(requests).map(send).buffered(super::CONCURRENCY).collect().await;
-    results.into_iter().filter_map(Result::transpose).collect()
+    results.into_iter().collect()
 }

@@ -4,6 +4,7 @@ mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use futures::StreamExt as _;
@@ -14,21 +15,25 @@ use levee_failover::{SiteView, Topology};
 use levee_protocol::api::site::Role;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
 
+pub(super) use self::report::Readiness;
 use self::report::{Report, Row};
 use crate::EXIT_PROBLEMS;
 use crate::connection::AccountConnection;
-use crate::site::accounts::{self, Accounts, InAccount};
+use crate::site::accounts::{self, Accounts, InAccount, Scope};
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings};
+use crate::site::clients::moves::listed;
 use crate::site::contents::{self, Pair};
 use crate::site::loss::late_note;
-use crate::site::{CONCURRENCY, exclusions, partitions, resources, site_name, stream_name, topology};
+use crate::site::{
+    CONCURRENCY, exclusions, orphans, partitions, resources, site_name, stream_name, topology,
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Drill {
-    /// The site whose loss is rehearsed.
+    /// The site whose loss is rehearsed. [default: the only linked one]
     #[arg(long, value_name = "SITE", value_parser = site_name)]
-    from: String,
+    from: Option<String>,
     /// Report only this stream; may be repeated.
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
@@ -49,27 +54,49 @@ pub(crate) struct Drill {
     connection: AccountConnection,
 }
 
+/// The loss of one site.
+struct Rehearsal<'a> {
+    from: &'a str,
+    /// Empty for all.
+    streams: &'a [String],
+    timeout: Duration,
+}
+
+/// The verdict of a drill in these accounts.
+pub(super) async fn readiness(sites: &[&Snapshot], from: &str, timeout: Duration) -> Result<Readiness> {
+    Ok(Rehearsal { from, streams: &[], timeout }.in_accounts(sites).await?.readiness())
+}
+
 impl Drill {
     pub(super) async fn run(&self) -> Result<ExitCode> {
-        let from = self.from.as_str();
-        let Accounts { snapshots, notes } =
-            Accounts::connect(&self.connection, self.all_accounts, Some(from)).await?;
+        let (scope, named) = (Scope::of(self.all_accounts, self.streams.is_empty()), self.from.as_deref());
+        let accounts = Accounts::connect(&self.connection, scope, named).await?;
+        let from = &accounts.other_site(named)?;
+        let Accounts { snapshots, notes, .. } = accounts;
         // A site that is lost for good may have been removed from the configuration.
         if !snapshots.iter().flat_map(|here| here.streams.values()).any(|stream| is_standby_of(stream, from))
         {
             snapshots[0].check_remote(from)?;
         }
-        let mut report = Report::new(snapshots[0].name(), from);
-        let parts = futures::stream::iter(&snapshots).map(|here| self.in_account(here));
-        for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
-            report.append(part?);
-        }
+        let rehearsal = Rehearsal { from, streams: &self.streams, timeout: self.connection.timeout() };
+        let mut report = rehearsal.in_accounts(&Vec::from_iter(&snapshots)).await?;
         report.notes.extend(notes);
         Ok(if report.finish(self.json)? { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
     }
+}
+
+impl Rehearsal<'_> {
+    async fn in_accounts(&self, sites: &[&Snapshot]) -> Result<Report> {
+        let mut report = Report::new(sites[0].name(), self.from);
+        let parts = futures::stream::iter(sites).map(|here| self.in_account(here));
+        for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
+            report.append(part?);
+        }
+        Ok(report)
+    }
 
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
-        let (from, account) = (self.from.as_str(), here.account());
+        let (from, account) = (self.from, here.account());
         let mut report = Report::new(here.name(), from);
         let (there, resources) = tokio::join!(self.read_other_site(here), resources::check(&here.api, from));
         if let Err(error) = &there {
@@ -79,17 +106,28 @@ impl Drill {
             report.notes.push(accounts::note(account, &note));
             report.is_reachable = false;
         }
-        let there = there.ok();
+        let mut there = there.ok();
+        // A site that has lost its disks counts as lost, whatever it has now.
+        if let Some(found) = &there
+            && let Some(names) =
+                listed(orphans::forgotten(here, found).await?.into_iter().map(|name| here.whole_name(name)))
+        {
+            let note = format!(
+                "{from} has lost {names} without a record of deleting them, as after a loss of its disks."
+            );
+            report.notes.push(accounts::note(account, &note));
+            (report.has_lost_streams, there) = (true, None);
+        }
         let sites: Vec<&SiteView> = std::iter::once(here).chain(&there).map(|site| &**site).collect();
         let named = expand(self.streams.iter().map(String::as_str), &sites);
         let named: BTreeSet<String> =
-            named.into_iter().map(str::to_owned).chain(self.streams.clone()).collect();
+            named.into_iter().map(str::to_owned).chain(self.streams.iter().cloned()).collect();
         let selects = |name: &str| named.is_empty() || named.contains(name);
         let (evidence, findings) = gather(here, from, there.as_ref(), selects).await?;
         let names: BTreeSet<&str> = evidence.names().filter(|name| selects(name)).collect();
-        for name in &self.streams {
+        for name in self.streams {
             ensure!(
-                partitions::covers(&names, name) || !report.is_reachable,
+                partitions::covers(&names, name) || there.is_none(),
                 "{from} is not the origin of a stream {name}"
             );
         }
@@ -137,8 +175,8 @@ impl Drill {
     }
 
     async fn read_other_site(&self, here: &Snapshot) -> Result<Snapshot> {
-        ensure!(here.is_connected_to(&self.from), "there is no connection to it");
-        let read = tokio::time::timeout(self.connection.timeout(), here.of_remote(&self.from)).await;
+        ensure!(here.is_connected_to(self.from), "there is no connection to it");
+        let read = tokio::time::timeout(self.timeout, here.of_remote(self.from)).await;
         read.unwrap_or_else(|_| Err(anyhow!("it does not respond")))
     }
 }

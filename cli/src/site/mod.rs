@@ -12,6 +12,7 @@ mod contents;
 mod drill;
 mod exclusions;
 mod loss;
+mod orphans;
 mod partitions;
 mod promote;
 mod protect;
@@ -25,6 +26,7 @@ mod status;
 mod staying_consumers;
 mod switchover;
 mod topology;
+mod zero_loss;
 
 use std::process::ExitCode;
 
@@ -35,28 +37,27 @@ use levee_protocol::subject::is_valid_literal;
 
 use crate::connection::AccountConnection;
 use crate::progress::{self, Progress, Unit, Visibility};
-use crate::site::accounts::Accounts;
-use crate::site::api::Snapshot;
+use crate::site::accounts::{Accounts, Scope};
 use crate::site::report::Report;
 use crate::table;
 
 /// Streams that are worked on at a time.
 const CONCURRENCY: usize = 128;
 
-/// Each command acts on the site that it connects to, in the account of its user or with --all-accounts in all.
+/// Each command acts on the site that it connects to. Without flags, it covers all that the user may manage, and the clients too.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Site {
-    /// Show the links, and the role and lag of each replicated stream.
+    /// Show the links, the role and lag of each replicated stream, and whether this site could take over.
     Status(status::Status),
-    /// Create standbys here for the streams, key-value buckets and object stores of another site.
+    /// Create standbys here for the streams of the other site, and keep the clients there.
     Protect(protect::Protect),
-    /// Planned failover: stop writes at the origin, wait for the standbys here, and swap the roles. Loses nothing.
+    /// Planned failover: move the origins and the clients to this site. Loses nothing.
     Switchover(switchover::Switchover),
-    /// Unplanned failover: make the standbys here writable. Messages that they have not received are missing from them.
+    /// Unplanned failover: make the standbys here writable, and admit the clients. Messages that have not arrived here are missing.
     Promote(promote::Promote),
     /// Show or set which site admits the clients, without moving a stream.
     Clients(clients::Clients),
-    /// Turn the former origins here into standbys of the site that was promoted.
+    /// Turn the former origins here into standbys of the site that was promoted, and offer it the messages that it lacks.
     Rejoin(rejoin::Rejoin),
     /// Publish the diverged messages of both sites again here, except those whose ids their stream already has.
     Republish(republish::Republish),
@@ -70,38 +71,43 @@ impl Site {
     pub(crate) fn run(self) -> ExitCode {
         match self {
             Self::Status(status) => crate::run("site status", status.run()),
-            Self::Protect(protect) => crate::run("site protect", protect.run()),
-            Self::Switchover(switchover) => crate::run("site switchover", switchover.run()),
-            Self::Promote(promote) => crate::run("site promote", promote.run()),
+            Self::Protect(mut protect) => crate::run("site protect", protect.run()),
+            Self::Switchover(mut switchover) => crate::run("site switchover", switchover.run()),
+            Self::Promote(mut promote) => crate::run("site promote", promote.run()),
             Self::Clients(clients) => crate::run("site clients", clients.run()),
-            Self::Rejoin(rejoin) => crate::run("site rejoin", rejoin.run()),
-            Self::Republish(republish) => crate::run("site republish", republish.run()),
-            Self::Prune(prune) => crate::run("site prune", prune.run()),
+            Self::Rejoin(mut rejoin) => crate::run("site rejoin", rejoin.run()),
+            Self::Republish(mut republish) => crate::run("site republish", republish.run()),
+            Self::Prune(mut prune) => crate::run("site prune", prune.run()),
             Self::Drill(drill) => crate::run_with_exit_code("site drill", drill.run()),
         }
     }
 }
 
 /// The flags of the commands that change something.
-#[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true))]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The other site.
-    #[arg(long, value_name = "SITE", value_parser = site_name)]
+    /// The other site. [default: the only linked one]
+    #[arg(long = "from", value_name = "SITE", value_parser = site_name)]
+    named_site: Option<String>,
+    /// The other site, once [`Self::connect`] has found it.
+    #[arg(skip)]
     from: String,
+    /// Whether no flag selects streams. Such a command covers all that the user may manage, and the clients too.
+    #[arg(skip)]
+    is_bare: bool,
     /// A stream to act on, with all its partitions; may be repeated. A bucket is the stream KV_<bucket>, an object store OBJ_<store>.
-    #[arg(long = "stream", value_name = "NAME", value_parser = stream_name, group = "selection")]
+    #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
-    /// Act on all streams of the account that the command applies to.
-    #[arg(long, group = "selection", conflicts_with = "streams")]
+    /// Act only on the streams of the account. Unlike a command without flags, this does not include the clients.
+    #[arg(long, conflicts_with = "streams")]
     all: bool,
     /// Like --all, in every account that the link lists. Needs a user of the system account.
-    #[arg(long, group = "selection", conflicts_with = "streams")]
+    #[arg(long, conflicts_with = "streams")]
     all_accounts: bool,
     /// Show what would be done, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation. Required without a terminal, except by protect.
+    /// Do not ask for confirmation. Required without a terminal, except by protect with a selection.
     #[arg(short, long)]
     yes: bool,
     /// Print JSON.
@@ -116,14 +122,20 @@ impl Options {
         self.all || self.all_accounts
     }
 
-    /// The state of this site in each account that the command acts on, and a report to add theirs to.
-    async fn connect(&self) -> anyhow::Result<(Vec<Snapshot>, Report)> {
-        let Accounts { snapshots, notes } =
-            Accounts::connect(&self.connection, self.all_accounts, Some(&self.from)).await?;
-        let mut report = Report::new(snapshots[0].name(), self);
-        report.notes = notes;
-        snapshots.iter().for_each(|here| report.learn_partitions(here));
-        Ok((snapshots, report))
+    /// The state of this site in each account that the command acts on, and a report to add theirs to. It fills in what the flags
+    /// leave open.
+    async fn connect(&mut self) -> anyhow::Result<(Accounts, Report)> {
+        self.is_bare = !self.selects_all() && self.streams.is_empty();
+        let (scope, named) = (Scope::of(self.all_accounts, self.is_bare), self.named_site.as_deref());
+        let mut accounts = Accounts::connect(&self.connection, scope, named).await?;
+        self.from = accounts.other_site(named)?;
+        if self.is_bare {
+            (self.all, self.all_accounts) = (true, accounts.are_all());
+        }
+        let mut report = Report::new(accounts.snapshots[0].name(), self);
+        report.notes = std::mem::take(&mut accounts.notes);
+        accounts.snapshots.iter().for_each(|here| report.learn_partitions(here));
+        Ok((accounts, report))
     }
 
     fn selected(&self) -> Selection<'_> {
@@ -154,15 +166,11 @@ impl Options {
         results
     }
 
-    /// The selection as it was typed, for commands that are suggested next.
-    fn selection(&self) -> String {
-        if self.all_accounts {
-            return "--all-accounts".to_owned();
-        }
-        if self.all {
-            return "--all".to_owned();
-        }
-        self.streams.iter().map(|name| format!("--stream {name}")).collect::<Vec<_>>().join(" ")
+    /// A command to suggest next, for the same streams.
+    fn suggest(&self, verb: &str) -> String {
+        self.streams
+            .iter()
+            .fold(format!("levee site {verb}"), |command, name| format!("{command} --stream {name}"))
     }
 }
 

@@ -17,9 +17,10 @@ use levee_protocol::api::site::{ConflictKind, PromoteRequest, Promoted, Replicat
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::waves;
 
+use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
-use crate::site::clients::moves::{self, Moves};
+use crate::site::clients::moves::{self, Candidate, Moves};
 use crate::site::report::{Outcome, Report, Row};
 use crate::site::{Options, accounts, loss, partitions, resources, topology};
 use crate::{progress, table};
@@ -29,14 +30,14 @@ const SET_ASIDE_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Promote {
-    /// Move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away,
+    /// With a selection, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away,
     /// once it is reachable. Implies --leave-gap.
     #[arg(long)]
     move_clients: bool,
-    /// With --all, also promote the standbys of streams that were deleted or created again in the other site.
+    /// Also promote the standbys of streams that were deleted or created again in the other site.
     #[arg(long)]
     include_deleted: bool,
-    /// With --all, also promote standbys that are still rejoining, and have only a part of their messages.
+    /// Also promote standbys that are still rejoining, and have only a part of their messages.
     #[arg(long)]
     include_seeding: bool,
     /// Skip the sequences that the other site may have used, so that running clients miss no new message. Buckets always do.
@@ -51,6 +52,8 @@ struct Plan<'a> {
     here: &'a Snapshot,
     standbys: Vec<Standby<'a>>,
     findings: Findings,
+    /// See [`moves::left_behind`].
+    left_behind: Option<String>,
     /// The streams that are not promoted, and warnings.
     report: Report,
 }
@@ -65,26 +68,28 @@ struct Standby<'a> {
 }
 
 impl Promote {
-    pub(super) async fn run(&self) -> Result<()> {
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (Accounts { snapshots: sites, without_jetstream, .. }, mut report) =
+            self.options.connect().await?;
         let (options, from) = (&self.options, self.options.from.as_str());
-        let (sites, mut report) = options.connect().await?;
         // A site that is lost for good may have been removed from the configuration.
         if !sites.iter().flat_map(|here| here.streams.values()).any(|stream| follows(stream, from)) {
             sites[0].check_remote(from)?;
         }
-        let leaves_gap = self.leave_gap || self.move_clients;
         // An earlier release would ignore the request, and promote.
         ensure!(
-            !leaves_gap || sites[0].status.feature_level >= Some(FeatureLevel::V6),
-            "--leave-gap and --move-clients need feature level 6; upgrade this site, and run `levee upgrade finalize`"
+            !self.leave_gap || sites[0].status.feature_level >= Some(FeatureLevel::V6),
+            "--leave-gap needs feature level 6; upgrade this site, and run `levee upgrade finalize`"
         );
         let include_deleted = self.include_deleted || self.ask_about_deleted(&sites)?;
         let plans = futures::stream::iter(&sites).map(|here| self.plan(here, include_deleted));
         let plans: Vec<Plan<'_>> = plans.buffered(accounts::CONCURRENCY).collect().await;
-        let mut clients = Moves::new(sites.iter().filter(|_| self.move_clients).collect(), from).await?;
-        let concerned =
-            accounts_where(&plans, |plan| !plan.standbys.is_empty() || plan.report.has(Outcome::Unchanged));
-        clients.retain(|here| concerned.contains(here.account()));
+        let mut clients = self.plan_clients(&plans, &without_jetstream).await?;
+        report.notes.extend(clients.warnings.iter().cloned());
+        // The accounts that have nothing to promote follow the others.
+        let mut idle =
+            accounts_where(&plans, |plan| plan.standbys.is_empty() && !plan.report.has(Outcome::Failed));
+        idle.extend(without_jetstream.iter().map(Snapshot::account));
         // The accounts that this site has, also after a switchover that was interrupted before its first fence.
         let mut arrived = accounts_where(&plans, |plan| {
             plan.standbys.is_empty()
@@ -105,14 +110,14 @@ impl Promote {
         if standbys.is_empty() {
             let scope = accounts::scope(options.all_accounts);
             ensure!(
-                !report.streams.is_empty() || !clients.is_empty(),
-                "site {site} has no standbys of {from} in {scope}"
+                !report.streams.is_empty() || clients.are_turned_away(),
+                "site {site} has no standbys of {from} in {scope}; run this command in the site that is to take over"
             );
-            if report.has(Outcome::Failed) {
-                clients.limit_to(&arrived);
+            if !arrived.is_empty() || !report.has(Outcome::Failed) {
+                arrived.extend(idle);
             }
+            clients.limit_to(&arrived);
             clients.without_streams(&mut report, options).await?;
-            self.readmit(&sites, &(&arrived & &concerned), &mut report).await;
             return report.finish(options);
         }
 
@@ -129,6 +134,8 @@ impl Promote {
         let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
+                // Clients that follow keep their sequences.
+                let leaves_gap = self.leave_gap || clients.contains(standby.here.account());
                 let outcome = promote(&standby, options, leaves_gap).await;
                 (standby, outcome)
             });
@@ -146,30 +153,42 @@ impl Promote {
                 promoted.extend(result);
             }
         }
+        if !arrived.is_empty() {
+            arrived.extend(idle);
+        }
         let has_arrived = |here: &Snapshot| arrived.contains(here.account());
         let moved = if options.dry_run { Ok(()) } else { clients.end(has_arrived, &mut report).await };
-        self.readmit(&sites, &(&arrived & &concerned), &mut report).await;
         report.notes.extend(futures::future::join_all(set_aside).await);
         for (account, streams) in by_account {
             report.note(account, torn_transactions(&streams, from));
         }
         let is_zero_loss = is_zero_loss && report.streams.iter().all(|row| row.result != Outcome::Failed);
         report.notes.extend(is_zero_loss.then(|| AcknowledgedLoss::zero_loss_note(from)));
-        if !self.move_clients && !promoted.is_empty() {
+        if clients.is_empty() && !promoted.is_empty() {
             report.notes.push(format!("Point the clients at {site}."));
         }
-        report.notes.extend(notes(site, &promoted, options));
+        report.notes.extend(notes(&promoted, options));
         // The report is printed even if the clients could not be moved.
         let reported = report.finish(options);
         moved.and(reported)
     }
 
-    /// Without `--move-clients`: ends this site's refusal of the accounts that it has taken over.
-    async fn readmit(&self, sites: &[Snapshot], accounts: &BTreeSet<&str>, report: &mut Report) {
-        if !self.move_clients {
-            let taken_over = sites.iter().filter(|here| accounts.contains(here.account()));
-            moves::readmit(taken_over.collect(), report, &self.options).await;
+    async fn plan_clients<'a>(
+        &'a self,
+        plans: &[Plan<'a>],
+        without_jetstream: &'a [Snapshot],
+    ) -> Result<Moves<'a>> {
+        let (options, mut candidates) = (&self.options, Vec::new());
+        for Plan { here, standbys, left_behind, report, .. } in plans {
+            let takes_over = !standbys.is_empty() || report.has(Outcome::Unchanged);
+            if takes_over || options.selects_all() {
+                let is_asked = options.is_bare || (self.move_clients && takes_over);
+                candidates.push(Candidate { here, is_asked, left_behind: left_behind.clone() });
+            }
         }
+        let candidate = |here| Candidate { here, is_asked: options.is_bare, left_behind: None };
+        candidates.extend(without_jetstream.iter().map(candidate));
+        Moves::new(candidates, options).await
     }
 
     /// Whether the operator wants the streams back that were deleted at the origin. Without a terminal, they stay standbys.
@@ -183,6 +202,7 @@ impl Promote {
             }
         }
         if rows.is_empty()
+            || options.is_bare
             || !options.selects_all()
             || options.yes
             || options.dry_run
@@ -239,12 +259,7 @@ impl Promote {
             here.account(),
             cuts.iter().map(|cut| format!("Warning: {}, and {} is not promoted.", cut.edge, cut.staying)),
         );
-        if self.move_clients && !moving.is_empty() {
-            report.note(
-                here.account(),
-                moves::left_behind(here, (from, here.name()), |name| moving.contains(name)),
-            );
-        }
+        let left_behind = moves::left_behind(here, (from, here.name()), |name| moving.contains(name));
         report.add_findings(here.account(), &findings);
         report.add_resources(
             here.account(),
@@ -258,7 +273,7 @@ impl Promote {
             Standby { here, state, rank: ranks[name], loss, parked }
         };
         let standbys = selected.streams.into_iter().map(standby).collect();
-        Plan { here, standbys, findings, report }
+        Plan { here, standbys, findings, left_behind, report }
     }
 }
 
@@ -366,22 +381,24 @@ async fn set_aside_note(here: &Snapshot, name: String, mut late: SetAside) -> St
     )
 }
 
-fn notes(site: &str, promoted: &[Promoted], options: &Options) -> Vec<String> {
+fn notes(promoted: &[Promoted], options: &Options) -> Vec<String> {
     if promoted.is_empty() {
         return Vec::new();
     }
-    let (from, selection) = (&options.from, options.selection());
+    let from = &options.from;
     let mut notes = Vec::new();
     if promoted.iter().any(|promoted| !promoted.replication.unfenced_site.is_empty()) {
         notes.push(format!(
             "If {from} is running, it may accept writes until a link to it is up and fences it."
         ));
     }
-    notes.push(format!("When {from} is back, run there: levee site rejoin --from {site} {selection}"));
+    notes.push(format!("When {from} is back, run there: {}", options.suggest("rejoin")));
     if promoted.iter().any(|promoted| promoted.left_zero_loss_mode) {
-        notes.push(format!(
-            "After that, `levee option set STREAM sync_site={from}` turns zero-loss mode on again."
-        ));
+        notes.push(if options.selects_all() {
+            "That also turns zero-loss mode on again.".to_owned()
+        } else {
+            format!("After that, `levee option set STREAM sync_site={from}` turns zero-loss mode on again.")
+        });
     }
     notes
 }

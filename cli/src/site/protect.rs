@@ -15,48 +15,96 @@ use levee_protocol::api::{StreamInfoRequest, call, code};
 use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
+use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
+use crate::site::clients::{moves, ties};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, exclusions, partitions, resources};
+use crate::site::{Options, accounts, catch_up, exclusions, orphans, partitions, resources};
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Protect {
     /// Replicas of each new standby. [default: as many as its origin has, at most one for each server here]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..=5))]
     replicas: Option<i32>,
-    /// With --all, leave out the streams whose names match, now and later; may be repeated. * stands for any text. The patterns replace
+    /// Leave out the streams whose names match, now and later; may be repeated. * stands for any text. The patterns replace
     /// those of an earlier run, and an empty one just removes those.
     #[arg(long, value_name = "PATTERN", conflicts_with_all = ["streams", "stop"])]
     exclude: Vec<String>,
     /// Do not wait until the standbys have caught up.
     #[arg(long)]
     no_wait: bool,
-    /// Undo --all for later streams: stop creating standbys for them, and reporting those without one. Existing standbys stay. Run it
+    /// Stop creating standbys for later streams, and reporting those without one. Existing standbys stay. Run it
     /// in both sites to free the names of deleted standbys for unrelated streams.
-    #[arg(long, group = "selection", conflicts_with_all = ["streams", "all"])]
+    #[arg(long, conflicts_with_all = ["streams", "all"])]
     stop: bool,
     #[command(flatten)]
     options: Options,
 }
 
 impl Protect {
-    pub(super) async fn run(&self) -> Result<()> {
-        let (sites, mut report) = self.options.connect().await?;
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (Accounts { snapshots: sites, without_jetstream, .. }, mut report) =
+            self.options.connect().await?;
         let exclude = self.exclusions(Ok(Exclusions::default()))?;
         exclude.check()?;
         require_level(&sites[0], &exclude)?;
-        let results =
-            futures::stream::iter(&sites).map(|here| self.in_account(here)).buffered(accounts::CONCURRENCY);
-        for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
-            report.absorb(here.account(), result)?;
+        if self.options.is_bare && !self.stop {
+            report.notes.push(self.confirm_and_tie(&sites, &without_jetstream).await?);
         }
+        self.in_accounts(&sites, &mut report).await?;
         if self.options.all_accounts {
             report
                 .notes
                 .push(self.set_later_accounts(&sites[0]).await.context("set the rule for later accounts")?);
         }
         report.finish(&self.options)
+    }
+
+    /// Shows the plan, asks, and ties the clients to the other site. That comes first, so that no update promotes a new standby.
+    /// Returns a note.
+    async fn confirm_and_tie(&self, sites: &[Snapshot], without_jetstream: &[Snapshot]) -> Result<String> {
+        let (options, from, site) = (&self.options, self.options.from.as_str(), sites[0].name());
+        sites[0].check_remote(from)?;
+        let mut untied = Vec::new();
+        for here in sites.iter().chain(without_jetstream) {
+            if ties::is_needed(here, from, &self.exclusions(exclusions::of_rule(here, from))?).await? {
+                untied.push(here);
+            }
+        }
+        let admitted = |sites: &[&Snapshot]| {
+            format!("the NATS, Kafka and MQTT clients{}", moves::of_accounts(sites.iter().copied()))
+        };
+        let mut all: Vec<&Snapshot> = sites.iter().chain(without_jetstream).collect();
+        if options.dry_run {
+            return Ok(format!("Only {from} would admit {}.", admitted(&all)));
+        }
+        let mut preview = self.clone();
+        preview.options.dry_run = true;
+        let mut planned = Report::new(site, &preview.options);
+        preview.in_accounts(sites, &mut planned).await?;
+        // The other site may not serve such an account at all.
+        for sites in [&mut all, &mut untied] {
+            sites.retain(|here| !planned.has_failed_as_a_whole(here.account()));
+        }
+        ensure!(!all.is_empty(), "nothing was changed:\n{}", planned.into_plan());
+        let clients = admitted(&all);
+        let plan = format!(
+            "{}Later streams of {from} will get standbys too, and only {from} will admit {clients}.\n",
+            planned.into_plan()
+        );
+        options.confirm(&plan, &format!("Make {site} stand by for {from}?"))?;
+        ties::tie(untied, from).await?;
+        Ok(format!("{site} turns {clients} away until it takes over."))
+    }
+
+    async fn in_accounts(&self, sites: &[Snapshot], report: &mut Report) -> Result<()> {
+        let results =
+            futures::stream::iter(sites).map(|here| self.in_account(here)).buffered(accounts::CONCURRENCY);
+        for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
+            report.absorb(here.account(), result)?;
+        }
+        Ok(())
     }
 
     /// The patterns of this run, given those of the last. Those need not parse if this run replaces or removes them.
@@ -125,6 +173,7 @@ impl Protect {
         let Plan { selected: mut names, mut missing, mut left_out } =
             Plan::new(here, &there, options.selected(), &replaced);
         names.retain(|name| !is_excluded(name));
+        orphans::fail_forgotten((here, &there), options.selected(), &mut left_out).await?;
         exclusions::excuse(&patterns, (here, &there), &mut left_out);
         left_out.extend(missing.extract_if(.., |name| is_excluded(name)).map(exclusions::skipped));
         let mut standbys: Vec<Row> = left_out.iter().map(|stream| Row::left_out(stream, here)).collect();
@@ -251,7 +300,7 @@ pub(super) async fn reverse_rule(old_origin: &Snapshot, new_origin: &Snapshot) -
 
 pub(super) fn missing_rule(site: &str, from: &str) -> String {
     format!(
-        "Warning: streams that {from} creates later get no standby, unless you run in {site}: levee site protect --from {from} --all."
+        "Warning: streams that {from} creates later get no standby, unless you run in {site}: levee site protect"
     )
 }
 

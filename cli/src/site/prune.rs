@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use indicatif::HumanBytes;
-use levee_failover::copies::{is_other_stream, is_standby_of};
-use levee_protocol::api::site::{OriginLoss, Replication};
+use levee_protocol::api::site::OriginLoss;
 use levee_protocol::api::{ApiError, call, code};
 
 use crate::site::Options;
-use crate::site::api::{Snapshot, is_refusal};
+use crate::site::api::Snapshot;
+use crate::site::orphans::{is_on_record, loss};
 use crate::site::report::{Outcome, Report, Row};
 use crate::{api_error, table};
 
@@ -18,10 +18,10 @@ pub(crate) struct Prune {
 }
 
 impl Prune {
-    pub(super) async fn run(&self) -> Result<()> {
-        let (sites, mut report) = self.options.connect().await?;
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (accounts, mut report) = self.options.connect().await?;
         // Each account has its own question.
-        for here in &sites {
+        for here in &accounts.snapshots {
             report.absorb(here.account(), self.in_account(here).await)?;
         }
         if report.streams.is_empty() {
@@ -94,28 +94,5 @@ impl Prune {
             });
         }
         rows
-    }
-}
-
-/// Whether the other site remembers deleting a standby's origin. Lost disks would otherwise look like deleted streams.
-async fn is_on_record(here: &Snapshot, standby: &str) -> Result<bool> {
-    match here.api.call(call::site_deletion(standby)).await {
-        Ok(deletion) => Ok(deletion.is_deleted),
-        // An earlier release does not know the request.
-        Err(error) if is_refusal(&error) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-fn origin_of<'a>(standby: &Replication, there: &'a Snapshot) -> Option<&'a Replication> {
-    there.streams.get(standby.origins.first().map_or(&standby.stream, |origin| &origin.stream))
-}
-
-/// By what the other site has now, whatever the standby remembers.
-fn loss(stream: &Replication, there: &Snapshot) -> Option<OriginLoss> {
-    match origin_of(stream, there) {
-        _ if !is_standby_of(stream, there.name()) => None,
-        None => Some(OriginLoss::Deleted),
-        Some(origin) => is_other_stream(stream, origin).then_some(OriginLoss::Recreated),
     }
 }

@@ -7,11 +7,13 @@ use levee_failover::rejoin::{Plan, Step};
 use levee_protocol::api::call;
 use levee_protocol::api::site::{RejoinRequest, Rejoined};
 
+use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
 use crate::site::check::resource_blockers;
+use crate::site::clients::moves::listed;
 use crate::site::protect::{create_standby, has_rule, reverse_rule};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, exclusions, partitions, resources};
+use crate::site::{Options, accounts, catch_up, exclusions, partitions, republish, resources, zero_loss};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -24,9 +26,9 @@ pub(crate) struct Rejoin {
 }
 
 impl Rejoin {
-    pub(super) async fn run(&self) -> Result<()> {
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (Accounts { snapshots: sites, .. }, mut report) = self.options.connect().await?;
         let (options, from) = (&self.options, self.options.from.as_str());
-        let (sites, mut report) = options.connect().await?;
         // Each account has its own question.
         let concurrency = if options.yes || options.dry_run { accounts::CONCURRENCY } else { 1 };
         let results = futures::stream::iter(&sites).map(|here| self.in_account(here)).buffered(concurrency);
@@ -34,21 +36,31 @@ impl Rejoin {
             report.absorb(here.account(), result)?;
         }
         let scope = accounts::scope(options.all_accounts);
-        ensure!(!report.streams.is_empty(), "site {from} is the origin of no stream in {scope}");
-        report.note_divergence(sites[0].name());
-        if report.has(Outcome::Done) {
-            let selection = options.selection();
-            if report.streams.iter().any(Row::has_diverged) {
-                let site = sites[0].name();
+        ensure!(
+            !report.streams.is_empty(),
+            "site {from} is the origin of no stream in {scope}; run this command in the site that is to follow"
+        );
+        if self.completes() && !options.all_accounts {
+            republish::offer(&sites[0], options, &mut report).await;
+        } else {
+            report.note_divergence(sites[0].name());
+            if !options.dry_run && report.streams.iter().any(Row::has_diverged) {
+                let user = if options.all_accounts { ", as a user of their account" } else { "" };
                 report.notes.push(format!(
-                    "To publish them again, run in {from}: levee site republish --from {site} --all"
+                    "To publish them again, run in {from}{user}: {}",
+                    options.suggest("republish")
                 ));
             }
-            report
-                .notes
-                .push(format!("To move the origins here: levee site switchover --from {from} {selection}"));
+        }
+        if report.has(Outcome::Done) {
+            report.notes.push(format!("To fail back, run here: {}", options.suggest("switchover")));
         }
         report.finish(options)
+    }
+
+    /// Whether the command goes on to what needs standbys that have caught up.
+    const fn completes(&self) -> bool {
+        self.options.is_bare && !self.no_wait && !self.options.dry_run
     }
 
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
@@ -75,6 +87,17 @@ impl Rejoin {
             .collect();
         report.note(here.account(), warnings.iter().cloned());
 
+        let mut zero_loss = zero_loss::ended(here, &there, &names);
+        zero_loss.retain(|_| options.is_bare);
+        let zero_loss_plan = listed(zero_loss.iter().copied()).map(|names| {
+            if self.no_wait {
+                format!("Zero-loss mode stays off for {names}, until you run this command without --no-wait.")
+            } else {
+                format!("Zero-loss mode will be on again for {names}, once this site has caught up.")
+            }
+        });
+        report.note(here.account(), zero_loss_plan.clone().filter(|_| !self.completes()));
+
         let apply = async |(name, step): (&str, Step), dry_run| match step {
             Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
             Step::Rejoin => rejoin(here, &there, name, dry_run).await,
@@ -83,7 +106,11 @@ impl Rejoin {
             options.for_each("Comparing", work.clone(), async |stream| apply(stream, true).await).await;
         standbys.extend(planned.extract_if(.., |row| row.result == Outcome::Unchanged));
         standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
-        report.note(here.account(), standbys.iter().flat_map(|row| earlier_divergence(here, &row.stream)));
+        // Otherwise the offer to republish names them.
+        if !self.completes() || options.all_accounts {
+            report
+                .note(here.account(), standbys.iter().flat_map(|row| earlier_divergence(here, &row.stream)));
+        }
         report.streams.extend(planned.extract_if(.., |row| row.result != Outcome::Planned));
         if options.dry_run {
             standbys.extend(planned);
@@ -94,7 +121,7 @@ impl Rejoin {
             let question =
                 format!("Make {} here follow {from}?", table::count(planned.len() as u64, "stream"));
             let mut plan = table::render(["ACCOUNT", "STREAM", "PLAN"], plan);
-            plan.extend(warnings.iter().flat_map(|warning| ["\n", warning.as_str(), "\n"]));
+            plan.extend(warnings.iter().chain(&zero_loss_plan).flat_map(|line| ["\n", line.as_str(), "\n"]));
             options.confirm(&plan, &question)?;
             let plan_of = |name: &str| planned.binary_search_by(|row| row.stream.as_str().cmp(name)).ok();
             work.retain(|(name, _)| plan_of(name).is_some());
@@ -104,6 +131,8 @@ impl Rejoin {
                 Some(index) if row.result == Outcome::Unchanged => planned[index].clone().carried_out(),
                 _ => row,
             }));
+        } else if let Some(plan) = zero_loss_plan.filter(|_| self.completes()) {
+            options.confirm(&(accounts::note(here.account(), &plan) + "\n"), "Continue?")?;
         }
 
         standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
@@ -111,6 +140,10 @@ impl Rejoin {
             standbys = catch_up::wait_for_all(&here.api, standbys, &there, options).await;
         }
         report.streams.extend(standbys);
+        if self.completes() {
+            let note = zero_loss::restore((here, &there), zero_loss, &mut report.streams, options).await;
+            report.note(here.account(), note);
+        }
         if !options.dry_run {
             // A conflict is a change that was made here and never reached the other site.
             let resources = resources::check(&here.api, from)
@@ -125,10 +158,7 @@ impl Rejoin {
             let note = if has_rule(&there, here.name()) {
                 reverse_rule(here, &there).await
             } else {
-                format!(
-                    "To protect streams that {from} creates later: levee site protect --from {from} {}",
-                    options.selection()
-                )
+                format!("To protect streams that {from} creates later, run here: levee site protect")
             };
             report.note(here.account(), [note]);
         }

@@ -278,6 +278,11 @@ impl Report {
         self.streams.iter().any(|row| row.result == outcome)
     }
 
+    /// Whether the command could not even begin in an account.
+    pub(super) fn has_failed_as_a_whole(&self, account: &str) -> bool {
+        self.streams.iter().any(|row| row.account == account && row.stream == ALL_STREAMS)
+    }
+
     /// Adds a note for each stream that holds diverged messages. `site` is where those streams are.
     pub(super) fn note_divergence(&mut self, site: &str) {
         let verb = if self.dry_run { "would keep" } else { "keeps" };
@@ -292,14 +297,30 @@ impl Report {
         }
     }
 
-    /// Prints the report, and fails if a stream did.
-    pub(super) fn finish(mut self, options: &Options) -> Result<()> {
+    /// The rows of a dry run, as the first part of a plan.
+    pub(super) fn into_plan(mut self) -> String {
+        if self.streams.is_empty() {
+            return String::new();
+        }
+        self.fold_partitions();
+        let rows = self.streams.into_iter().map(|Row { account, stream, result, detail, .. }| {
+            [account, stream, if result == Outcome::Failed { format!("FAILS: {detail}") } else { detail }]
+        });
+        table::render(["ACCOUNT", "STREAM", "PLAN"], rows) + "\n"
+    }
+
+    fn fold_partitions(&mut self) {
         let whole = |row: &Row| Some((row.account.clone(), self.wholes.get(&row.key())?.clone()));
         let merge = |(account, stream): (String, String), rows| {
             vec![Row::of_partitions(&stream, rows).in_account(&account)]
         };
         self.streams = partitions::fold(std::mem::take(&mut self.streams), whole, merge);
         self.streams.sort_by_cached_key(Row::key);
+    }
+
+    /// Prints the report, and fails if a stream did.
+    pub(super) fn finish(mut self, options: &Options) -> Result<()> {
+        self.fold_partitions();
         let mut seen = BTreeSet::new();
         self.notes.retain(|note| seen.insert(note.clone()));
         table::print(&if options.json { serde_json::to_string_pretty(&self)? + "\n" } else { self.text() });

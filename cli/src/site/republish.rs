@@ -1,6 +1,7 @@
 //! `levee site republish`: publishes diverged messages again, in the site that takes their stream's writes. See
 //! broker/design/sites.md.
 
+mod offer;
 mod rules;
 mod transfer;
 
@@ -12,7 +13,8 @@ use levee_protocol::api::{RetentionPolicy, StreamInfo, call};
 use levee_protocol::topic::PartitionName;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::transfer::Transfer;
+pub(super) use self::offer::offer;
+use self::transfer::{Route, Transfer};
 use crate::migrate::side::Side;
 use crate::site::Options;
 use crate::site::api::Snapshot;
@@ -50,14 +52,14 @@ struct Plan<'a> {
 }
 
 impl Republish {
-    pub(super) async fn run(&self) -> Result<()> {
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (accounts, mut report) = self.options.connect().await?;
         let (options, from) = (&self.options, self.options.from.as_str());
         ensure!(
             !options.all_accounts,
             "the system account cannot read messages; run this as a user of each account"
         );
-        let (sites, mut report) = options.connect().await?;
-        let here = &sites[0];
+        let here = &accounts.snapshots[0];
         let local = Side::connect("stream's site", (*options.connection).clone()).await?;
         let mut remote = Side::connect("other site", (*options.connection).clone()).await?;
         remote.client = remote.client.with_prefix(call::domain_prefix(from));
@@ -125,16 +127,16 @@ impl Republish {
     ) -> Result<()> {
         let question =
             format!("Publish those that {} lacks, and remove them from the diverged streams?", here.name());
-        let header = ["STREAM", "DIVERGED STREAM", "SITE", "MESSAGES", "NOTE"];
-        self.options.confirm(&table::render(header, plans.iter().flat_map(Plan::rows)), &question)?;
+        self.options.confirm(&describe(plans), &question)?;
         let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         for plan in plans {
-            let mut transfer = Transfer::new(self, (here, side), plan);
+            let mut transfer = Transfer::new(self, (here, side), plan, Route::Direct);
             let result = transfer.run(&mut signals).await;
             let outcome = if self.options.dry_run { Outcome::Planned } else { Outcome::Done };
             let row = Row::new(&plan.target.config.name, outcome, transfer.summary());
             report.streams.push(match result {
-                Ok(()) => row,
+                Ok(()) if transfer.kept == 0 || self.options.dry_run => row,
+                Ok(()) => row.failed_because("delete the diverged stream once you have dealt with those"),
                 Err(error) => row.failed_later(&error),
             });
             if transfer.is_interrupted {
@@ -143,6 +145,13 @@ impl Republish {
         }
         Ok(())
     }
+}
+
+fn describe(plans: &[Plan<'_>]) -> String {
+    table::render(
+        ["STREAM", "DIVERGED STREAM", "SITE", "MESSAGES", "NOTE"],
+        plans.iter().flat_map(Plan::rows),
+    )
 }
 
 impl<'a> Plan<'a> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use indicatif::HumanBytes;
-use levee_failover::copies::has_moved;
+use levee_failover::copies::{has_moved, is_standby_of};
 use levee_failover::view::expand;
 use levee_protocol::api::site::protection::Protection;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
@@ -16,11 +16,12 @@ use levee_protocol::api::site::{
 use serde::Serialize;
 
 use crate::connection::AccountConnection;
-use crate::site::accounts::{self, Accounts, InAccount};
+use crate::site::accounts::{self, Accounts, InAccount, Scope};
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
+use crate::site::drill::{self, Readiness};
 use crate::site::resources::{self, Resources};
-use crate::site::{exclusions, loss, partitions, stream_name};
+use crate::site::{clients, exclusions, loss, partitions, protect, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -61,6 +62,8 @@ struct Summary {
     conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
     notes: Vec<String>,
+    /// One for each site of which this one has standbys.
+    drills: Vec<Readiness>,
     /// The same resources as text.
     #[serde(skip)]
     resource_tables: Vec<String>,
@@ -71,8 +74,9 @@ struct Summary {
 
 impl Status {
     pub(super) async fn run(&self) -> Result<()> {
-        let Accounts { snapshots, notes } =
-            Accounts::connect(&self.connection, self.all_accounts, None).await?;
+        let scope = Scope::of(self.all_accounts, self.streams.is_empty());
+        let Accounts { snapshots, without_jetstream, notes } =
+            Accounts::connect(&self.connection, scope, None).await?;
         let SiteStatus { site, servers, links, .. } = snapshots[0].status.clone();
         for name in &self.streams {
             let exists =
@@ -81,8 +85,21 @@ impl Status {
         }
         let mut summary = Summary { site, servers, links, notes, ..Summary::default() };
         let parts = futures::stream::iter(&snapshots).map(|here| self.of_account(here));
-        for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
+        let (parts, drills) =
+            tokio::join!(parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>(), self.drills(&snapshots));
+        for part in parts {
             summary.append(part);
+        }
+        for here in &without_jetstream {
+            summary.notes.extend(clients::status_notes(here).await);
+        }
+        for drill in drills {
+            match drill {
+                Ok(readiness) => summary.drills.push(readiness),
+                Err(error) => {
+                    summary.notes.push(format!("Whether this site could take over is unknown: {error:#}"))
+                }
+            }
         }
         table::print(&if self.json {
             serde_json::to_string_pretty(&summary)? + "\n"
@@ -92,6 +109,30 @@ impl Status {
         let rivals = summary.streams.iter().filter(|one| one.item.standbys.iter().any(Lag::is_rival)).count();
         ensure!(rivals == 0, "two sites accept writes to {}", table::count(rivals as u64, "stream"));
         Ok(())
+    }
+
+    /// Rehearses the loss of each site of which this one has standbys, unless only some streams are shown.
+    async fn drills(&self, sites: &[Snapshot]) -> Vec<Result<Readiness>> {
+        let streams = sites.iter().flat_map(|here| here.streams.values()).filter(|_| self.streams.is_empty());
+        let standbys = streams.filter(|stream| stream.role == Role::Standby && stream.origin_loss.is_none());
+        let others: BTreeSet<&str> = standbys.map(|stream| stream.site.as_str()).collect();
+        let drill = async |from: &str| {
+            let is_concerned = |here: &&Snapshot| {
+                here.status.links.len() == 1
+                    || protect::has_rule(here, from)
+                    || here.streams.values().any(|stream| is_standby_of(stream, from))
+            };
+            drill::readiness(
+                &Vec::from_iter(sites.iter().filter(is_concerned)),
+                from,
+                self.connection.timeout(),
+            )
+            .await
+        };
+        futures::future::join_all(
+            others.into_iter().filter(|site| *site != IMPORT_SITE).map(|from| drill(from)),
+        )
+        .await
     }
 
     async fn of_account(&self, here: &Snapshot) -> Summary {
@@ -118,7 +159,7 @@ impl Status {
             unprotected: InAccount::all(account, unprotected.cloned()).collect(),
             ..Summary::default()
         };
-        summary.notes.extend(super::clients::status_notes(here).await);
+        summary.notes.extend(clients::status_notes(here).await);
         // By the site that they follow. A promoted stream follows none, and may have consumers that are still parked.
         let mut checked: BTreeMap<&str, Vec<&str>> =
             here.status.protects.iter().map(|rule| (rule.from.as_str(), Vec::new())).collect();
@@ -259,6 +300,7 @@ fn text(status: &Summary, named: &[String]) -> String {
             table::count(status.hidden as u64, "stream")
         ));
     }
+    notes.extend(status.drills.iter().map(|drill| drill.verdict.clone()));
     parts.extend(
         (!notes.is_empty())
             .then(|| notes.iter().map(|note| table::printable(note) + "\n").collect::<String>()),
@@ -359,7 +401,7 @@ fn notes(stream: &Replication, peer: Option<&Lag>) -> Vec<String> {
         _ => {}
     }
     if stream.role == Role::Fenced {
-        notes.push(format!("handed over to {0}; run `levee site rejoin --from {0}`", stream.site));
+        notes.push(format!("handed over to {}; run `levee site rejoin`", stream.site));
     }
     if stream.partition_of == stream.stream {
         notes.push("sums of its partitions".to_owned());

@@ -14,17 +14,19 @@ use futures::future::join_all;
 use levee_failover::copies::{has_moved, is_standby_of};
 use levee_failover::switchover::swapped;
 use levee_protocol::api::site::{ConflictKind, Role};
+use levee_protocol::feature_level::FeatureLevel;
 
 use self::plan::{Plan, Stage};
+use crate::site::accounts::Accounts;
 use crate::site::api::{Snapshot, is_refusal};
-use crate::site::clients::moves::{self, Moves};
+use crate::site::clients::moves::{self, Candidate, Moves};
 use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, clients, loss, protect, resources};
+use crate::site::{Options, accounts, catch_up, clients, exclusions, loss, protect, resources};
 use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Switchover {
-    /// Move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away.
+    /// With a selection, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away.
     #[arg(long)]
     move_clients: bool,
     /// Move the selected streams even if they exchange messages with streams that stay. Those messages may be lost.
@@ -35,15 +37,15 @@ pub(crate) struct Switchover {
 }
 
 impl Switchover {
-    pub(super) async fn run(&self) -> Result<()> {
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (Accounts { snapshots: sites, without_jetstream, .. }, mut report) =
+            self.options.connect().await?;
         let (options, from) = (&self.options, self.options.from.as_str());
-        let (sites, mut report) = options.connect().await?;
         let site = sites[0].name();
         sites[0].check_remote(from)?;
         let plans = self.plan(&sites, &mut report).await?;
-        let arriving: Vec<&Snapshot> =
-            plans.iter().filter(|plan| plan.takes_over()).map(|plan| plan.here).collect();
-        let clients = self.plan_clients(&plans, &mut report).await?;
+        let clients = self.plan_clients(&plans, &without_jetstream).await?;
+        report.notes.extend(clients.warnings.iter().cloned());
         let count_of = |plan: &Plan<'_>| {
             plan.here
                 .count_streams(plan.streams.standbys.keys().chain(&plan.streams.promoted).map(String::as_str))
@@ -52,15 +54,12 @@ impl Switchover {
         if count == 0 {
             let is_done = report.has(Outcome::Unchanged) || report.has(Outcome::Failed);
             ensure!(
-                is_done,
-                "site {site} has no standbys of {from} in {}",
+                is_done || clients.are_turned_away(),
+                "site {site} has no standbys of {from} in {}; run this command in the site that is to take over",
                 accounts::scope(options.all_accounts)
             );
             if !report.has(Outcome::Failed) {
                 clients.without_streams(&mut report, options).await?;
-                if !self.move_clients {
-                    moves::readmit(arriving, &mut report, options).await;
-                }
             }
             return report.finish(options);
         }
@@ -76,8 +75,7 @@ impl Switchover {
             report.streams.extend(rows(&plans, Outcome::Planned, &swapped(site, from)));
             return report.finish(options);
         }
-        let warnings = [checked.notes.clone(), self.left_behind(&plans)].concat();
-        options.confirm(&(describe(&plans, &warnings, from) + &clients.describe()), &question)?;
+        options.confirm(&(describe(&plans, &checked.notes, from) + &clients.describe()), &question)?;
         if checked.has_conflict(ConflictKind::LocalConsumer) {
             let question = format!("Let later failovers take the standbys' own consumers away from {site}?");
             progress::confirm(&question, options.yes)?;
@@ -91,14 +89,10 @@ impl Switchover {
             return self.refuse(&plans, report, checked);
         }
         report.append(checked);
-        let remedy = if self.move_clients {
-            format!(
-                "{}\n{}. After canceling, run: levee site clients --from {site} --to {from}",
-                if_fenced(site, from),
-                moves::UNFINISHED
-            )
+        let remedy = if clients.is_empty() {
+            if_fenced(from, options)
         } else {
-            if_fenced(site, from)
+            format!("{}.\n{}", moves::UNFINISHED, if_fenced(from, options))
         };
         let moved = tokio::select! {
             moved = phases::run(&plans, &clients, &mut report, options) => moved,
@@ -118,8 +112,7 @@ impl Switchover {
             for plan in plans.iter().filter(|_| options.selects_all()) {
                 report.note(plan.here.account(), protect_later_streams(plan).await);
             }
-            if !self.move_clients {
-                moves::readmit(arriving, &mut report, options).await;
+            if clients.is_empty() {
                 report.notes.push(format!("Point the clients at {site}."));
             }
         }
@@ -128,23 +121,37 @@ impl Switchover {
         moved.and(reported)
     }
 
-    async fn plan_clients<'a>(&'a self, plans: &[Plan<'a>], report: &mut Report) -> Result<Moves<'a>> {
-        let mut sites = Vec::new();
-        for plan in plans.iter().filter(|plan| self.move_clients && plan.takes_over()) {
-            clients::require_level(&plan.there)?;
-            sites.push(plan.here);
+    async fn plan_clients<'a>(
+        &'a self,
+        plans: &[Plan<'a>],
+        without_jetstream: &'a [Snapshot],
+    ) -> Result<Moves<'a>> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let (mut candidates, mut staying) = (Vec::new(), Vec::new());
+        for plan @ Plan { here, there, .. } in plans {
+            let is_asked = options.is_bare || (self.move_clients && plan.takes_over());
+            let excluded = exclusions::of_rule(here, from).unwrap_or_default();
+            if !plan.takes_over() && there.own_streams().any(|name| !excluded.contains(name)) {
+                let note =
+                    format!("The clients stay in {from}, because none of their streams has a standby here.");
+                staying.extend(is_asked.then(|| accounts::note(here.account(), &note)));
+            } else if plan.takes_over() || options.selects_all() {
+                if is_asked {
+                    clients::require_level(there)?;
+                }
+                let left_behind = moves::left_behind(there, (from, here.name()), |name| plan.moves(name));
+                candidates.push(Candidate { here, is_asked, left_behind });
+            }
         }
-        report.notes.extend(self.left_behind(plans));
-        Moves::new(sites, &self.options.from).await
-    }
-
-    fn left_behind(&self, plans: &[Plan<'_>]) -> Vec<String> {
-        let warning = |plan: &Plan<'_>| {
-            let sites = (plan.there.name(), plan.here.name());
-            let warning = moves::left_behind(&plan.there, sites, |name| plan.moves(name))?;
-            Some(accounts::note(plan.here.account(), &warning))
-        };
-        plans.iter().filter(|plan| self.move_clients && plan.takes_over()).filter_map(warning).collect()
+        if plans.iter().all(|plan| plan.there.status.feature_level >= Some(FeatureLevel::V7)) {
+            let candidate = |here| Candidate { here, is_asked: options.is_bare, left_behind: None };
+            candidates.extend(without_jetstream.iter().map(candidate));
+        } else if let Some(names) = moves::listed(without_jetstream.iter().map(Snapshot::account)) {
+            staying.push(format!("The clients of {names} stay, because {from} is below feature level 7."));
+        }
+        let mut moves = Moves::new(candidates, options).await?;
+        moves.warnings.extend(staying);
+        Ok(moves)
     }
 
     async fn plan<'a>(&self, sites: &'a [Snapshot], report: &mut Report) -> Result<Vec<Plan<'a>>> {
@@ -215,12 +222,13 @@ impl Switchover {
                 .keys()
                 .any(|name| plan.there.streams.get(name).is_some_and(|origin| origin.role == Role::Fenced))
         };
-        report.notes.push(match plans.iter().find(|plan| fenced(plan)) {
-            Some(plan) => format!(
+        report.notes.push(if plans.iter().any(fenced) {
+            format!(
                 "Nothing was changed, but an earlier run has fenced streams. {}",
-                if_fenced(plan.here.name(), from)
-            ),
-            None => format!("Nothing was changed, and nothing was fenced in {from}."),
+                if_fenced(from, &self.options)
+            )
+        } else {
+            format!("Nothing was changed, and nothing was fenced in {from}.")
         });
         report.finish(&self.options)
     }
@@ -232,7 +240,7 @@ async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<St
     if !protect::has_rule(here, there.name()) || protect::has_rule(there, here.name()) {
         return None;
     }
-    let excluded = match super::exclusions::of_rule(here, there.name()) {
+    let excluded = match exclusions::of_rule(here, there.name()) {
         Ok(excluded) => excluded,
         Err(record) => {
             return Some(format!(
@@ -242,7 +250,7 @@ async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<St
             ));
         }
     };
-    Some(if here.streams.keys().all(|name| there.streams.contains_key(name) || excluded.contains(name)) {
+    Some(if here.own_streams().all(|name| there.streams.contains_key(name) || excluded.contains(name)) {
         protect::reverse_rule(there, here).await
     } else {
         protect::missing_rule(there.name(), here.name())
@@ -292,9 +300,10 @@ fn describe(plans: &[Plan<'_>], warnings: &[String], from: &str) -> String {
     )
 }
 
-fn if_fenced(site: &str, from: &str) -> String {
+fn if_fenced(from: &str, options: &Options) -> String {
     format!(
         "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or cancel the switchover \
-         in {from} with: levee site promote --from {site} --stream NAME"
+         in {from} with: {}",
+        options.suggest("promote")
     )
 }

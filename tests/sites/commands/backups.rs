@@ -116,7 +116,7 @@ async fn a_restore_to_a_time_asks_only_if_a_source_was_switched_over_before_that
     .await?;
     reader.holds(3).await?;
     let text = backup(&sites.east, &format!("restore --overwrite --until {before}")).await?.success()?;
-    assert!(text.contains("run there: levee site rejoin --from east --stream READER"), "{text}");
+    assert!(text.contains("run there: levee site rejoin --stream READER"), "{text}");
     reader.holds(2).await?;
     Ok(())
 }

@@ -144,8 +144,10 @@ impl Monitor {
         }
         for (account, home) in self.sessions.router().homes().all() {
             if home.state == HomeState::Moving {
-                let cause =
-                    format!("no site admits clients until the failover to site {} is finished", home.site);
+                let cause = format!(
+                    "no site admits clients until the failover to site {} is finished; run `levee site switchover` there",
+                    home.site
+                );
                 let affected = Affected { account: Some(account.to_string()), ..Affected::default() };
                 found.push(kinds::CLIENTS_MISDIRECTED.of(affected, cause));
             }

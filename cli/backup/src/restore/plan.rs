@@ -500,8 +500,8 @@ impl Planner<'_> {
             let name = old.config.whole_name();
             for standby in old.state.iter().flat_map(|state| &state.standbys) {
                 let text = format!(
-                    "its standby in site {} stops; afterwards, run there: levee site rejoin --from {} --stream {name}",
-                    standby.site, target.domain
+                    "its standby in site {} stops; afterwards, run there: levee site rejoin --stream {name}",
+                    standby.site
                 );
                 notices.insert((name.to_owned(), text));
             }

@@ -3,41 +3,78 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use levee_failover::promote::follows;
-use levee_protocol::api::site::Role;
-use levee_protocol::api::site::clients::{Detail, Home, HomeState};
+use levee_protocol::api::site::clients::{Detail, Home, HomeState, MoveRequest};
 
 use super::{read, request, require_level, send};
 use crate::site::api::Snapshot;
 use crate::site::report::Report;
 use crate::site::{Options, accounts};
+use crate::table;
 
 /// Streams that a warning names.
 const NAMED_MAX: usize = 50;
 
-/// The accounts whose clients `--move-clients` brings to this site. Without the flag there are none.
+/// An account whose clients a failover may bring to this site.
+pub(in crate::site) struct Candidate<'a> {
+    pub(in crate::site) here: &'a Snapshot,
+    /// Otherwise they move only if this site turns them away, which would strand them.
+    pub(in crate::site) is_asked: bool,
+    /// See [`left_behind`].
+    pub(in crate::site) left_behind: Option<String>,
+}
+
+/// The accounts whose clients a failover brings to this site.
 pub(in crate::site) struct Moves<'a> {
     from: &'a str,
     /// Each with its home before the command.
     accounts: Vec<(&'a Snapshot, Option<Home>)>,
+    /// About clients that will not reach all their streams.
+    pub(in crate::site) warnings: Vec<String>,
 }
 
 impl<'a> Moves<'a> {
-    pub(in crate::site) async fn new(sites: Vec<&'a Snapshot>, from: &'a str) -> Result<Self> {
-        let with_home = async |here: &'a Snapshot| {
-            require_level(here)?;
-            anyhow::Ok((here, read(here, Detail::Home).await?.home))
-        };
-        let accounts = futures::stream::iter(sites).map(with_home).buffered(accounts::CONCURRENCY);
-        Ok(Self { from, accounts: accounts.try_collect().await? })
+    pub(in crate::site) async fn new(candidates: Vec<Candidate<'a>>, options: &'a Options) -> Result<Self> {
+        let homes = futures::stream::iter(&candidates).map(|one| read(one.here, Detail::Home));
+        let homes: Vec<_> = homes.buffered(accounts::CONCURRENCY).collect().await;
+        let mut moves = Self { from: &options.from, accounts: Vec::new(), warnings: Vec::new() };
+        for (Candidate { here, is_asked, left_behind }, status) in candidates.into_iter().zip(homes) {
+            let site = here.name();
+            let warning = match status.map(|status| status.home) {
+                home if is_asked => {
+                    require_level(here)?;
+                    moves.accounts.push((here, home?));
+                    left_behind
+                }
+                Err(error) => Some(format!("Warning: {site} may turn the clients away: {error:#}")),
+                Ok(Some(home)) if home.names(moves.from) && home.refusal(site).is_some() => {
+                    if options.selects_all() || left_behind.is_none() {
+                        moves.accounts.push((here, Some(home)));
+                        left_behind
+                    } else {
+                        Some(format!(
+                            "Warning: {site} turns the clients away, so they will not reach these streams. Without --stream, \
+                             the command moves all streams and the clients."
+                        ))
+                    }
+                }
+                Ok(_) => None,
+            };
+            moves.warnings.extend(warning.map(|warning| accounts::note(here.account(), &warning)));
+        }
+        Ok(moves)
     }
 
-    /// Keeps the accounts that the command concerns, and those whose clients an interrupted one has left without a site.
-    pub(in crate::site) fn retain(&mut self, is_concerned: impl Fn(&Snapshot) -> bool) {
-        self.accounts.retain(|(here, home)| {
-            is_concerned(here) || home.as_ref().is_some_and(|home| home.state == HomeState::Moving)
-        });
+    pub(in crate::site) fn contains(&self, account: &str) -> bool {
+        self.accounts.iter().any(|(here, _)| here.account() == account)
+    }
+
+    /// Whether this site turns any of them away now.
+    pub(in crate::site) fn are_turned_away(&self) -> bool {
+        self.accounts
+            .iter()
+            .any(|(here, home)| home.as_ref().is_some_and(|home| home.refusal(here.name()).is_some()))
     }
 
     /// Drops the other accounts, whose clients then stay as they are.
@@ -61,10 +98,12 @@ impl<'a> Moves<'a> {
 
     /// The plan's sentences on the clients.
     pub(in crate::site) fn describe(&self) -> String {
-        let Some((here, _)) = self.accounts.first() else { return String::new() };
+        let warnings: String = self.warnings.iter().map(|line| table::printable(line) + "\n").collect();
+        let Some((here, _)) = self.accounts.first() else { return warnings };
         let (from, site) = (self.from, here.name());
+        let whose = of_accounts(self.accounts.iter().map(|(here, _)| *here));
         format!(
-            "{from} will send the NATS, Kafka and MQTT clients away, and only {site} will admit them.\n\
+            "{warnings}{from} will send the NATS, Kafka and MQTT clients{whose} away, and only {site} will admit them.\n\
              Leaf nodes, HTTP clients and other accounts' clients stay in {from}.\n"
         )
     }
@@ -78,7 +117,7 @@ impl<'a> Moves<'a> {
         });
         let requests =
             leaving.map(|(here, _)| (*here, request(HomeState::Moving, (self.from, here.name()), confirm)));
-        match send(requests.collect()).await?.first() {
+        match send(requests.collect()).await?.into_iter().flatten().next() {
             Some(unconfirmed) => bail!("{unconfirmed}"),
             None => Ok(()),
         }
@@ -90,7 +129,7 @@ impl<'a> Moves<'a> {
         has_arrived: impl Fn(&Snapshot) -> bool,
         report: &mut Report,
     ) -> Result<()> {
-        let (from, mut requests, mut notes) = (self.from, Vec::new(), Vec::new());
+        let (from, mut requests) = (self.from, Vec::new());
         for (here, before) in &self.accounts {
             let site = here.name();
             let (state, is_here) = match before {
@@ -101,14 +140,21 @@ impl<'a> Moves<'a> {
                 None => (HomeState::Anywhere, false),
             };
             let (from, to) = if is_here { (from, site) } else { (site, from) };
-            requests.push((*here, request(state, (from, to), false)));
-            if state == HomeState::Moved {
-                let note = format!("{to} admits the clients, and {from} turns them away.");
-                notes.push(accounts::note(here.account(), &note));
-            }
+            // Only the other site can confirm that it admits them again.
+            requests.push((*here, request(state, (from, to), !is_here)));
         }
-        send(requests).await.map_err(|error| error.context(UNFINISHED))?;
-        report.notes.extend(notes);
+        let unconfirmed = send(requests.clone()).await.map_err(|error| error.context(UNFINISHED))?;
+        for ((here, MoveRequest { clients, to, .. }), unconfirmed) in requests.into_iter().zip(unconfirmed) {
+            let note = match (clients, unconfirmed) {
+                (HomeState::Moved, Some(_)) => format!(
+                    "Possibly no site admits the clients: they go back to {to}, which has not confirmed that. See \
+                     `levee site status` there."
+                ),
+                (HomeState::Moved, None) => format!("{to} admits the clients."),
+                (HomeState::Moving | HomeState::Anywhere, _) => continue,
+            };
+            report.note(here.account(), [note]);
+        }
         Ok(())
     }
 
@@ -127,31 +173,7 @@ impl<'a> Moves<'a> {
 }
 
 /// What to say when a command ends between [`Moves::begin`] and [`Moves::end`].
-pub(in crate::site) const UNFINISHED: &str = "Both sites may turn the clients away until this command is run again, or `levee site clients` gives them a site";
-
-/// After a failover without the flag: a site that has an account back no longer turns its clients away.
-pub(in crate::site) async fn readmit(sites: Vec<&Snapshot>, report: &mut Report, options: &Options) {
-    let from = options.from.as_str();
-    let readmit = async |here: &Snapshot| {
-        let site = here.name();
-        if read(here, Detail::Home).await?.home.is_none_or(|home| home.refusal(site).is_none()) {
-            return Ok(None);
-        }
-        if !options.selects_all()
-            && left_behind(&Snapshot::read(here.api.clone()).await?, (from, site), |_| false).is_some()
-        {
-            return Ok(Some(format!(
-                "{site} still turns the clients away; `levee site clients --anywhere` ends that."
-            )));
-        }
-        send(vec![(here, request(HomeState::Anywhere, (from, site), false))]).await?;
-        anyhow::Ok(Some(format!("{site} admits clients again, and so does {from}.")))
-    };
-    for here in sites.into_iter().filter(|_| !options.dry_run) {
-        let failed = |error| Some(format!("{} may still turn the clients away: {error:#}", here.name()));
-        report.note(here.account(), readmit(here).await.unwrap_or_else(failed));
-    }
-}
+pub(in crate::site) const UNFINISHED: &str = "Both sites may turn the clients away until this command is run again; `levee site status` says where they are admitted";
 
 /// Warns of the streams that stay in the site `from`, as far as `view`, which is either site, knows them.
 pub(in crate::site) fn left_behind(
@@ -159,21 +181,31 @@ pub(in crate::site) fn left_behind(
     (from, to): (&str, &str),
     moves: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    let staying = view.streams.values().filter(|stream| {
-        if view.name() == from {
-            matches!(stream.role, Role::Origin | Role::Mirror)
-        } else {
-            follows(stream, from) && stream.origin_loss.is_none()
-        }
-    });
+    let standbys =
+        view.streams.values().filter(|stream| follows(stream, from) && stream.origin_loss.is_none());
+    let mut names: Vec<&str> = if view.name() == from {
+        view.own_streams().collect()
+    } else {
+        standbys.map(|stream| stream.stream.as_str()).collect()
+    };
     let unprotected = view.status.unprotected.iter().filter(|stream| stream.site == from);
-    let names = staying.map(|stream| &stream.stream).chain(unprotected.map(|stream| &stream.stream));
-    let names: BTreeSet<&str> = names.filter(|name| !moves(name)).map(|name| view.whole_name(name)).collect();
+    names.extend(unprotected.map(|stream| stream.stream.as_str()));
+    let list = listed(names.into_iter().filter(|name| !moves(name)).map(|name| view.whole_name(name)))?;
+    Some(format!("Warning: the clients that move to {to} leave these streams behind in {from}: {list}."))
+}
+
+/// Continues "the clients" with their accounts, if the command acts on all.
+pub(in crate::site) fn of_accounts<'a>(sites: impl Iterator<Item = &'a Snapshot>) -> String {
+    let names = listed(sites.map(Snapshot::account).filter(|account| !account.is_empty()));
+    names.map(|names| format!(" of {names}")).unwrap_or_default()
+}
+
+/// The first of the names, each once. `None` if there are none.
+pub(in crate::site) fn listed<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let names: BTreeSet<&str> = names.collect();
     let mut list = names.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     if names.len() > NAMED_MAX {
         list += &format!(" and {} more", names.len() - NAMED_MAX);
     }
-    (!names.is_empty()).then(|| {
-        format!("Warning: the clients that move to {to} leave these streams behind in {from}: {list}.")
-    })
+    (!names.is_empty()).then_some(list)
 }

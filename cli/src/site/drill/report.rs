@@ -21,6 +21,8 @@ pub(super) struct Report {
     /// Whether everything is known to be protected, and a promotion to work.
     is_ready: bool,
     pub(super) is_reachable: bool,
+    /// The other site lacks streams that it has no record of deleting.
+    pub(super) has_lost_streams: bool,
     pub(super) streams: Vec<InAccount<Row>>,
     pub(super) conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
@@ -28,6 +30,14 @@ pub(super) struct Report {
     /// The same resources as text.
     #[serde(skip)]
     resource_tables: Vec<String>,
+}
+
+/// The last line of a drill.
+#[derive(Debug, Serialize)]
+pub(in crate::site) struct Readiness {
+    from: String,
+    is_ready: bool,
+    pub(in crate::site) verdict: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -52,6 +62,7 @@ impl Report {
             from: from.to_owned(),
             is_ready: true,
             is_reachable: true,
+            has_lost_streams: false,
             streams: Vec::new(),
             conflicts: Vec::new(),
             resources: Vec::new(),
@@ -76,6 +87,7 @@ impl Report {
     pub(super) fn append(&mut self, other: Self) {
         self.is_ready &= other.is_ready;
         self.is_reachable &= other.is_reachable;
+        self.has_lost_streams |= other.has_lost_streams;
         self.streams.extend(other.streams);
         self.conflicts.extend(other.conflicts);
         self.resources.extend(other.resources);
@@ -83,10 +95,32 @@ impl Report {
         self.resource_tables.extend(other.resource_tables);
     }
 
+    /// If the other site is gone, nothing can be confirmed, but a promotion may be just what is needed.
+    pub(super) fn readiness(&self) -> Readiness {
+        let (site, from, rows) = (&self.site, &self.from, || self.streams.iter().map(|row| &row.item.own));
+        let ready = rows().filter(|row| row.result == Verdict::Ready).count();
+        let concerned = rows().filter(|row| row.result != Verdict::Skipped).count();
+        let count = format!("{ready} of {} can be promoted", table::count(concerned as u64, "stream"));
+        let is_gone = !self.is_reachable || self.has_lost_streams;
+        let is_ready = self.is_ready && !is_gone && !rows().any(StreamRow::is_problem);
+        let verdict = if is_gone && ready > 0 {
+            let state = if self.has_lost_streams { "has lost streams" } else { "does not respond" };
+            format!(
+                "Site {site} can take over from {from}, which {state}: {count}, with `levee site promote`."
+            )
+        } else {
+            format!(
+                "Site {site} is {} to take over from {from}: {count}.",
+                if is_ready { "ready" } else { "NOT READY" }
+            )
+        };
+        Readiness { from: from.clone(), is_ready, verdict }
+    }
+
     /// Prints the report, and returns whether all is well.
     pub(super) fn finish(mut self, as_json: bool) -> Result<bool> {
         let has_problems = self.streams.iter().any(|row| row.item.own.is_problem());
-        self.is_ready &= self.is_reachable && !has_problems;
+        self.is_ready = self.readiness().is_ready;
         if !has_problems
             && self
                 .streams
@@ -130,15 +164,7 @@ impl Report {
             ));
         }
         parts.extend(self.resource_tables.iter().cloned());
-        let ready = self.streams.iter().filter(|row| row.item.own.result == Verdict::Ready).count();
-        let concerned = self.streams.iter().filter(|row| row.item.own.result != Verdict::Skipped).count();
-        let verdict = format!(
-            "Site {} is {} to take over from {}: {ready} of {} can be promoted.",
-            self.site,
-            if self.is_ready { "ready" } else { "NOT READY" },
-            self.from,
-            table::count(concerned as u64, "stream")
-        );
+        let verdict = self.readiness().verdict;
         parts.push(self.notes.iter().chain([&verdict]).map(|note| table::printable(note) + "\n").collect());
         parts.join("\n")
     }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::FutureExt as _;
+use levee_protocol::api::site::rejoin::PUBLISH;
 use levee_protocol::api::{MessageDeleteRequest, MessageSelector, StreamInfo, call, code};
 use levee_protocol::record::Record;
 use tokio::signal::unix::Signal;
@@ -20,11 +21,21 @@ use crate::{api_error, table};
 const NEWER_VALUE: &str = "its key has been written since the failover";
 const OTHER_PARTITION: &str = "its key belongs to another partition or stream now";
 
+/// How the messages reach the site with their stream.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Route {
+    /// The command is connected to it.
+    Direct,
+    /// Through the site that has rejoined it. Feature level 7.
+    Link,
+}
+
 pub(super) struct Transfer<'a> {
     command: &'a Republish,
     here: &'a Snapshot,
     side: &'a Side,
     plan: &'a Plan<'a>,
+    route: Route,
     publisher: Publisher,
     /// The ids of the diverged messages, each with whether the stream has it.
     ids: HashMap<Vec<u8>, bool>,
@@ -34,7 +45,7 @@ pub(super) struct Transfer<'a> {
     lacks_room: bool,
     published: u64,
     present: u64,
-    kept: u64,
+    pub(super) kept: u64,
     pub(super) is_interrupted: bool,
 }
 
@@ -52,6 +63,7 @@ impl<'a> Transfer<'a> {
         command: &'a Republish,
         (here, side): (&'a Snapshot, &'a Side),
         plan: &'a Plan<'a>,
+        route: Route,
     ) -> Self {
         let publisher = Publisher::new(side.client.clone(), (*command.options.connection).clone());
         Self {
@@ -59,6 +71,7 @@ impl<'a> Transfer<'a> {
             here,
             side,
             plan,
+            route,
             publisher,
             ids: HashMap::new(),
             digests: HashMap::new(),
@@ -70,7 +83,6 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Fails if a message stays behind.
     pub(super) async fn run(&mut self, signals: &mut [Signal; 2]) -> Result<()> {
         self.is_interrupted = tokio::select! {
             found = self.find_ids() => found.map(|()| false)?,
@@ -80,10 +92,6 @@ impl<'a> Transfer<'a> {
         for source in &self.plan.sources {
             self.empty(source, signals).await?;
         }
-        ensure!(
-            self.kept == 0 || self.command.options.dry_run,
-            "delete the diverged stream once you have dealt with those"
-        );
         Ok(())
     }
 
@@ -182,7 +190,13 @@ impl<'a> Transfer<'a> {
             Fate::InDoubt(reason) | Fate::Kept(reason) => {
                 let subject = table::printable(&String::from_utf8_lossy(&message.subject));
                 let advice = if matches!(fate, Fate::InDoubt(_)) { "; --force publishes it" } else { "" };
-                eprintln!("{seq} of {name} in {}, on {subject}: kept: {reason}{advice}", source.site.name());
+                // A rejoin only counts them, because it has no --force.
+                if self.route == Route::Direct {
+                    eprintln!(
+                        "{seq} of {name} in {}, on {subject}: kept: {reason}{advice}",
+                        source.site.name()
+                    );
+                }
                 self.kept += 1;
                 return Ok(());
             }
@@ -232,7 +246,16 @@ impl<'a> Transfer<'a> {
             return Ok(Fate::Published);
         }
         let header = rules::header(message, id, stream, last_of_key);
-        match self.publisher.publish(&message.subject, header, message.payload.clone()).await {
+        let subject = match self.route {
+            Route::Direct => message.subject.to_vec(),
+            Route::Link if str::from_utf8(&message.subject).is_err() => {
+                return Ok(Fate::Kept("only subjects in UTF-8 cross a link"));
+            }
+            Route::Link => {
+                [self.side.client.prefix().as_bytes(), PUBLISH.as_bytes(), &message.subject[..]].concat()
+            }
+        };
+        match self.publisher.publish(&subject, header, message.payload.clone()).await {
             Ok(None) => Ok(Fate::Published),
             Ok(Some(_)) if is_id_taken => {
                 Ok(Fate::Kept("another message has its id until the duplicate window ends"))

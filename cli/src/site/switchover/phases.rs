@@ -51,8 +51,8 @@ pub(super) async fn run(
             progress.record(at, result.map_err(failure));
         }
     }
-    if let Some(member) = progress.members().iter().find(|member| member.is_stuck()) {
-        report.notes.push(if_fenced(plans[member.account].here.name(), &options.from));
+    if progress.members().iter().any(Member::is_stuck) {
+        report.notes.push(if_fenced(&options.from, options));
     } else if !progress.is_irrevocable() {
         report
             .notes

@@ -11,7 +11,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::contents::{self, Pair};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{CONCURRENCY, Options, exclusions, resources, staying_consumers, topology};
+use crate::site::{CONCURRENCY, Options, exclusions, orphans, resources, staying_consumers, topology};
 
 pub(super) struct Plan<'a> {
     pub(super) here: &'a Snapshot,
@@ -44,6 +44,7 @@ impl<'a> Plan<'a> {
                 &mut streams.left_out,
             );
         }
+        orphans::fail_forgotten((here, &there), options.selected(), &mut streams.left_out).await?;
         let origins = streams.streams_to_read(here, &there);
         streams.order(topology::read(&there, there.name(), origins.into_iter()).await);
         let mut report = Report::new(here.name(), options);

@@ -1,0 +1,331 @@
+"""`levee site` without flags, and what the commands claim. The clients' protocols are in test_moved_clients.py."""
+
+import json
+import shutil
+
+import nats
+import pytest
+from support import sites
+from support.brokers import until
+from support.kafka_nodes import Node
+from support.sites import site
+from test_moved_clients import FROM_EAST, FROM_WEST, MOVE, is_writable, login, moved_to, operate
+
+SYSTEM = ("--user", "sys", "--password", "pw")
+LINKED = ("shop", "empty", "plain")
+ACCOUNTS = """
+    accounts {
+      SHOP { jetstream: enabled, users: [{user: shop, password: pw}, {
+        user: limited, password: pw, permissions: {publish: {deny: ["orders.secret"]}}
+      }] }
+      EMPTY { jetstream: enabled, users: [{user: empty, password: pw}] }
+      PLAIN { users: [{user: plain, password: pw}] }
+      PRIVATE { users: [{user: private, password: pw}] }
+      SYS { users: [{user: sys, password: pw}] }
+    }
+    system_account: SYS
+"""
+ZERO_LOSS = {"levee.sync_site": "west"}
+
+
+@pytest.fixture
+def two_sites(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+    site(west, "protect", "--yes")
+    return east, west
+
+
+@pytest.fixture
+def with_accounts(servers):
+    """Only SHOP has a stream. PLAIN has no JetStream, and the link does not list PRIVATE."""
+    blocks = sites.links(servers.directory, {"east": ["e1"], "west": ["w1", "w2", "w3"]})
+    east, *west = nodes = [Node(servers.directory, name) for name in blocks]
+    for node in nodes:
+        block = blocks[node.name].replace("urls:", "accounts: [SHOP, EMPTY, PLAIN], urls:")
+        peers, name = ([east], "east") if node is east else (west, "west")
+        node.configure(peers, top=ACCOUNTS, levee=block, jetstream=f"domain: {name}")
+        node.start()
+        servers.all.append(node)
+    for node in nodes:
+        node.ready()
+        until(lambda node=node: is_linked(node, *SYSTEM))
+    east.api("STREAM.CREATE.orders", "shop", name="orders", subjects=["orders.>"])
+    return east, west
+
+
+def is_linked(node, *user):
+    return '"connected": true' in site(node, "status", "--json", *user, expect=None)
+
+
+def admitted(node):
+    return [
+        user for user in (*LINKED, "private", "sys") if login(node, user=user, **{"pass": "pw"}) == "PONG"
+    ]
+
+
+def metadata(node, stream):
+    return operate(node, f"STREAM.INFO.{stream}").get("config", {}).get("metadata", {})
+
+
+def come_back(node, *user):
+    node.restart()
+    until(lambda: is_linked(node, *user))
+
+
+def lose_with(east, west, *messages):
+    """East stores messages that west never gets, and is lost."""
+    west.kill()
+    for subject, payload, headers in messages:
+        east.publish(subject, payload, headers)
+    east.kill()
+    west.restart()
+
+
+def test_each_command_shows_its_plan_and_asks(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+
+    def check(node, command, plan):
+        refusal = site(node, command, expect=1)
+        assert plan in refusal and "orders" in refusal and "pass --yes" in refusal
+        assert "planned" in site(node, command, "--dry-run")
+        assert "done" in site(node, command, "--yes")
+
+    check(west, "protect", "only east will admit")
+    assert (login(east), login(west)) == ("PONG", moved_to("east"))
+    check(west, "switchover", "only west will admit")
+    assert west.publish("orders.new")["seq"] == 1
+    west.kill()
+    check(east, "promote", "only east will admit")
+    assert east.publish("orders.new")["seq"] > 10**12
+    come_back(west)
+    check(west, "rejoin", "standby of east")
+    assert login(west) == moved_to("east")
+
+
+def test_protection_keeps_an_update_from_promoting_and_refuses_the_wrong_site(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+    assert "east has streams of its own (orders)" in site(east, "protect", "--yes", expect=1)
+
+    site(west, "protect", "--yes")
+
+    update = operate(west, "STREAM.UPDATE.orders", name="orders", subjects=["orders.>"])
+    assert "no update ends this role" in update["error"]["description"]
+    assert "promote_by_update" not in site(west, "drill")
+    assert "the clients belong to east" in site(east, "protect", "--yes", expect=1)
+    for command in ("switchover", "promote"):
+        assert "in the site that is to take over" in site(east, command, "--yes", expect=1)
+    assert login(east) == "PONG"
+
+
+def test_the_clients_of_accounts_without_streams_or_jetstream_move_too(with_accounts):
+    east, west = with_accounts
+    everyone, unmoved = [*LINKED, "private", "sys"], ["private", "sys"]
+
+    def belong_to(serving, others):
+        until(lambda: all(admitted(node) == everyone for node in serving))
+        until(lambda: all(admitted(node) == unmoved for node in others))
+
+    assert "clients of EMPTY, PLAIN, SHOP" in site(west[0], "protect", "--yes", *SYSTEM)
+    belong_to([east], west)
+    site(west[1], "switchover", "--yes", *SYSTEM)
+    belong_to(west, [east])
+    assert [is_writable(node, "account=PLAIN") for node in (east, west[0])] == [False, True]
+    site(east, "switchover", "--yes", *SYSTEM)
+    belong_to([east], west)
+
+    east.kill()
+    site(west[2], "promote", "--from", "east", "--all-accounts", MOVE, "--yes", *SYSTEM)
+
+    belong_to(west, [])
+
+
+def test_a_system_user_restores_zero_loss_mode_and_no_user_publishes_beyond_its_permissions(with_accounts):
+    east, west = with_accounts
+    east.api("STREAM.UPDATE.orders", "shop", name="orders", subjects=["orders.>"], metadata=ZERO_LOSS)
+    site(west[0], "protect", "--yes", *SYSTEM)
+    east.kill()
+    site(west[0], "promote", "--yes", *SYSTEM)
+    come_back(east, *SYSTEM)
+
+    assert "Zero-loss mode is on again for orders" in site(east, "rejoin", "--yes", *SYSTEM)
+
+    assert west[0].api("STREAM.INFO.orders", "shop")["config"]["metadata"]["levee.sync_site"] == "east"
+
+    async def publish(client, subject):
+        try:
+            return json.loads(
+                (await client.request(f"$JS.west.API.LEVEE.SITE.PUBLISH.{subject}", b"", 2)).data
+            )
+        except nats.errors.Error:
+            return None
+
+    site(east, "clients", "--anywhere", "--yes", *SYSTEM)
+    for subject in ("orders.secret", "nowhere", "$JS.API.STREAM.PURGE.orders"):
+        assert east.with_nats(lambda client, subject=subject: publish(client, subject), "limited") is None
+    until(lambda: east.with_nats(lambda client: publish(client, "orders.new"), "limited"))
+    with pytest.raises(AssertionError, match="no message found"):
+        west[0].api("STREAM.MSG.GET.orders", "shop", last_by_subj="orders.secret")
+
+
+def test_a_rejoin_republishes_what_diverged_and_names_what_it_keeps(two_sites):
+    east, west = two_sites
+    east.create("split", metadata={"levee.partitions": "2", "levee.key": "token:2"})
+    east.create("totals", allow_msg_counter=True)
+    site(west, "protect", "--yes")
+    retried = ("orders.new", b"retried", {"Nats-Msg-Id": "1"})
+    lost = [(subject, b"lost", None) for subject in ("orders.new", "split.a", "split.b", "split.c")]
+    lose_with(east, west, retried, *lost, ("totals.a", b"", {"Nats-Incr": "+1"}))
+    site(west, "promote", "--yes")
+    west.publish(*retried)
+    come_back(east)
+
+    output = site(east, "rejoin", "--yes")
+
+    assert "orders: 1 published, 1 already there, 0 kept" in output
+    assert "east keeps diverged messages in totals_DIVERGED_1." in output
+    assert [west.count(name) for name in ("orders", "split", "totals")] == [2, 3, 0]
+    assert "Warning" not in site(east, "switchover", "--yes")
+    assert [name for name in east.names() if "DIVERGED" in name] == ["totals_DIVERGED_1"]
+
+
+def test_zero_loss_mode_returns_although_the_first_rejoin_did_not_get_that_far(two_sites):
+    east, west = two_sites
+    east.create("paid", metadata=ZERO_LOSS)
+    east.create("split", metadata={"levee.partitions": "2", **ZERO_LOSS})
+    site(west, "protect", "--yes")
+    east.kill()
+    site(west, "promote", "--yes")
+    come_back(east)
+    assert "Zero-loss mode stays off for paid, split" in site(east, "rejoin", "--yes", "--no-wait")
+    come_back(east)
+
+    site(east, "rejoin", "--yes")
+
+    modes = [metadata(west, name).get("levee.sync_site") for name in ("orders", "paid", "split")]
+    assert modes == [None, "east", "east"]
+    until(lambda: "_levee.origin.left_zero_loss" not in metadata(east, "paid"))
+    west.levee("option", "unset", "paid", "sync_site")
+    assert "Zero-loss" not in site(east, "rejoin", "--yes")
+
+
+def test_the_suggested_fail_back_and_a_released_one_bring_the_clients_along(two_sites):
+    east, west = two_sites
+    east.kill()
+    site(west, "promote", *FROM_EAST, MOVE)
+    come_back(east)
+
+    suggested = site(east, "rejoin", *FROM_WEST).rpartition("levee site ")[2].split()
+    site(east, *suggested, "--yes")
+
+    assert (suggested, login(east), login(west)) == (["switchover"], "PONG", moved_to("east"))
+    east.create("audit")
+    site(west, "protect", "--yes")
+    assert "will not reach these streams" in site(west, "switchover", "--stream", "orders", expect=1)
+    site(west, "switchover", *FROM_EAST)
+    assert (login(east), login(west)) == (moved_to("west"), "PONG")
+
+
+@pytest.mark.parametrize("command", ["switchover", "promote"])
+def test_a_deleted_stream_is_skipped_and_later_ones_stay_protected(two_sites, command):
+    east, west = two_sites
+    east.create("scratch")
+    site(west, "protect", "--yes")
+    east.api("STREAM.DELETE.scratch")
+    until(lambda: metadata(west, "scratch").get("levee.origin_loss") == "deleted")
+
+    rows = json.loads(west.levee("site", command, "--yes", "--json"))["streams"]
+    if command == "promote":
+        site(east, "rejoin", "--yes")
+
+    assert [(row["stream"], row["result"]) for row in rows] == [("orders", "done"), ("scratch", "skipped")]
+    west.create("invoices")
+    until(lambda: metadata(east, "invoices").get("levee.standby") == "true")
+
+
+@pytest.mark.parametrize("is_declared_again", [False, True])
+def test_an_origin_that_returns_empty_has_not_deleted_its_streams(two_sites, is_declared_again):
+    east, west = two_sites
+    east.publish("orders.new", b"only copy")
+    site(west, "protect", "--yes")
+    east.kill()
+    shutil.rmtree(east.store)
+    come_back(east)
+    if is_declared_again:
+        east.create("orders")
+    error = "created again" if is_declared_again else "stream not found"
+    until(lambda: error in site(west, "status"))
+
+    assert "can take over from east, which has lost streams: 1 of 1" in site(west, "drill", expect=3)
+    for command in ("protect", "switchover"):
+        assert "without a record of deleting it" in site(west, command, "--yes", expect=1)
+    east.kill()
+    site(west, "promote", "--yes")
+
+    assert west.message("orders", 1)[2] == b"only copy"
+    west.publish("orders.new")
+    come_back(east)
+    until(lambda: "done" in site(east, "rejoin", "--yes", expect=None))
+    assert operate(east, "STREAM.INFO.orders")["state"]["messages"] == 2
+
+
+def test_the_status_has_the_drills_verdict_which_stops_nobody_when_the_origin_is_lost(two_sites):
+    east, west = two_sites
+    assert site(west, "status").endswith("is ready to take over from east: 1 of 1 stream can be promoted.\n")
+
+    east.kill()
+
+    until(lambda: "DOWN" in site(west, "status"))
+    for output in (site(west, "status"), site(west, "drill", expect=3)):
+        assert "can take over from east, which does not respond: 1 of 1" in output
+    assert json.loads(west.levee("site", "status", "--json"))["drills"][0]["is_ready"] is False
+
+
+def test_both_statuses_name_the_way_out_of_an_interrupted_switchover(two_sites):
+    east, west = two_sites
+    operate(
+        west, "LEVEE.SITE.PROMOTE.$CLIENTS", clients="moving", to="west", confirm=True, **{"from": "east"}
+    )
+    for node in (east, west):
+        assert "No site admits the clients" in (status := site(node, "status"))
+        assert "`levee site switchover` in west finishes it" in status
+
+    # West calls the switchover off, and east does not learn of that.
+    east.kill()
+    operate(west, "LEVEE.SITE.PROMOTE.$CLIENTS", clients="moved", to="east", **{"from": "west"})
+    until(lambda: "possibly no site admits them" in site(west, "status"))
+    west.kill()
+    east.restart()
+    assert "run `levee site promote` here" in site(east, "status")
+
+    site(east, "promote", "--yes")
+
+    assert east.publish("orders.new")["seq"] == 1
+
+
+def test_writablez_fails_where_the_clients_belong_if_nothing_can_be_stored(two_sites):
+    east, west = two_sites
+    east.create("paid", metadata=ZERO_LOSS)
+    site(west, "protect", "--yes")
+    site(west, "clients", "--from", "east", "--to", "west", "--yes")
+    assert not is_writable(west), "it has only standbys"
+    site(west, "clients", "--from", "west", "--to", "east", "--yes")
+    assert is_writable(east, "stream=paid")
+
+    west.kill()
+
+    until(lambda: not is_writable(east, "stream=paid"))
+    assert is_writable(east) and is_writable(east, "stream=orders")
+
+
+def test_writablez_fails_without_a_quorum(servers):
+    first, *others = servers.start(3)
+    first.create("orders", num_replicas=3)
+    until(lambda: is_writable(first))
+
+    for node in others:
+        node.kill()
+
+    until(lambda: not is_writable(first))
