@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from support.harness import until
 
+from shop import network
 from shop.procedures import OUTAGE_SECONDS
 
 
@@ -21,7 +22,7 @@ class Command:
 
 async def take_over(sites, site, verb):
     start, sites.active = time.monotonic(), site
-    await sites.command(site, verb, "--all", "--move-clients", "--yes")
+    await sites.command(site, verb, "--yes")
     return Command(start, time.monotonic())
 
 
@@ -36,6 +37,18 @@ async def switch_back(run):
 
 
 async def lost_site(run):
+    async def kill():
+        await asyncio.gather(*(server.stop(signal.SIGKILL) for server in run.cluster.east.members))
+
+    return await lose_east(run, kill)
+
+
+async def silent_site(run):
+    """East keeps running, and closes no connection."""
+    return await lose_east(run, lambda: network.drop(run.cluster.ports(run.cluster.east)))
+
+
+async def lose_east(run, fail):
     """The link fails first, so every reader has seen items that west never gets."""
     sites = run.cluster
     await sites.await_standbys()
@@ -48,7 +61,7 @@ async def lost_site(run):
     # After the first wait each writer has stored something new, and after the second its readers have that.
     await run.settle()
     await run.settle()
-    await asyncio.gather(*(server.stop(signal.SIGKILL) for server in sites.east.members))
+    await fail()
     await asyncio.sleep(OUTAGE_SECONDS)
     sites.diverged = [line.item for line in orders[first_diverged:]]
     for name, part in run.parts.items():
@@ -58,20 +71,25 @@ async def lost_site(run):
 
 
 async def fail_back(run):
-    sites = run.cluster
-    sites.set_link(is_up=True)
-    await sites.east.start_servers(*sites.east.members)
-    await sites.await_link()
-    await sites.command(sites.east, "rejoin", "--all", "--yes")
-    await recover_orders(run)
+    await run.cluster.east.start_servers(*run.cluster.east.members)
+    await rejoin(run)
     return await switch_back(run)
 
 
-async def recover_orders(run):
-    diverged = run.cluster.diverged
+async def fail_back_from_silence(run):
+    await network.mend(run.cluster.ports(run.cluster.east))
+    await rejoin(run)
+    return await switch_back(run)
+
+
+async def rejoin(run):
+    """The orders that only east had must reach every reader."""
+    sites, start = run.cluster, time.monotonic()
+    diverged = sites.diverged
     assert diverged
-    start = time.monotonic()
-    await run.cluster.command(run.cluster.west, "republish", "--stream", "ORDERS", "--yes")
+    sites.set_link(is_up=True)
+    await sites.await_link()
+    await sites.command(sites.east, "rejoin", "--yes")
 
     def has_finished_them(part):
         return {line.item for line in part.lines if line.time > start}.issuperset(diverged)
@@ -83,5 +101,7 @@ async def recover_orders(run):
 
 # Two sites can go through these in this order.
 ALL = [switchover, switch_back, lost_site, fail_back]
-SWITCHOVERS = [switchover, switch_back, fail_back]
+# These need a network of their own.
+WITH_DROPPED_PACKETS = [switchover, switch_back, silent_site, fail_back_from_silence]
+SWITCHOVERS = [switchover, switch_back, fail_back, fail_back_from_silence]
 FOLLOWS = {switch_back: switchover, fail_back: lost_site}

@@ -10,6 +10,9 @@ from support.sites import Relay
 
 from shop.cluster import Cluster, forward_mqtt
 
+# The timeout of the load balancer's HTTP check.
+CHECK_SECONDS = 2
+
 
 class Sites:
     is_levee = True
@@ -39,14 +42,13 @@ class Sites:
             await site.await_placement()
             await site.api("STREAM.DELETE.READY")
         await self.await_link()
-        await self.command(self.west, "protect", "--all", "--yes")
-        await self.command(self.east, "clients", "--to", "east", "--yes")
+        await self.command(self.west, "protect", "--yes")
 
     async def link(self):
         """West dials each server of east through a relay, so that the link can be cut."""
 
         def links(remote):
-            return f"promote_by_update: false, remotes: [{{ {remote}, accounts: [APP] }}]"
+            return f"remotes: [{{ {remote}, accounts: [APP] }}]"
 
         for server in self.east.members:
             self.east.configure(server, f"listen: '127.0.0.1:{server.link}', {links('site: west')}")
@@ -64,6 +66,11 @@ class Sites:
         for relay in self.relays:
             relay.is_up = is_up
 
+    def ports(self, site):
+        """All on which the clients and the other site reach a site."""
+        names = "port", "kafka", "mqtt", "gateway", "monitoring", "link"
+        return [getattr(server, name) for server in site.members for name in names]
+
     async def stop(self):
         if self.balancer:
             self.balancer.close()
@@ -79,22 +86,31 @@ class Sites:
 
     async def balance(self, reader, writer):
         """Like a load balancer, this knows where the clients belong only from the servers' HTTP check."""
-        await forward_mqtt(
-            reader, writer, [server for server in self.members if await self.is_writable(server)]
-        )
+        await forward_mqtt(reader, writer, await self.first_writable())
 
-    async def is_writable(self, server):
+    async def first_writable(self):
+        """A list with one server or none. A server that does not respond delays no other."""
+        checks = [asyncio.create_task(self.if_writable(server)) for server in self.members]
         try:
-            async with self.http.get(
-                f"http://127.0.0.1:{server.monitoring}/writablez?account=APP"
-            ) as response:
-                return response.status == 200
-        except aiohttp.ClientError:
-            return False
+            for check in asyncio.as_completed(checks):
+                if server := await check:
+                    return [server]
+            return []
+        finally:
+            for check in checks:
+                check.cancel()
+
+    async def if_writable(self, server):
+        url = f"http://127.0.0.1:{server.monitoring}/writablez?account=APP"
+        try:
+            async with self.http.get(url, timeout=aiohttp.ClientTimeout(CHECK_SECONDS)) as response:
+                return server if response.status == 200 else None
+        except (aiohttp.ClientError, TimeoutError):
+            return None
 
     async def command(self, site, verb, *arguments, check=True):
-        """Runs `levee site` in a site, with the other one as `--from`."""
-        arguments = verb, "--from", self.other(site).site, *arguments
+        """Runs `levee site` in a site."""
+        arguments = verb, *arguments
         output = await site.levee("site", *arguments, user="app", check=check)
         with (self.directory / "commands.log").open("a") as log:
             print(time.strftime("%T", time.gmtime()), f"in {site.site}:", *arguments, f"\n{output}", file=log)
