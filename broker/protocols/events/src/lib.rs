@@ -8,20 +8,28 @@
 //! | [`schema`] | JSON Schemas and their compatibility |
 //! | [`transform`] | jq programs |
 //! | [`delivery`], [`sink`] | retries; destinations and the addresses that they may have |
+//! | `dispatch` | which event a trigger sends next and when, and whether a failure is the event's fault |
+//! | `aws`, `mask` | the errors of AWS services; responses without the trigger's credentials |
 //! | [`signature`], [`hook`] | signing and verifying webhooks |
 //! | [`resource`] | buses, triggers, event types and hooks, as users write them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+#[doc(hidden)]
+pub mod aws;
 pub mod budget;
 pub mod cesql;
 pub mod codec;
 pub mod delivery;
+#[doc(hidden)]
+pub mod dispatch;
 pub mod event;
 pub mod filter;
 mod glob;
 pub mod hook;
 mod invalid;
 pub mod json;
+#[doc(hidden)]
+pub mod mask;
 pub mod resource;
 pub mod schema;
 pub mod signature;
