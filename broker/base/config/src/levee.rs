@@ -1,6 +1,7 @@
 //! The `levee` block: options that nats-server does not have.
 
 mod account_access;
+mod aws_credentials;
 mod console;
 mod event_gateway;
 mod fsync;
@@ -17,6 +18,8 @@ pub use levee_tier::Settings as Tiering;
 
 #[doc(hidden)]
 pub use self::account_access::AccountGrant;
+#[doc(hidden)]
+pub use self::aws_credentials::AwsCredentials;
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
 #[doc(hidden)]
@@ -121,6 +124,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) 
     let mut levee = Levee::default();
     // This block replaces an earlier one, and so withdraws its grants.
     config.later_mut().account_access.clear();
+    config.later_mut().aws_credentials.clear();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         read_key(config, &mut levee, entry, key, readers).map_err(|problems| {
             if is_unknown(entry, key, &problems) && options::is_top_key(entry, key) {

@@ -166,6 +166,10 @@ impl Config {
             ("accounts", self.accounts != new.accounts),
             ("levee.account_access", self.later().account_access != new.later().account_access),
             ("levee.default_fsync or levee.require_fsync", self.later().fsync != new.later().fsync),
+            (
+                "levee.event_gateway.aws_credentials",
+                self.later().aws_credentials != new.later().aws_credentials,
+            ),
             ("mappings", self.mappings != new.mappings),
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),

@@ -114,6 +114,9 @@ impl Fingerprints {
         if let Some(port) = &config.cluster_gateway {
             self.add("gateway.authorization", port.authorization.iter().map(credentials));
         }
+        if let Some((name, sources)) = config.shared_aws_credentials() {
+            self.add(name, sources);
+        }
         for port in config.frontend_ports() {
             if let Some(own) = port.login.authorization {
                 self.add(&format!("{}.authorization", port.path()), secrets(own));
