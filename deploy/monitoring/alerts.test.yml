@@ -649,6 +649,7 @@ tests:
     input_series:
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_suspended", trigger="billing"}', values: 1x8}
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_failing", trigger="mail"}', values: 1x8}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_events_expiring", trigger="mail"}', values: 1x8}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -658,6 +659,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
           - {labels: '{alertname="LeveeTriggerFailing", job="levee", trigger="mail"}', value: 1}
+          - {labels: '{alertname="LeveeTriggerEventsExpiring", job="levee", trigger="mail"}', value: 1}
 
   - name: MQTT clients that fail or are rejected alert, and those that leave do not
     interval: 1m

@@ -577,6 +577,14 @@ groups:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} delivers no events."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerfailing
 
+      - alert: LeveeTriggerEventsExpiring
+        expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_events_expiring"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The limits of bus {{ $labels.bus }} will remove events that trigger {{ $labels.trigger }} has not delivered."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggereventsexpiring
+
       - alert: LeveeTriggerDeadLettering
         expr: |
           sum by (job, account, bus, trigger) (increase(levee_trigger_events_total{result="dead_lettered"}[15m])) > 0

@@ -744,6 +744,18 @@ async def a_full_account_dead_letters_and_a_hook(scraped):
     await watcher.sees_end(*watcher.alerts)
     await client.close()
 
+    client, trigger = await node.nats(user="bob", password="pw"), "/v1/buses/git/triggers/build"
+    config = (await client.jetstream().stream_info("BUS_git")).config
+    await client.jetstream().update_stream(config.evolve(max_msgs=5))
+    spec = {"sink": f"http://127.0.0.1:{free_port()}", "delivery": {"onOutage": "hold"}}
+    await node.create(trigger, spec, basic("bob"))
+    await node.send([event(n) for n in range(5)], "git", basic("bob"))
+    await watcher.sees(trigger_events_expiring="past half of its stream's max_msgs")
+
+    await node.request("DELETE", trigger, headers=basic("bob"), expect=204)
+    await watcher.sees_end(*watcher.alerts)
+    await client.close()
+
 
 async def mistakes_in_the_configuration(scraped, directory):
     watcher, *nodes = scraped("config", "ops")

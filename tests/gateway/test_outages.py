@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import re
 
 import pytest
 from aiohttp import web
@@ -194,3 +195,111 @@ async def test_a_purge_removes_held_events(node, sink):
     await until(is_released)
     await node.send(event("good"))
     assert await finish(node) == [] and sink.received[-1].id == "good"
+    assert "warning" not in await node.status("t")
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_a_throttled_backlog_slows_down_and_uses_up_no_attempt(node, sink, status):
+    running = 0
+
+    async def function(_):
+        nonlocal running
+        if running >= 2:
+            return status
+        running += 1
+        await asyncio.sleep(0.01)
+        running -= 1
+        return 204
+
+    sink.respond = function
+    await node.send([event(n) for n in range(300)])
+
+    await node.create(TRIGGER, {"sink": sink.url, "from": "all", "delivery": HOLD | {"retry": 0}})
+
+    assert await finish(node) == [] and len(ids(sink.received)) == 300
+    assert len(sink.received) < 600
+
+
+@pytest.mark.parametrize("status", [403, 502])
+async def test_a_response_about_the_sink_uses_up_no_attempt_although_others_succeed(node, sink, status):
+    def refusals():
+        return sum(delivery.id == "unlucky" for delivery in sink.received)
+
+    sink.respond = lambda delivery: status if delivery.id == "unlucky" and refusals() <= 6 else 204
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": HOLD | {"retry": 0}})
+    await node.send(event("unlucky"))
+
+    async def is_accepted():
+        await node.send(event(len(sink.received)))
+        return refusals() > 6
+
+    await until(is_accepted)
+    assert await finish(node) == []
+
+
+async def test_a_response_about_the_event_needs_no_proof(node, sink):
+    sink.respond = lambda _: 422
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": HOLD})
+
+    await node.send(event(1))
+
+    assert len(await finish(node)) == len(sink.received) == 1
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_redrive_of_invalid_letters_leaves_slots_for_valid_events(node, sink, restarts):
+    sink.respond = lambda delivery: 400 if int(delivery.id) < 400 else 204
+    await node.create(TRIGGER, {"sink": sink.url})
+    await node.send([event(n) for n in range(400)])
+    await node.messages("DEAD_orders", 400)
+    await node.request("PUT", TRIGGER, {"sink": sink.url, "delivery": HOLD}, expect=200)
+
+    await node.levee("redrive", "DEAD_orders")
+    if restarts:
+        await consumer_has(node, lambda info, _: info["num_ack_pending"] == 400)
+        await commit_acks(node)
+        await restart(node)
+    await node.send([event(n) for n in range(400, 420)])
+
+    await until(lambda: ids(sink.received) >= set(range(400, 420)))
+    valid = iter(range(420, 100_000))
+
+    async def are_dead_again():
+        await node.send(event(next(valid)))
+        return len(await node.messages("DEAD_orders")) == 400
+
+    await until(are_dead_again)
+
+
+async def problems(node):
+    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+        return {
+            one["kind"]: one["cause"] for one in (await response.json())["problems"] if one.get("trigger")
+        }
+
+
+@pytest.mark.parametrize(
+    ("delivery", "limit"),
+    [(HOLD, {"max_age": 0.1, "duplicate_window": 0.1}), (LONG_BACKOFF, {"max_msgs": 1})],
+    ids=["held", "in a backoff"],
+)
+async def test_events_that_a_limit_removes_are_announced_and_counted(node, sink, delivery, limit):
+    sink.respond = lambda _: 500
+    streams = (await node.nats()).jetstream(timeout=60)
+    config = (await streams.stream_info("BUS_orders")).config
+    await streams.update_stream(config.evolve(max_msgs=300))
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": delivery})
+    await node.send([event(n) for n in range(200)])
+
+    async def warns(kind, text):
+        in_status = text in (await node.status("t")).get("warning", "")
+        return in_status and text in (await problems(node)).get(kind, "")
+
+    await until(lambda: warns("trigger_events_expiring", "past half of its stream's max_msgs"))
+    await consumer_has(node, lambda info, _: info["num_ack_pending"] == 200)
+    await streams.update_stream(config.evolve(**limit))
+
+    count = 200 - limit.get("max_msgs", 0)
+    await until(lambda: warns("unread_messages_removed", f"removed {count} of its events"))
+    assert re.search(rf'levee_trigger_events_total{{.*result="removed".*}} {count}\n', await node.metrics())
+    assert "trigger_events_expiring" not in await problems(node)

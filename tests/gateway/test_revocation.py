@@ -162,7 +162,9 @@ async def test_the_query_of_a_sink_is_in_no_dead_letter_error_or_log(node, sink)
     headers = (await node.messages("DEAD_orders", 1))[0]["headers"]
 
     assert headers["ce-knativeerrordest"] == sink.url + "/in"
-    assert base64.b64decode(headers["ce-knativeerrordata"]) == b"Cannot POST /in?[redacted]&amp;[redacted]"
+    assert (
+        base64.b64decode(headers["ce-knativeerrordata"]) == b"Cannot POST /in?[redacted]&amp;key=[redacted]"
+    )
     assert "s3cret" not in json.dumps(await node.status("t")) + node.log.read_text()
 
 

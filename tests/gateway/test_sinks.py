@@ -2,17 +2,20 @@
 
 import asyncio
 import base64
+import html
 import json
 import re
 import ssl
 import subprocess
 from pathlib import Path
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
+import pytest
 from aiohttp import web
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
+from botocore.retries.standard import ThrottledRetryableChecker
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import RequestReceived
@@ -105,7 +108,10 @@ def with_oauth2(sink, **more):
     return {"sink": sink.url, "auth": {"oauth2": oauth2}}
 
 
-async def test_deliveries_share_a_token_until_the_sink_refuses_it(node, sink):
+@pytest.mark.parametrize(
+    ("node", "refusal"), [(("plain", "http"), 401), (("partitioned", "http"), 403)], indirect=["node"]
+)
+async def test_deliveries_share_a_token_until_the_sink_refuses_it(node, sink, refusal):
     valid = "first"
 
     def respond(delivery):
@@ -113,14 +119,16 @@ async def test_deliveries_share_a_token_until_the_sink_refuses_it(node, sink):
             return web.json_response({"access_token": valid, "token_type": "Bearer", "expires_in": 3600})
         if delivery.id == "bad":
             return web.Response(status=400, text=delivery.headers["authorization"])
-        return 204 if delivery.headers["authorization"] == f"Bearer {valid}" else 401
+        return 204 if delivery.headers["authorization"] == f"Bearer {valid}" else refusal
 
     sink.respond = respond
     await node.create(TRIGGER, with_oauth2(sink, scope="a b"))
-    await node.send([event(n) for n in range(20)])
+    for n in range(20):
+        await node.send(event(n, partitionkey=str(n)))
     await finish(node)
     valid = "second"
-    await node.send([event(n) for n in ["bad", *range(20, 40)]])
+    for n in ["bad", *range(20, 40)]:
+        await node.send(event(n, partitionkey=str(n)))
 
     [letter] = await finish(node)
     assert base64.b64decode(letter["headers"]["ce-knativeerrordata"]) == b"Bearer [redacted]"
@@ -140,6 +148,36 @@ async def test_a_token_is_renewed_when_it_expires(node, sink):
     request = (await until(is_renewed))[0]
     assert ("client_secret", "hush&") in parse_qsl(request.body.decode())
     assert "authorization" not in request.headers
+
+
+@pytest.mark.slow
+async def test_a_valid_token_outlasts_a_failed_renewal_and_the_endpoint_gets_its_pause(node, sink):
+    def respond(delivery):
+        if delivery.path != "/token":
+            return 204
+        if sink.at("/token")[1:]:
+            return web.Response(status=429, headers={"retry-after": "3600"})
+        return web.json_response({"access_token": "first", "expires_in": "30"})
+
+    sink.respond = respond
+    await node.create(TRIGGER, with_oauth2(sink))
+    sent = 0
+
+    async def has_asked_again():
+        nonlocal sent
+        sent += 1
+        await node.send(event(sent))
+        return sink.at("/token")[1:]
+
+    await until(has_asked_again)
+    renewal = sink.at("/token")[1]
+
+    async def has_expired():
+        await has_asked_again()
+        return "429" in (await node.status("t")).get("last_error", {}).get("error", "")
+
+    await until(has_expired)
+    assert sink.at("/")[-1].time > renewal.time and len(sink.at("/token")) == 2
 
 
 async def test_a_token_endpoint_has_the_guards_of_a_sink(node, sink):
@@ -219,11 +257,127 @@ async def test_the_kinesis_recipe_puts_a_record_although_it_is_throttled(node, s
     assert record == {"StreamName": "orders", "PartitionKey": "k"}
 
 
+def with_aws(sink, service, **auth):
+    keys = auth or {"access_key_id": "KEY", "secret_access_key": "SECRET"}
+    aws = {"service": service, "region": "eu-west-1", **keys}
+    return {"sink": sink.url + "/", "auth": {"aws": aws}, "delivery": {"backoffDelay": "1ms"}}
+
+
+async def test_all_that_botocore_counts_as_throttling_is_retried(node, sink):
+    names, refused = ThrottledRetryableChecker()._throttled_error_codes, set()
+
+    def respond(delivery):
+        if delivery.id in refused:
+            return 200
+        refused.add(delivery.id)
+        return web.Response(status=400, text=f"<ErrorResponse><Error><Code>{delivery.id}</Code></Error>")
+
+    sink.respond = respond
+    await node.create(TRIGGER, with_aws(sink, "sns"))
+
+    await node.send([event(name) for name in names])
+
+    assert await finish(node) == [] and len(sink.received) == 2 * len(names)
+
+
+@pytest.mark.parametrize(
+    ("service", "name", "is_retried"),
+    [
+        ("lambda", "EFSIOException", True),
+        ("kinesis", "ProvisionedThroughputExceededException", True),
+        ("events", "InternalFailure", True),
+        ("events", "MalformedDetail", False),
+    ],
+)
+async def test_an_error_of_aws_is_judged_and_shown_by_its_type(node, sink, service, name, is_retried):
+    failure = {
+        "lambda": web.Response(status=410, headers={"x-amzn-errortype": name}),
+        "kinesis": web.json_response({"FailedRecordCount": 1, "Records": [{"ErrorCode": name}]}),
+        "events": web.json_response({"FailedEntryCount": 1, "Entries": [{"ErrorCode": name}]}),
+    }
+    sink.respond = lambda _: 200 if sink.received[1:] else failure[service]
+    await node.create(TRIGGER, with_aws(sink, service))
+
+    await node.send(event(1))
+
+    assert (len(await finish(node)), len(sink.received)) == ((0, 2) if is_retried else (1, 1))
+    await fails_with(node, name)
+
+
+async def test_aws_credentials_are_renewed_from_a_file_that_the_operator_allows(start, sink, tmp_path):
+    def write(key, expiration):
+        keys = {"AccessKeyId": key, "SecretAccessKey": key + "-secret", "SessionToken": key + "-token"}
+        file.write_text(json.dumps({"Version": 1, "Expiration": expiration, **keys}))
+
+    def respond(delivery):
+        token = delivery.headers["x-amz-security-token"]
+        if token == "new-token":
+            return web.Response(status=422, text=token) if delivery.id == "bad" else 200
+        return web.json_response({"__type": "ExpiredTokenException"}, status=400)
+
+    file, sink.respond = tmp_path / "aws.json", respond
+    sources = [
+        {"name": name, "file": str(file), "accounts": [to]} for name, to in [("own", "$G"), ("b", "B")]
+    ]
+    node = await start(gateway=f"allow_sinks: ['127.0.0.1'], aws_credentials: {json.dumps(sources)}")
+    await node.create("/v1/buses/orders")
+    for name in ("b", "unknown", str(file)):
+        assert await refused_at(node, with_aws(sink, "events", credentials=name)) == "/auth/aws/credentials"
+    spec = with_aws(sink, "events", credentials="own") | {"delivery": {"onOutage": "hold", "retry": 0}}
+    await node.create(TRIGGER, spec)
+
+    await node.send([event("good"), event("bad")])
+    await fails_with(node, "their file can not be read")
+    write("old", "2020-01-01T00:00:00+00:00")
+    await fails_with(node, "they expired at 2020")
+    write("revoked", "2100-01-01T00:00:00Z")
+    await fails_with(node, "400 ExpiredTokenException")
+    write("new", "2100-01-01T00:00:00Z")
+
+    [letter] = await finish(node)
+    assert base64.b64decode(letter["headers"]["ce-knativeerrordata"]) == b"[redacted]"
+    check_signature(
+        sink.received[-1], with_aws(sink, "events", access_key_id="new", secret_access_key="new-secret")
+    )
+    await node.reload()
+    await node.send(event("later"))
+    await fails_with(node, "allow this account none")
+
+
+async def test_credentials_that_a_response_repeats_are_masked_everywhere(node, sink):
+    def respond(delivery):
+        given = delivery.headers.get("authorization") or delivery.headers["x-api-key"]
+        forms = [given, json.dumps(given).replace("/", "\\/"), html.escape(given), quote(given, safe="")]
+        return web.Response(status=400, text=" ".join(forms))
+
+    sink.respond = respond
+    await node.request("PUT", "/v1/buses/orders", {"attempts": {}}, expect=200)
+    auths = [
+        {"bearer": "hush/+&hush"},
+        {"headers": {"x-api-key": 'hush"<hush'}},
+        {"basic": {"username": "shop", "password": "hush???"}},
+    ]
+    for number, auth in enumerate(auths):
+        await node.create(f"{TRIGGER}{number}", {"sink": sink.url, "auth": auth})
+
+    await node.send(event(1))
+
+    async def traced():
+        text = json.dumps(await node.get("/v1/buses/orders/trace?id=1"))
+        return text.count("[redacted]") == 12 and text
+
+    letters = await node.messages("DEAD_orders", 3)
+    kept = b"".join(base64.b64decode(one["headers"]["ce-knativeerrordata"]) for one in letters).decode()
+    shown = kept + await until(traced) + node.log.read_text()
+    assert kept.count("[redacted]") == 12 and "hush" not in shown and "c2hvcDpodXNo" not in shown
+
+
 async def test_credentials_must_be_complete_and_of_one_kind(node, sink):
     aws = recipe("lambda", sink)["auth"]["aws"]
     for auth, pointer in [
         ({"aws": {"service": "lambda", "region": "eu-west-1"}}, "/auth/aws"),
         ({"aws": aws | {"session_token": "a\n"}}, "/auth/aws/session_token"),
+        ({"aws": aws | {"credentials": "billing"}}, "/auth/aws"),
         ({"aws": aws, "bearer": "t"}, "/auth"),
     ]:
         assert await refused_at(node, {"sink": sink.url, "auth": auth}) == pointer

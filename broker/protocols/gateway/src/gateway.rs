@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use levee_config::Config;
-use levee_config::levee::EventGateway;
+use levee_config::levee::{AwsCredentials, EventGateway};
 use levee_events::sink::AddressPolicy;
 use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
+use levee_protocol::ids::AccountName;
 use levee_runtime::tasks::Stop;
 
 use crate::access::Access;
@@ -111,5 +112,14 @@ impl Settings {
             options,
             revoked,
         }
+    }
+
+    /// The AWS credentials of this name, if the operator allows them to the account.
+    pub(crate) fn aws_credentials(&self, account: &AccountName, name: &str) -> Option<&AwsCredentials> {
+        self.config
+            .later()
+            .aws_credentials
+            .iter()
+            .find(|source| source.name == name && source.allows(account))
     }
 }

@@ -10,7 +10,7 @@ use super::TriggerSpec;
 use crate::Invalid;
 use crate::json::convert;
 
-/// The settings that need feature level 6.
+/// The settings that need feature level 6 or later.
 #[derive(Clone, Default, PartialEq)]
 pub struct TriggerOptions {
     /// `delivery.onOutage`.
@@ -30,6 +30,7 @@ impl TriggerOptions {
             oauth2: take(&mut rest, "auth", "oauth2")?,
             aws: take(&mut rest, "auth", "aws")?,
         };
+        options.aws.iter().try_for_each(AwsAuth::check).map_err(|error| error.within("auth"))?;
         let spec: TriggerSpec = convert(&rest)?;
         let has_fixed = spec.auth.as_ref().is_some_and(|auth| {
             auth.bearer.is_some()
@@ -68,7 +69,7 @@ fn take<T: DeserializeOwned>(document: &mut Value, parent: &str, name: &str) -> 
 pub enum OnOutage {
     /// They use up their retries.
     DeadLetter,
-    /// They wait, and the trigger probes the sink.
+    /// They wait, and the trigger probes the sink. Only an event that is itself to blame becomes a dead letter.
     Hold,
 }
 
@@ -94,7 +95,7 @@ pub struct OAuth2 {
     pub ca: Option<String>,
 }
 
-/// AWS Signature Version 4. The server's own credentials are never used.
+/// AWS Signature Version 4, with either keys or `credentials`. The server's own role is never used.
 #[derive(Clone, PartialEq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AwsAuth {
@@ -103,11 +104,24 @@ pub struct AwsAuth {
     /// Such as `eu-west-1`.
     pub region: String,
     /// The id of the access key.
-    pub access_key_id: String,
+    pub access_key_id: Option<String>,
     /// Its secret.
     #[schema(write_only)]
-    pub secret_access_key: String,
+    pub secret_access_key: Option<String>,
     /// The token of temporary credentials.
     #[schema(write_only)]
     pub session_token: Option<String>,
+    /// The name of an entry in the server's `event_gateway.aws_credentials`, whose keys are renewed. It needs feature level 7.
+    pub credentials: Option<String>,
+}
+
+impl AwsAuth {
+    fn check(&self) -> Result<(), Invalid> {
+        match (&self.credentials, &self.access_key_id, &self.secret_access_key, &self.session_token) {
+            (None, Some(_), Some(_), _) | (Some(_), None, None, None) => Ok(()),
+            _ => {
+                Err(Invalid::at("aws", "expected either access_key_id and secret_access_key, or credentials"))
+            }
+        }
+    }
 }

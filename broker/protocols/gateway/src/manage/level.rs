@@ -1,4 +1,4 @@
-//! A server of release 0.5 ignores a resource that it cannot read, so newer resources need feature level 6.
+//! A server of release 0.5 ignores a resource that it cannot read, so newer resources need feature level 6 or later.
 
 use std::time::Duration;
 
@@ -24,7 +24,17 @@ pub(super) async fn require_in_all_sites(
     account: &AccountName,
     feature: &str,
 ) -> Result<(), Problem> {
-    require_here(gateway, feature)?;
+    require_level_in_all_sites(gateway, account, feature, FeatureLevel::V6).await
+}
+
+/// The same for any level.
+pub(super) async fn require_level_in_all_sites(
+    gateway: &Gateway,
+    account: &AccountName,
+    feature: &str,
+    needed: FeatureLevel,
+) -> Result<(), Problem> {
+    gateway.jetstream.nodes.meta().read(|meta| meta.require_level(feature, needed))?;
     let (client, status) =
         (gateway.settings().access.own_client(account), call::site_status(&StatusRequest::default()));
     for site in gateway.jetstream.server.links().sites_of(account) {
@@ -33,11 +43,11 @@ pub(super) async fn require_in_all_sites(
             Message { subject: subject.into(), payload: status.body.clone().into(), ..Message::default() };
         if let Ok(Ok(response)) = tokio::time::timeout(SITE_TIMEOUT, client.streams.request(request)).await
             && let Ok(found) = status.decode(&response.payload)
-            && found.feature_level < Some(FeatureLevel::V6)
+            && found.feature_level < Some(needed)
         {
             let level = found.feature_level.unwrap_or(FeatureLevel::V2);
             let feature = format!("in the linked site {site}, {feature}");
-            return Err(ApiError::feature_level_too_low(feature, FeatureLevel::V6, level).into());
+            return Err(ApiError::feature_level_too_low(feature, needed, level).into());
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::resource::{Trigger, TriggerOptions, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
+use levee_protocol::feature_level::FeatureLevel;
 use serde_json::{Value, json};
 
 use super::{Change, check_transform, listed, read_spec, with_etag};
@@ -170,7 +171,11 @@ pub(super) async fn parse(
     document: &Value,
 ) -> Result<(Trigger, TriggerOptions), Problem> {
     let (spec, options) = TriggerOptions::split(document)?;
-    if options != TriggerOptions::default() {
+    if options.aws.as_ref().is_some_and(|aws| aws.credentials.is_some()) {
+        let feature = "a trigger with aws.credentials";
+        super::level::require_level_in_all_sites(gateway, client.account(), feature, FeatureLevel::V7)
+            .await?;
+    } else if options != TriggerOptions::default() {
         let feature = "a trigger with onOutage, oauth2 or aws";
         super::level::require_in_all_sites(gateway, client.account(), feature).await?;
     }
@@ -185,9 +190,9 @@ pub(super) fn check_sinks(
     options: &TriggerOptions,
     bus_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), Invalid> {
-    let policy = &gateway.settings().sinks;
+    let settings = gateway.settings();
     let check = |sink: &Sink| match sink {
-        Sink::Url(url) => webhook::check_url(url, policy),
+        Sink::Url(url) => webhook::check_url(url, &settings.sinks),
         Sink::Bus(bus) if bus_exists(bus) => Ok(()),
         Sink::Bus(_) => Err(Invalid::new("there is no such bus")),
         Sink::Subject(subject) if client.may_publish(subject) => Ok(()),
@@ -199,5 +204,6 @@ pub(super) fn check_sinks(
         .iter()
         .try_for_each(check)
         .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
-    webhook::check_auth(&trigger.spec, options, policy).map_err(|error| error.within("auth"))
+    webhook::check_auth(&trigger.spec, options, &settings, client.account())
+        .map_err(|error| error.within("auth"))
 }

@@ -4,11 +4,9 @@
 //! |---|---|
 //! | this one | the format of the record, and its stream |
 //! | [`recorder`] | collects attempts, and stores them in batches |
-//! | [`excerpt`] | the start of a response, without the trigger's secrets |
 //! | [`search`] | finds the events of an id |
 //! | [`report`], [`resend`] | the routes |
 
-pub(crate) mod excerpt;
 pub(crate) mod recorder;
 pub(crate) mod report;
 pub(crate) mod resend;

@@ -1,4 +1,4 @@
-//! A dispatcher's count of attempts, and how many it may have in progress.
+//! A dispatcher's count of attempts, the slots of the events that have failed, and the sink's pause.
 //!
 //! A consumer counts deliveries, and not each is an attempt: an event may go back untried, or wait in a dispatcher that stops.
 //! So the delivery count is only where a new dispatcher starts from, less what is recorded as [untried](super::untried). After a
@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use levee_protocol::api::consumer_policy::TRIGGER_EXTRA_SLOTS_MAX;
 use levee_protocol::api::{ConsumerConfig, ConsumerInfo};
+use levee_protocol::time::Timestamp;
 use levee_runtime::tasks;
 use tokio::sync::watch;
 
 use super::Route;
-use super::deliver::{Failure, Verdict};
+use super::deliver::Failure;
 use super::journal::Journal;
 use super::status::Progress;
 use super::untried::Untried;
@@ -37,13 +38,19 @@ pub(super) struct Attempts {
     /// The events in `counts` that wait because the sink is overloaded. They keep their slots, or a whole backlog would use up its
     /// retries at a rate limit.
     throttled: BTreeSet<u64>,
-    /// What was left of the sink's pause at the last [`Self::limit`].
+    /// What was left of the sink's pause at the last [`Self::check_pause`].
     pause: Option<Duration>,
-    /// The limit after a pause. It starts at one, and grows with each attempt that ends without another pause.
-    window: usize,
-    pauses_seen: u64,
     revision: u64,
     _writer: tasks::Scope,
+}
+
+/// Which of the consumer's slots an event takes while it waits for a retry.
+#[derive(Clone, Copy)]
+pub(super) enum Slot {
+    /// Its own, because it waits for a sink that is overloaded.
+    Kept,
+    /// One that is added for it, once the sink accepts others.
+    Extra,
 }
 
 #[derive(Default)]
@@ -51,6 +58,8 @@ struct Count {
     made: u64,
     /// The consumer's count when the event last went back, or was about to.
     deliveries: u64,
+    /// When the event was stored. Absent until it goes back.
+    time: Option<Timestamp>,
     /// Absent if another dispatcher made the last attempt.
     failure: Option<Arc<Failure>>,
 }
@@ -73,17 +82,15 @@ impl Attempts {
             extra_slots: 0,
             throttled: BTreeSet::new(),
             pause: None,
-            window: usize::MAX,
-            pauses_seen: 0,
             revision: routes.borrow().trigger.revision,
             _writer: writer,
         }
     }
 
-    /// Takes over from the last dispatcher, at the first call.
-    pub(super) fn take_over(&mut self, gateway: &Gateway, progress: &Progress, info: &ConsumerInfo) {
+    /// Takes over from the last dispatcher, at the first call. Returns whether this is that call.
+    pub(super) fn take_over(&mut self, gateway: &Gateway, progress: &Progress, info: &ConsumerInfo) -> bool {
         if std::mem::replace(&mut self.is_loaded, true) {
-            return;
+            return false;
         }
         self.extra_slots = info.config.as_ref().map_or(0, ConsumerConfig::extra_slots);
         let loaded = self.journal.load(info);
@@ -93,9 +100,10 @@ impl Attempts {
             (Ok(()), Some(wait)) => {
                 format!("the sink has asked for a pause, which lasts {} s more", wait.as_secs())
             }
-            (Ok(()), None) => return,
+            (Ok(()), None) => return true,
         };
         progress.fail(gateway.sessions.now(), None, notice);
+        true
     }
 
     /// Corrects the counts by the consumer's, while the dispatcher holds no event. The stream may have removed some.
@@ -105,7 +113,6 @@ impl Attempts {
             self.counts.clear();
             self.throttled.clear();
             self.journal.replies.clear();
-            self.journal.outage.reset();
         }
         self.inherited = unacked.saturating_sub(self.counts.len());
         self.extra_slots = self.extra_slots.min(unacked);
@@ -115,6 +122,11 @@ impl Attempts {
     /// The events that have gone back to the consumer, or are being retried.
     pub(super) fn returned(&self) -> impl Iterator<Item = u64> {
         self.counts.keys().copied()
+    }
+
+    /// The oldest of those, and when it was stored.
+    pub(super) fn oldest(&self) -> Option<(u64, Timestamp)> {
+        self.counts.iter().find_map(|(seq, count)| Some((*seq, count.time?)))
     }
 
     /// The number of the next attempt on an event that the consumer has delivered, and how the last one failed.
@@ -141,13 +153,14 @@ impl Attempts {
         if self.counts.remove(&seq).is_some() && !self.throttled.remove(&seq) {
             self.extra_slots = self.extra_slots.saturating_sub(1);
         }
-        self.journal.outage.forget(seq);
+        self.journal.set_extra_slots(self.extra_slots);
         self.journal.replies.remove(seq);
     }
 
     /// Notes that an event goes back to the consumer after so many deliveries.
-    pub(super) fn note_return(&mut self, seq: u64, deliveries: u64) {
-        self.counts.entry(seq).or_default().deliveries = deliveries;
+    pub(super) fn note_return(&mut self, seq: u64, deliveries: u64, time: Timestamp) {
+        let count = self.counts.entry(seq).or_default();
+        (count.deliveries, count.time) = (deliveries, Some(time));
     }
 
     pub(super) fn untried(&self) -> Untried {
@@ -155,56 +168,36 @@ impl Attempts {
         counts.map(|(seq, count)| (*seq, count.deliveries - count.made)).collect()
     }
 
-    pub(super) fn settle(&mut self, seq: u64, verdict: &Verdict) {
-        match verdict {
-            Verdict::Done => self.forget(seq),
-            Verdict::Failed(_, failure) => {
-                let count = self.counts.entry(seq).or_default();
-                count.made += 1;
-                count.failure = Some(Arc::clone(failure));
-                if matches!(failure.status, Some(429 | 503)) {
-                    self.throttled.insert(seq);
-                } else {
-                    self.throttled.remove(&seq);
-                }
-            }
-            Verdict::Retry(_) | Verdict::Postponed(_) => {
-                self.counts.entry(seq).or_default();
-                self.throttled.insert(seq);
-            }
-            Verdict::Held(_) | Verdict::Paused => {
-                self.counts.entry(seq).or_default();
-            }
+    /// Notes that an event was not delivered, and whether that has used up an attempt.
+    pub(super) fn note_failure(&mut self, seq: u64, counted: Option<Arc<Failure>>, slot: Slot) {
+        let count = self.counts.entry(seq).or_default();
+        if counted.is_some() {
+            (count.made, count.failure) = (count.made + 1, counted);
         }
-        if matches!(verdict, Verdict::Done | Verdict::Postponed(_) | Verdict::Paused) {
-            self.journal.set_mark(seq, None);
-        }
+        match slot {
+            Slot::Kept => self.throttled.insert(seq),
+            Slot::Extra => self.throttled.remove(&seq),
+        };
         while self.counts.len() > COUNTS_MAX
             && let Some((oldest, _)) = self.counts.pop_first()
         {
             self.throttled.remove(&oldest);
         }
-        if self.journal.outage.take_accepted() {
-            let failing = self.counts.len().saturating_sub(self.throttled.len());
-            self.extra_slots = (failing + self.inherited).min(TRIGGER_EXTRA_SLOTS_MAX);
-        }
-        self.journal.set_extra_slots(self.extra_slots);
-        if self.pause.is_none() {
-            self.window = self.window.saturating_add(1);
-        }
     }
 
-    /// How many attempts may be in progress now. A change of the trigger ends a pause.
-    pub(super) fn limit(&mut self, gateway: &Gateway, route: &Route) -> usize {
+    /// Adds a slot for each event that has failed so far.
+    pub(super) fn add_slots(&mut self) {
+        let failing = self.counts.len().saturating_sub(self.throttled.len());
+        self.extra_slots = (failing + self.inherited).min(TRIGGER_EXTRA_SLOTS_MAX);
+        self.journal.set_extra_slots(self.extra_slots);
+    }
+
+    /// Finds out whether the sink is paused. A change of the trigger ends a pause.
+    pub(super) fn check_pause(&mut self, gateway: &Gateway, route: &Route) {
         if std::mem::replace(&mut self.revision, route.trigger.revision) != route.trigger.revision {
             self.journal.resume_sinks();
         }
-        let pauses = self.journal.sink.requests();
-        if std::mem::replace(&mut self.pauses_seen, pauses) != pauses {
-            self.window = 1;
-        }
         self.pause = self.journal.sink.remaining(gateway);
-        if self.pause.is_some() { 0 } else { self.window.min(route.trigger.value.max_in_flight as usize) }
     }
 
     pub(super) fn pause(&self) -> Option<Duration> {

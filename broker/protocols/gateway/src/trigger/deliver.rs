@@ -10,7 +10,8 @@ use bytes::Bytes;
 use http::StatusCode;
 use levee_events::Event;
 use levee_events::codec::stored::{ANNOTATIONS, HOPS};
-use levee_events::delivery::Next;
+use levee_events::delivery::{Next, Policy};
+use levee_events::dispatch::{Cause, Refusal, Response, Turn};
 use levee_events::sink::Sink;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
@@ -40,8 +41,8 @@ const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A last attempt that takes this long is recorded. Recording each before it starts would cost a trigger without retries a log
 /// entry for every few events, and make dead letters of those that were recorded and never sent.
 const RECORDED_AFTER: Duration = Duration::from_millis(100);
-/// How much of a response is kept for the dead letter.
-const KEPT_BODY_BYTES_MAX: usize = 4096;
+/// How much of a response or a reason goes into a dead letter.
+const ERROR_DATA_BYTES_MAX: usize = 768;
 
 /// An event that matched.
 pub(super) struct Delivery {
@@ -68,8 +69,8 @@ pub(super) enum Verdict {
     Retry(Duration),
     /// The dispatcher keeps the event until the sink takes requests again. It has used up no attempt.
     Postponed(Box<Delivery>),
-    /// The dispatcher keeps the event until the sink accepts one. It has used up no attempt.
-    Held(Box<Delivery>),
+    /// The attempt has failed, and the dispatcher's queue decides how the event is retried.
+    Refused(Box<Delivery>, Arc<Failure>),
     /// The consumer is paused, and keeps the event.
     Paused,
 }
@@ -107,6 +108,7 @@ impl Outcome {
 pub(super) struct Failure {
     /// `None` without a response.
     pub(super) status: Option<u16>,
+    pub(super) cause: Cause,
     pub(super) retry_after: Option<Duration>,
     pub(super) reason: String,
     /// The start of the response.
@@ -117,7 +119,16 @@ pub(super) struct Failure {
 
 impl Failure {
     pub(super) fn without_response(reason: String) -> Self {
-        Self { status: None, retry_after: None, reason, body: Bytes::new(), is_elsewhere: false }
+        let cause = Cause::Unavailable;
+        Self { status: None, cause, retry_after: None, reason, body: Bytes::new(), is_elsewhere: false }
+    }
+
+    pub(super) fn refusal(&self, policy: &Policy) -> Refusal {
+        Refusal {
+            cause: self.cause,
+            status: self.status,
+            retry_after: policy.pause(self.status, self.retry_after),
+        }
     }
 }
 
@@ -126,6 +137,12 @@ impl From<Problem> for Failure {
         Self {
             is_elsewhere: problem.is_elsewhere(),
             status: Some(problem.status),
+            // A 503 of the gateway's own is not about the pace.
+            cause: if problem.is_elsewhere() || problem.is(StatusCode::SERVICE_UNAVAILABLE) {
+                Cause::Unavailable
+            } else {
+                Cause::of_status(problem.status)
+            },
             retry_after: problem.retry_after,
             reason: problem.detail,
             body: Bytes::new(),
@@ -147,18 +164,18 @@ struct Attempt<'a> {
     carried: Carried,
     /// Whether a request to the sink has begun.
     is_sent: AtomicBool,
-    /// Whether the trigger holds events in an outage, and the sink may be the cause of the failure.
-    may_hold: AtomicBool,
 }
 
 impl Delivery {
+    /// Also returns what the attempt has shown about the sink.
     pub(super) async fn attempt(
         mut self,
+        turn: &Turn,
         gateway: &Arc<Gateway>,
         route: &Arc<Route>,
         progress: &Progress,
         journal: &Journal,
-    ) -> Verdict {
+    ) -> (Verdict, Response) {
         let mut is_match = if self.needs_filter {
             selection::matches(gateway, route, &self.event, &self.subject).await
         } else {
@@ -173,7 +190,7 @@ impl Delivery {
             }
         }
         if is_match == Ok(false) {
-            return Verdict::Done;
+            return (Verdict::Done, Response::None);
         }
         self.needs_filter = is_match.is_err();
         let attempt = Attempt {
@@ -184,18 +201,17 @@ impl Delivery {
             delivery: &self,
             carried: Carried::of_message(&self.header, &self.event),
             is_sent: AtomicBool::new(false),
-            may_hold: AtomicBool::new(false),
         };
         let record = Record::begin(gateway, route);
         let dead_letter_failure = match attempt.spent() {
             Some(spent) => match Box::pin(attempt.dead_letter(&spent)).await {
                 Ok(()) => {
                     record.add(&self, record.end(Err(&*spent)), Ending::Dead);
-                    return Verdict::Done;
+                    return (Verdict::Done, Response::None);
                 }
                 // The event may be what stopped the server, so it is not tried again.
                 Err(second) if self.last_failure.is_none() => {
-                    return Verdict::Retry(attempt.keep(&spent, &second));
+                    return (Verdict::Retry(attempt.keep(&spent, &second)), Response::None);
                 }
                 Err(second) => Some(second),
             },
@@ -212,31 +228,37 @@ impl Delivery {
             Ok(Outcome::Delivered | Outcome::Accepted { .. }) => &progress.metrics.delivered,
             Ok(Outcome::Duplicate) => &progress.metrics.duplicate,
             Ok(Outcome::Dropped) => &progress.metrics.dropped,
-            Ok(Outcome::Postponed) => return Verdict::Postponed(Box::new(self)),
-            Err(failure) if attempt.counts(&failure, pauses) => {
-                if attempt.is_held(&failure) {
-                    progress.metrics.retried.increment(1);
-                    record.add(&self, ended, Ending::Failed);
-                    return Verdict::Held(Box::new(self));
+            Ok(Outcome::Postponed) => return (Verdict::Postponed(Box::new(self)), Response::None),
+            Err(mut failure) => {
+                let policy = &route.trigger.value.policy;
+                let (refusal, counts) = (failure.refusal(policy), attempt.counts(&failure, pauses));
+                let is_gone = policy.next(self.attempt, failure.status, None) == Next::Pause;
+                if counts && (is_gone || turn.is_final(policy, self.attempt, refusal)) {
+                    let verdict = attempt.give_up(failure, is_gone, dead_letter_failure).await;
+                    let is_dead = matches!(verdict, Verdict::Done);
+                    record.add(&self, ended, if is_dead { Ending::Dead } else { Ending::Failed });
+                    return (verdict, Response::Refused(refusal));
                 }
-                let verdict = attempt.fail(failure, dead_letter_failure).await;
-                let is_dead = matches!(verdict, Verdict::Done);
-                record.add(&self, ended, if is_dead { Ending::Dead } else { Ending::Failed });
-                return verdict;
-            }
-            Err(_) => {
                 progress.metrics.retried.increment(1);
                 record.add(&self, ended, Ending::Failed);
-                return Verdict::Postponed(Box::new(self));
+                // Thousands of events may wait for a retry, and only the last response goes into a dead letter.
+                failure.body = Bytes::new();
+                let verdict = if counts {
+                    Verdict::Refused(Box::new(self), Arc::new(failure))
+                } else {
+                    Verdict::Postponed(Box::new(self))
+                };
+                return (verdict, Response::Refused(refusal));
             }
         };
         counter.increment(1);
         record.add(&self, ended, if is_dropped { Ending::Dropped } else { Ending::Delivered });
         // An event that a transform drops says nothing about the sink.
-        if !is_dropped {
-            progress.end_failures();
+        if is_dropped {
+            return (Verdict::Done, Response::None);
         }
-        Verdict::Done
+        progress.end_failures();
+        (Verdict::Done, Response::Accepted)
     }
 }
 
@@ -281,7 +303,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Reports a failure, and pauses the sink if it asks for that. Returns whether the event has used up an attempt.
+    /// Reports a failure, and pauses the sink if it asks for that. Returns whether the event may have used up an attempt.
     /// `pauses` is how often the sink had asked when the attempt began.
     fn counts(&self, failure: &Failure, pauses: u64) -> bool {
         let (trigger, attempt) = (&self.route.trigger.value, self.delivery.attempt);
@@ -303,44 +325,25 @@ impl Attempt<'_> {
         counts
     }
 
-    fn is_held(&self, failure: &Failure) -> bool {
-        self.may_hold.load(Ordering::Relaxed)
-            && match self.route.trigger.value.policy.next(self.delivery.attempt, failure.status, None) {
-                Next::DeadLetter => true,
-                Next::Retry(_) => self.journal.outage.is_on(),
-                Next::Acknowledge | Next::Pause => false,
-            }
-    }
-
-    /// `dead_letter_failure` is why the event did not become a dead letter before this attempt.
-    async fn fail(&self, mut failure: Failure, dead_letter_failure: Option<Failure>) -> Verdict {
-        let (route, policy) = (self.route, &self.route.trigger.value.policy);
-        let delay = match (
-            policy.next(self.delivery.attempt, failure.status, failure.retry_after),
-            dead_letter_failure,
-        ) {
-            (Next::Acknowledge, _) => return Verdict::Done,
-            (Next::Retry(delay), _) => {
-                self.progress.metrics.retried.increment(1);
-                delay
-            }
-            (Next::Pause, _) => {
-                let client = route.settings.access.own_client(&route.account);
-                match consumer::pause(&client, &route.bus.value.rules.stream, &route.consumer).await {
-                    Ok(()) => return Verdict::Paused,
-                    Err(problem) => self.keep(&failure, &problem.into()),
-                }
-            }
-            (Next::DeadLetter, Some(second)) => self.keep(&failure, &second),
-            (Next::DeadLetter, None) => match Box::pin(self.dead_letter(&failure)).await {
-                Ok(()) => return Verdict::Done,
-                Err(second) => self.keep(&failure, &second),
-            },
+    /// Makes the event a dead letter, or pauses the trigger if its sink is gone. `dead_letter_failure` is why the event did not become
+    /// a dead letter before this attempt.
+    async fn give_up(
+        &self,
+        failure: Failure,
+        is_gone: bool,
+        dead_letter_failure: Option<Failure>,
+    ) -> Verdict {
+        let route = self.route;
+        let outcome = if is_gone {
+            let client = route.settings.access.own_client(&route.account);
+            let paused = consumer::pause(&client, &route.bus.value.rules.stream, &route.consumer).await;
+            paused.map(|()| Verdict::Paused).map_err(Failure::from)
+        } else if let Some(second) = dead_letter_failure {
+            Err(second)
+        } else {
+            Box::pin(self.dead_letter(&failure)).await.map(|()| Verdict::Done)
         };
-        // Thousands of events may wait for a retry, and only the last response goes into a dead letter.
-        let kept = if self.delivery.attempt > u64::from(policy.retry) { KEPT_BODY_BYTES_MAX } else { 0 };
-        failure.body = Bytes::copy_from_slice(&failure.body[..failure.body.len().min(kept)]);
-        Verdict::Failed(delay, Arc::new(failure))
+        outcome.unwrap_or_else(|second| Verdict::Failed(self.keep(&failure, &second), Arc::new(failure)))
     }
 
     /// The event is never dropped: it stays in the consumer. Returns when it should come again.
@@ -379,7 +382,7 @@ impl Attempt<'_> {
         }
         let is_changed = transformed.is_some() && !derivation::is_same(event, original);
         let how = if is_changed { Derivation::Transformed } else { Derivation::Unchanged };
-        match self.send_to_sink(event, how).await? {
+        match self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, how).await? {
             Outcome::Accepted { status, body, reply: Some(reply) } => {
                 let reply =
                     reply.map_err(|why| unprocessable(format_args!("the reply is invalid: {why}")))?;
@@ -388,24 +391,6 @@ impl Attempt<'_> {
             }
             outcome => Ok(outcome),
         }
-    }
-
-    /// Sends, and notes what the response says about the sink.
-    async fn send_to_sink(&self, event: &Event, how: Derivation) -> Result<Outcome, Failure> {
-        let (outage, seq, webhook) = (&self.journal.outage, self.delivery.seq, self.route.webhook.as_ref());
-        let before = outage.before_request(seq);
-        let outcome = self.send(&self.route.trigger.value.sink, webhook, event, how).await;
-        match &outcome {
-            Ok(Outcome::Postponed | Outcome::Dropped) => {}
-            Ok(_) => outage.note_accepted(before),
-            // These statuses of the gateway's own are known to be about the event.
-            Err(Failure { status: Some(413 | 422 | 431), .. }) if webhook.is_none() => {}
-            Err(failure) => {
-                let may_hold = self.route.holds && outage.note_refused(seq, failure.status, before);
-                self.may_hold.store(may_hold, Ordering::Relaxed);
-            }
-        }
-        outcome
     }
 
     /// The sink has done its work, so a reply that the bus refuses is kept for the next attempt.
@@ -527,7 +512,7 @@ impl Attempt<'_> {
         let data = if failure.body.is_empty() { failure.reason.as_bytes() } else { &failure.body };
         event.annotate("knativeerrordest", &trigger.sink.to_string());
         event.annotate("knativeerrorcode", &failure.status.unwrap_or(500).to_string());
-        event.annotate("knativeerrordata", &STANDARD.encode(trigger.sink.redact(data, 768)));
+        event.annotate("knativeerrordata", &STANDARD.encode(&data[..data.len().min(ERROR_DATA_BYTES_MAX)]));
         // Past twice the limit, dead letters are in a loop themselves.
         let is_looping = self.hop(&mut event.clone(), 2 * HOPS_MAX).is_err();
         let is_taken = match &trigger.dead_letter_sink {

@@ -19,6 +19,7 @@ use http::StatusCode;
 use levee_auth::users::Identity;
 use levee_events::budget::Exhausted;
 use levee_events::codec::stored;
+use levee_events::dispatch::{Cause, Queue, Response, Retry, Turn};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{AckReply, ConsumerInfo};
 use levee_protocol::ids::Seq;
@@ -30,14 +31,13 @@ use levee_runtime::tasks::Stop;
 use levee_runtime::{clock, nuid};
 use tokio::sync::watch;
 
-use super::attempts::Attempts;
+use super::attempts::{Attempts, Slot};
 use super::author::Mandate;
-use super::deliver::{Delivery, Verdict};
+use super::deliver::{Delivery, Failure, Verdict};
 use super::pulls::{self, Pulls};
-use super::queue::Queue;
 use super::status::Progress;
 use super::untried::{self, Untried};
-use super::{REDRIVEN_TO, Route, consumer, returns, scanner, selection};
+use super::{REDRIVEN_TO, Route, consumer, expiry, returns, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
@@ -70,7 +70,7 @@ pub(super) async fn run(
     let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
     let client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
     let (inbox, pulls) = (String::new(), Pulls::new(gateway.shares.events.of_trigger(&route.account)));
-    let (held, waiting, in_flight) = (HashMap::new(), Queue::default(), FuturesUnordered::new());
+    let (held, waiting, in_flight) = (HashMap::new(), Queue::new(route.rules()), FuturesUnordered::new());
     let attempts = Attempts::new(&gateway, &routes, &progress);
     let mandate = Mandate::new(&gateway, &progress);
     let mut dispatcher = Dispatcher {
@@ -84,7 +84,9 @@ pub(super) async fn run(
         pulls,
         held,
         waiting,
+        wake_at: None,
         in_flight,
+        inherited: BTreeSet::new(),
         attempts,
         is_movable: true,
         ack_floor: 0,
@@ -98,6 +100,9 @@ pub(super) async fn run(
     dispatcher.drain().await;
 }
 
+/// An attempt that has ended.
+type Ended = (Turn, (Verdict, Response));
+
 struct Dispatcher {
     gateway: Arc<Gateway>,
     routes: watch::Receiver<Arc<Route>>,
@@ -109,8 +114,12 @@ struct Dispatcher {
     pulls: Pulls,
     /// The ack subjects of the events that wait or are in flight, by sequence.
     held: HashMap<u64, Bytes>,
-    waiting: Queue,
-    in_flight: FuturesUnordered<BoxFuture<'static, (u64, Verdict)>>,
+    waiting: Queue<Delivery>,
+    /// When the queue may start an attempt that it could not before, in the time of [`now`].
+    wake_at: Option<Duration>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Ended>>,
+    /// The events that the last dispatcher left in a backoff, until they come again.
+    inherited: BTreeSet<u64>,
     attempts: Attempts,
     /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
     /// acknowledges each event that it skips.
@@ -141,9 +150,9 @@ impl Dispatcher {
         let (mut recorded, mut recording) = (Untried::new(), FuturesUnordered::new());
         loop {
             self.receive_arrived().await;
-            for delivery in self.waiting.iter() {
-                if let Some(reply) = self.held.get(&delivery.seq) {
-                    self.attempts.note_return(delivery.seq, deliveries_of(reply));
+            for seq in self.waiting.seqs() {
+                if let Some(ack) = self.held.get(&seq).and_then(|reply| AckReply::parse(reply)) {
+                    self.attempts.note_return(seq, ack.attempt, ack.timestamp);
                 }
             }
             let current = self.attempts.untried();
@@ -165,7 +174,7 @@ impl Dispatcher {
             // Cancel safe: all only wait.
             tokio::select! {
                 () = self.client.arrival() => {}
-                Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
+                Some(ended) = self.in_flight.next() => self.settle(ended),
                 _ = progress_due.tick() => self.report_progress(),
                 Some(outcome) = recording.next() => outcome.unwrap_or_else(|problem| self.report(&problem)),
                 () = self.pulls.lost(), if self.pulls.is_open() => {}
@@ -181,13 +190,13 @@ impl Dispatcher {
             // Cancel safe: all only wait.
             tokio::select! {
                 () = self.client.arrival() => {}
-                Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
+                Some(ended) = self.in_flight.next() => self.settle(ended),
                 _ = progress_due.tick() => {
                     self.forget_removed();
                     self.report_progress();
                 }
                 () = self.attempts.pause_end() => {}
-                () = self.waiting.probe_due() => {}
+                () = wake(self.wake_at) => {}
                 () = self.mandate.changed() => {}
                 // A reservation that has begun is finished and returned, or it would hold the account's memory.
                 reserved = self.pulls.due(), if !self.pulls.is_paused() || self.mandate.covers(&self.route) => {
@@ -205,8 +214,8 @@ impl Dispatcher {
                 }
             }
             self.update_route();
-            while let Some(Some((seq, verdict))) = self.in_flight.next().now_or_never() {
-                self.settle(seq, verdict);
+            while let Some(Some(ended)) = self.in_flight.next().now_or_never() {
+                self.settle(ended);
             }
             has_matched |= self.receive_arrived().await;
             self.start_deliveries();
@@ -230,36 +239,49 @@ impl Dispatcher {
 
     fn update_route(&mut self) {
         if self.routes.has_changed().unwrap_or(false) {
-            let before = std::mem::replace(&mut self.route, Arc::clone(&self.routes.borrow_and_update()));
-            if before.trigger.document.spec != self.route.trigger.document.spec {
-                self.end_backoff();
-            }
+            let route = Arc::clone(&self.routes.borrow_and_update());
+            self.adopt(route);
         }
     }
 
-    /// Retries all events now, because a change of the trigger may have corrected its sink.
-    fn end_backoff(&mut self) {
-        self.attempts.journal.outage.reset();
-        self.waiting.release();
-        let delayed = consumer::delayed(&self.gateway, &self.route).unwrap_or_default();
-        let events: BTreeSet<Seq> = self.attempts.returned().map(Seq).chain(delayed).collect();
-        for stream_seq in events.into_iter().filter(|seq| !self.held.contains_key(&seq.0)) {
-            let (stream, consumer, mut subject) =
-                (self.route.stream(), self.route.consumer.as_str(), Vec::new());
-            // A nak needs only the sequence.
-            AckReply {
-                stream,
-                consumer,
-                stream_seq,
-                attempt: 1,
-                consumer_seq: 0,
-                timestamp: Timestamp::ZERO,
-                pending: 0,
-            }
-            .encode(&mut subject);
-            acknowledge(&mut self.client, &subject, b"-NAK");
+    /// A change of the trigger may have corrected its sink, so all events are retried now.
+    fn adopt(&mut self, route: Arc<Route>) {
+        let before = std::mem::replace(&mut self.route, route);
+        if before.trigger.document.spec != self.route.trigger.document.spec {
+            self.waiting.reconfigure(self.route.rules());
+            self.end_backoff();
         }
+    }
+
+    /// Takes over the events that wait in the consumer. Those that the last dispatcher has shelved have no other way to come back soon.
+    fn inherit(&mut self) {
+        let delayed = consumer::delayed(&self.gateway, &self.route).unwrap_or_default();
+        self.inherited = delayed.into_iter().map(|seq| seq.0).collect();
+        if self.route.holds {
+            self.end_backoff();
+        }
+    }
+
+    fn end_backoff(&mut self) {
+        let delayed = consumer::delayed(&self.gateway, &self.route).unwrap_or_default();
+        let mut events: BTreeSet<u64> =
+            self.attempts.returned().chain(delayed.iter().map(|seq| seq.0)).collect();
+        events.extend(std::iter::from_fn(|| self.waiting.recall()));
+        events.into_iter().for_each(|seq| self.recall(seq));
         drop(self.client.flush());
+    }
+
+    /// Has the consumer deliver an event now that went back with a delay.
+    fn recall(&mut self, seq: u64) {
+        if self.held.contains_key(&seq) {
+            return;
+        }
+        let (stream, consumer, mut subject) = (self.route.stream(), self.route.consumer.as_str(), Vec::new());
+        // A nak needs only the sequence.
+        let (stream_seq, timestamp) = (Seq(seq), Timestamp::ZERO);
+        AckReply { stream, consumer, stream_seq, attempt: 1, consumer_seq: 0, timestamp, pending: 0 }
+            .encode(&mut subject);
+        acknowledge(&mut self.client, &subject, b"-NAK");
     }
 
     /// A parked trigger does not read its inbox, so it gets a subject that no pull has revealed.
@@ -312,9 +334,17 @@ impl Dispatcher {
         };
         let is_wanted = is_match != Ok(false);
         if is_wanted {
-            let untried = || untried::of_event(&self.gateway, route, seq).unwrap_or(0);
+            // Most deliveries of a held event are no attempts, so only this dispatcher's own count is known.
+            let untried = || {
+                if route.holds {
+                    deliveries
+                } else {
+                    untried::of_event(&self.gateway, route, seq).unwrap_or(0)
+                }
+            };
             let (attempt, last_failure) = self.attempts.next(seq, deliveries, untried);
-            self.waiting.push_back(Delivery {
+            let failures = if last_failure.is_some() { attempt - 1 } else { 0 };
+            let delivery = Delivery {
                 seq,
                 attempt,
                 last_failure,
@@ -323,33 +353,43 @@ impl Dispatcher {
                 header: message.header,
                 event,
                 needs_filter: is_match.is_err(),
-            });
+            };
+            self.waiting.push(seq, delivery, failures);
             self.held.insert(seq, message.reply);
         } else {
             if seq <= self.reached && returns::mark(&self.gateway, route, seq).is_some_and(|mark| mark > 0) {
                 self.progress.metrics.dropped.increment(1);
             }
+            if deliveries > 1 {
+                self.forget(seq);
+            }
             acknowledge(&mut self.client, &message.reply, b"+ACK");
         }
+        self.inherited.remove(&seq);
         self.reached = self.reached.max(seq);
         is_wanted
     }
 
     fn start_deliveries(&mut self) {
-        let limit = self.attempts.limit(&self.gateway, &self.route);
+        let now = now();
+        self.attempts.check_pause(&self.gateway, &self.route);
         if self.attempts.is_paused_for_long() {
             self.return_waiting(RETURN_DELAY);
         }
-        self.waiting.observe(&self.attempts.journal.outage);
-        self.progress.is_holding.store(self.waiting.is_holding(), Ordering::Relaxed);
-        let may_deliver = !self.waiting.is_empty() && self.mandate.covers(&self.route);
-        while may_deliver
-            && self.in_flight.len() < limit
-            && let Some(delivery) = self.waiting.start(limit)
-        {
+        self.waiting.plan(now);
+        while let Some(seq) = self.waiting.recall() {
+            self.recall(seq);
+        }
+        while let Some((seq, delay)) = self.waiting.shelve(now) {
+            self.give_back(seq, delay, None, Slot::Extra);
+            self.attempts.add_slots();
+        }
+        let may_deliver =
+            !self.waiting.is_empty() && self.attempts.pause().is_none() && self.mandate.covers(&self.route);
+        while may_deliver && let Some((turn, delivery)) = self.waiting.start(now) {
             if self.mandate.withholds(&delivery.subject) {
                 self.progress.metrics.withheld.increment(1);
-                self.settle(delivery.seq, Verdict::Done);
+                self.settle((turn, (Verdict::Done, Response::None)));
                 continue;
             }
             let (gateway, route, progress) =
@@ -360,67 +400,96 @@ impl Dispatcher {
                 for _ in 0..delivery.event.data.len() / BYTES_PER_TASK_BUDGET {
                     tokio::task::coop::consume_budget().await;
                 }
-                (delivery.seq, delivery.attempt(&gateway, &route, &progress, &journal).await)
+                (turn, delivery.attempt(&turn, &gateway, &route, &progress, &journal).await)
             };
             self.in_flight.push(attempt.boxed());
         }
+        self.wake_at = self.waiting.wake_at(now);
+        self.progress.is_holding.store(self.waiting.is_holding(), Ordering::Relaxed);
         self.progress.set_in_flight(self.in_flight.len());
     }
 
-    fn settle(&mut self, seq: u64, verdict: Verdict) {
-        self.waiting.finish(seq, matches!(verdict, Verdict::Done));
-        self.attempts.settle(seq, &verdict);
-        let Some(reply) = self.held.remove(&seq) else { return };
-        if !matches!(verdict, Verdict::Done) {
-            self.attempts.note_return(seq, deliveries_of(&reply));
+    fn settle(&mut self, (turn, (verdict, response)): Ended) {
+        let (seq, now) = (turn.seq, now());
+        self.waiting.finish(&turn, response, now);
+        if matches!(verdict, Verdict::Done | Verdict::Postponed(_) | Verdict::Paused) {
+            self.attempts.journal.set_mark(seq, None);
         }
         match verdict {
             Verdict::Done => {
+                self.forget(seq);
                 self.progress.advance();
-                acknowledge(&mut self.client, &reply, b"+ACK");
+                if let Some(reply) = self.held.remove(&seq) {
+                    acknowledge(&mut self.client, &reply, b"+ACK");
+                }
             }
-            Verdict::Failed(delay, _) | Verdict::Retry(delay) => {
-                acknowledge(
-                    &mut self.client,
-                    &reply,
-                    format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).as_bytes(),
-                );
+            Verdict::Refused(delivery, failure) => {
+                let (attempt, slot) = (delivery.attempt, slot_after(&failure));
+                let refusal = failure.refusal(&self.route.trigger.value.policy);
+                match self.waiting.retry(&turn, *delivery, attempt, refusal, now) {
+                    Retry::Counted(delay) => self.give_back(seq, delay, Some(failure), slot),
+                    Retry::Free(delay) => self.give_back(seq, delay, None, slot),
+                    Retry::Held => self.attempts.note_failure(seq, None, slot),
+                }
             }
+            Verdict::Failed(delay, failure) => {
+                let slot = slot_after(&failure);
+                self.give_back(seq, delay, Some(failure), slot);
+            }
+            Verdict::Retry(delay) => self.give_back(seq, delay, None, Slot::Kept),
             Verdict::Postponed(delivery) => {
-                self.held.insert(seq, reply);
-                self.waiting.push_front(*delivery);
-            }
-            Verdict::Held(delivery) => {
-                self.held.insert(seq, reply);
-                self.waiting.hold(*delivery);
+                self.attempts.note_failure(seq, None, Slot::Kept);
+                self.waiting.postpone(&turn, *delivery);
             }
             Verdict::Paused => {
-                acknowledge(&mut self.client, &reply, b"-NAK");
+                self.give_back(seq, Duration::ZERO, None, Slot::Extra);
                 self.return_waiting(Duration::ZERO);
             }
         }
+        if matches!(response, Response::Accepted) {
+            self.attempts.add_slots();
+        }
+    }
+
+    /// Gives an event back to the consumer for a while. With a failure, it has used up an attempt.
+    fn give_back(&mut self, seq: u64, delay: Duration, counted: Option<Arc<Failure>>, slot: Slot) {
+        let Some(reply) = self.held.remove(&seq) else { return };
+        self.attempts.note_failure(seq, counted, slot);
+        if let Some(ack) = AckReply::parse(&reply) {
+            self.attempts.note_return(seq, ack.attempt, ack.timestamp);
+        }
+        acknowledge(&mut self.client, &reply, format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).as_bytes());
     }
 
     /// Gives the events that wait back to the consumer, untried.
     fn return_waiting(&mut self, delay: Duration) {
-        while let Some(delivery) = self.waiting.pop_any() {
-            self.settle(delivery.seq, Verdict::Retry(delay));
+        while let Some((seq, _)) = self.waiting.pop_any() {
+            self.give_back(seq, delay, None, Slot::Kept);
         }
     }
 
-    /// A hold has no time limit, so it must not keep sending events that were deleted or have expired.
+    fn forget(&mut self, seq: u64) {
+        self.attempts.forget(seq);
+        self.waiting.forget(seq);
+    }
+
+    /// Forgets and reports the events that the stream has removed. One in memory is still sent, except in a hold, which has no time
+    /// limit.
     fn forget_removed(&mut self) {
-        if !self.waiting.is_holding() {
-            return;
+        let returned = self.attempts.returned().chain(self.inherited.iter().copied());
+        let mut events: BTreeSet<u64> = returned.filter(|seq| !self.held.contains_key(seq)).collect();
+        if self.waiting.is_holding() {
+            events.extend(self.waiting.seqs());
         }
-        let jetstream = &self.gateway.jetstream;
-        let group = jetstream.server.directory().group(&self.route.account, self.route.stream());
-        let Some(led) = group.and_then(|group| jetstream.host.local_leader(group)) else { return };
-        let mut removed: BTreeSet<u64> = self.waiting.iter().map(|delivery| delivery.seq).collect();
-        led.replica.read(|machine, _| removed.retain(|seq| !machine.is_live(Seq(*seq))));
-        self.waiting.remove(&removed);
-        for seq in removed {
+        let in_memory = self.held.iter().min_by_key(|(seq, _)| **seq);
+        let in_memory = in_memory.and_then(|(seq, reply)| Some((*seq, AckReply::parse(reply)?.timestamp)));
+        let oldest = in_memory.into_iter().chain(self.attempts.oldest()).min();
+        let Some(survey) = expiry::survey(&self.gateway, &self.route, events, oldest) else { return };
+        self.progress.note_survey(&survey);
+        self.waiting.remove(&survey.gone);
+        for seq in survey.gone {
             self.held.remove(&seq);
+            self.inherited.remove(&seq);
             self.attempts.forget(seq);
         }
     }
@@ -441,8 +510,15 @@ impl Dispatcher {
             let route = Arc::clone(&self.route);
             let client = route.settings.access.own_client(&route.account);
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
-            self.attempts.take_over(&self.gateway, &self.progress, &info);
+            if self.attempts.take_over(&self.gateway, &self.progress, &info) {
+                self.inherit();
+            }
+            self.forget_removed();
             self.attempts.observe(&info);
+            if info.num_ack_pending == 0 {
+                self.waiting.forget_failures();
+                self.inherited.clear();
+            }
             self.observe(&info).await;
             let (mut next, may_skip) =
                 (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
@@ -479,7 +555,8 @@ impl Dispatcher {
                     None
                 }
             };
-            self.route = Arc::clone(&self.routes.borrow());
+            let route = Arc::clone(&self.routes.borrow());
+            self.adopt(route);
             self.progress.is_parked.store(false, Ordering::Relaxed);
             if scanned.as_ref().is_some_and(|(_, found)| found.is_match && (found.seq == next || !may_skip)) {
                 return Ok(());
@@ -523,8 +600,21 @@ fn next_seq(info: &ConsumerInfo) -> u64 {
     info.delivered.stream_seq.0 + 1
 }
 
-fn deliveries_of(reply: &[u8]) -> u64 {
-    AckReply::parse(reply).map_or(0, |ack| ack.attempt)
+fn slot_after(failure: &Failure) -> Slot {
+    if failure.cause == Cause::Throttled { Slot::Kept } else { Slot::Extra }
+}
+
+/// The time of the queue.
+fn now() -> Duration {
+    Duration::from_nanos(clock::ticks())
+}
+
+/// Resolves at a time of the queue, and never without one. Cancel safe.
+async fn wake(at: Option<Duration>) {
+    match at {
+        Some(at) => tokio::time::sleep(at.saturating_sub(now())).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// A lost ack causes a redelivery.

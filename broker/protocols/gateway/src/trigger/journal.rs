@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::outage::Outage;
 use super::per_event::PerEvent;
 use super::status::Progress;
 use super::{Route, consumer};
@@ -54,7 +53,6 @@ pub(super) struct Journal {
     pub(super) dead_letter_sink: Pause,
     /// The replies that the bus has not taken yet. They are not written, so the next dispatcher calls the sink again.
     pub(super) replies: PerEvent<Event>,
-    pub(super) outage: Outage,
     /// The value of [`TRIGGER_EXTRA_SLOTS`].
     extra_slots: AtomicUsize,
     marks: Mutex<BTreeMap<u64, Mark>>,

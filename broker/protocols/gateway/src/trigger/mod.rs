@@ -9,7 +9,7 @@
 //! | [`author`] | suspends a trigger while its author has no access |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
-//! | [`queue`], [`outage`], [`per_event`] | which event is next, and whether the sink or the event is failing |
+//! | [`expiry`] | the events that the stream's limits remove before their delivery |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`returns`] | wakes a trigger for the events that are sent again |
 //! | [`selection`] | applies the filter to an event |
@@ -17,11 +17,13 @@
 //! | [`devices`] | queues an event for MQTT sessions |
 //! | [`record`] | what an attempt adds to the record of its bus |
 //! | [`derivation`] | the ids of the events that an attempt publishes |
-//! | [`attempts`], [`journal`], [`untried`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
+//! | [`attempts`], [`journal`], [`untried`], [`per_event`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
 //! | [`oauth2`], [`aws`] | access tokens and signatures for those requests |
 //! | [`status`] | what `GET` shows |
 //! | [`problems`] | what the server's list of problems shows |
+//!
+//! [`levee_events::dispatch`] decides which event is next, how fast the sink is called, and whose fault a failure is.
 
 mod attempts;
 mod author;
@@ -32,14 +34,13 @@ mod deliver;
 mod derivation;
 pub(crate) mod devices;
 mod dispatcher;
+mod expiry;
 mod journal;
 mod oauth2;
-mod outage;
 mod per_event;
 pub(crate) mod pool;
 pub(crate) mod problems;
 mod pulls;
-mod queue;
 mod record;
 pub(crate) mod returns;
 mod scanner;
@@ -53,6 +54,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use levee_events::dispatch::Rules;
 use levee_events::resource::{OnOutage, Trigger, TriggerOptions};
 use levee_events::sink::Sink;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
@@ -61,14 +63,14 @@ use levee_runtime::tasks::{self, Stop};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::oauth2::SharedTokens;
 use self::pool::Pools;
 use self::scanner::Scanners;
 use self::status::Progress;
-use self::webhook::Webhook;
+use self::webhook::{Owner, Webhook};
 use crate::catalog::{Entry, LiveBus, Snapshot};
 use crate::gateway::{Gateway, Settings};
 use crate::shares::budget::Share;
-use crate::trace::excerpt::Secrets;
 
 /// The header of a dead letter that names its trigger's consumer. After a redrive, other triggers skip the message.
 pub(crate) const REDRIVEN_TO: &str = "Levee-Trigger";
@@ -92,6 +94,7 @@ pub(crate) struct Triggers {
     without_gateway: Mutex<BTreeSet<NodeId>>,
     scanners: Scanners,
     pools: Pools,
+    tokens: SharedTokens,
 }
 
 impl Triggers {
@@ -156,7 +159,6 @@ struct Route {
     consumer: String,
     /// Notified while the consumer has returned events.
     returned: tokio::sync::Notify,
-    secrets: Secrets,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
@@ -180,8 +182,9 @@ impl Route {
     ) -> Arc<Self> {
         let (rules, stream) = (&trigger.value, &bus.value.rules.stream);
         let (_, options) = TriggerOptions::split(&trigger.document.spec).expect("the catalog has read it");
+        let owner = Owner { key, trigger, settings, is_recorded: bus.value.options.attempts.is_some() };
         let webhook = |sink: &Sink, auth| match sink {
-            Sink::Url(url) => Some(Webhook::new(gateway, &key.0, url, auth, &settings.sinks)),
+            Sink::Url(url) => Some(Webhook::new(gateway, &owner, url, auth)),
             Sink::Bus(_) | Sink::Subject(_) => None,
         };
         Arc::new(Self {
@@ -189,7 +192,6 @@ impl Route {
             holds: options.on_outage == Some(OnOutage::Hold),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
-            secrets: Secrets::of(&trigger.document.spec),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
@@ -200,6 +202,11 @@ impl Route {
             trigger: Arc::clone(trigger),
             settings: Arc::clone(settings),
         })
+    }
+
+    fn rules(&self) -> Rules {
+        let trigger = &self.trigger.value;
+        Rules { policy: trigger.policy, holds: self.holds, max_in_flight: trigger.max_in_flight as usize }
     }
 
     /// The trigger's name.

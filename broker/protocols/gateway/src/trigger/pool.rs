@@ -239,6 +239,11 @@ impl Lease<'_> {
         }
     }
 
+    /// Whether the sink was reached.
+    pub(super) fn is_connected(&self) -> bool {
+        self.sender.is_some()
+    }
+
     /// Keeps further requests off a connection that may be dead. With HTTP/2, it closes when its other requests have ended.
     pub(super) fn discard(self) {
         self.pool.idle.lock().retain(|(connection, _)| !Arc::ptr_eq(&connection.socket, &self.socket));

@@ -1,12 +1,13 @@
 //! The problems of the triggers and schedules that run on this server or on none, and of hooks, for the server's list.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 
+use super::status::Progress;
 use super::{Route, buses, consumer, groups, status};
 use crate::catalog::BusNode;
 use crate::gateway::Gateway;
@@ -15,6 +16,7 @@ const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended
 const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
 const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended");
 const DEAD_LETTERING: Kind = kinds::warning("trigger_dead_lettering", "LeveeTriggerDeadLettering");
+const EXPIRING: Kind = kinds::warning("trigger_events_expiring", "LeveeTriggerEventsExpiring");
 /// How long a dead letter is listed after its trigger has recovered.
 const DEAD_LETTER_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,7 +27,7 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         let running = gateway.triggers.running.lock();
         running.values().map(|one| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
     };
-    // A trigger has one error and one warning at most, however many of its partitions report it.
+    // A trigger has one error and one warning of these at most, however many of its partitions report it.
     let mut reported = BTreeSet::new();
     let problems = running.iter().filter_map(|(route, progress)| {
         let (kind, cause) = if let Some(reason) = progress.suspension() {
@@ -44,7 +46,33 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             .then(|| kind.of(affected, cause))
     });
     let schedules = gateway.schedule_problems.lock().clone();
-    problems.chain(schedules).chain(without_dispatcher(gateway)).chain(suspended_hooks(gateway)).collect()
+    problems
+        .chain(of_limits(&running))
+        .chain(schedules)
+        .chain(without_dispatcher(gateway))
+        .chain(suspended_hooks(gateway))
+        .collect()
+}
+
+/// The events that streams' limits have removed or are about to, for all of a trigger's partitions together.
+fn of_limits(running: &[(Arc<Route>, Arc<Progress>)]) -> Vec<Problem> {
+    let mut triggers = BTreeMap::new();
+    for (route, progress) in running {
+        let (_, removed, expiring) =
+            triggers.entry((&route.account, &route.consumer)).or_insert((route, 0, None));
+        *removed += progress.removed();
+        *expiring = progress.expiring().or_else(|| expiring.take());
+    }
+    let mut found = Vec::new();
+    for (route, removed, expiring) in triggers.into_values() {
+        let trigger = || affected(&route.account, &route.bus.value.name, route.name());
+        if removed > 0 {
+            let affected = Affected { stream: Some(route.bus.value.rules.stream.clone()), ..trigger() };
+            found.push(kinds::UNREAD_MESSAGES_REMOVED.of(affected, status::removal_notice(removed)));
+        }
+        found.extend(expiring.map(|cause| EXPIRING.of(trigger(), cause)));
+    }
+    found
 }
 
 /// A schedule is listed as a trigger, by the name that its consumer has.

@@ -9,6 +9,9 @@ use super::deliver::{Delivery, Failure, Outcome};
 use crate::gateway::Gateway;
 use crate::trace::{Ending, Line, Position, RecordedAttempt, recorder};
 
+/// How much of a response is recorded.
+const EXCERPT_BYTES_MAX: usize = 256;
+
 pub(super) struct Record<'a> {
     gateway: &'a Arc<Gateway>,
     route: &'a Route,
@@ -24,11 +27,11 @@ impl<'a> Record<'a> {
 
     /// The attempt as of now, if the bus records it.
     pub(super) fn end(&self, outcome: Result<&Outcome, &Failure>) -> Option<RecordedAttempt> {
-        let (time, secrets) = (self.began?, &self.route.secrets);
+        let time = self.began?;
         let (status, response) = match outcome {
-            Ok(Outcome::Accepted { status, body, .. }) => (Some(*status), secrets.excerpt(body)),
+            Ok(Outcome::Accepted { status, body, .. }) => (Some(*status), excerpt(body)),
             Ok(_) => (None, None),
-            Err(failure) => (failure.status, secrets.excerpt(&failure.body)),
+            Err(failure) => (failure.status, excerpt(&failure.body)),
         };
         Some(RecordedAttempt {
             time,
@@ -36,7 +39,7 @@ impl<'a> Record<'a> {
             result: Ending::Failed,
             status,
             response,
-            error: outcome.err().and_then(|failure| secrets.excerpt(failure.reason.as_bytes())),
+            error: outcome.err().and_then(|failure| excerpt(failure.reason.as_bytes())),
         })
     }
 
@@ -53,4 +56,10 @@ impl<'a> Record<'a> {
         };
         recorder::add(self.gateway, &route.account, &route.bus, &line);
     }
+}
+
+/// `None` for an empty text. The webhook has masked it.
+fn excerpt(text: &[u8]) -> Option<String> {
+    (!text.is_empty())
+        .then(|| String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]).into_owned())
 }

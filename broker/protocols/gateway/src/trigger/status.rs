@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
+use super::expiry::Survey;
 use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher};
 use crate::access::author::{UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
@@ -30,6 +31,9 @@ const FAILING_AFTER: u64 = 3;
 /// It is also failing after this time, and that of one attempt, without progress. A parked one reports well within it.
 const STALLED_AFTER: Duration = dispatcher::PARKED_MAX.saturating_mul(2);
 
+/// How long removed events are reported.
+const REMOVAL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
+
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
@@ -41,7 +45,7 @@ pub(crate) struct Status {
     /// Why it is suspended or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// What needs attention, although it works or is a standby.
+    /// What needs attention besides, such as events that its stream's limits have removed or are about to.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
     /// How it fails, if it makes no progress, or an event has become a dead letter or several attempts have failed since the last
@@ -86,6 +90,10 @@ pub(super) struct Progress {
     has_dead_letter: AtomicBool,
     /// When the last event became a dead letter, in the clock's ticks; 0 if none has.
     dead_letter_at: AtomicU64,
+    /// The events that the stream's limits have removed from the dispatcher, and when they last did, in the clock's ticks.
+    removed: Mutex<(u64, u64)>,
+    /// The limit that may do so soon.
+    near_limit: Mutex<Option<&'static str>>,
     /// The last call of [`Self::advance`], in the clock's ticks.
     advanced_at: AtomicU64,
     pub(super) approval: Approvals,
@@ -106,6 +114,8 @@ impl Progress {
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
             dead_letter_at: AtomicU64::new(0),
+            removed: Mutex::default(),
+            near_limit: Mutex::default(),
             advanced_at: AtomicU64::new(clock::ticks()),
             approval: Approvals::default(),
             suspension: Mutex::default(),
@@ -159,6 +169,34 @@ impl Progress {
         (at > 0).then(|| clock::since(at))
     }
 
+    /// Records what the stream's limits have done to the dispatcher's events since the last call.
+    pub(super) fn note_survey(&self, survey: &Survey) {
+        *self.near_limit.lock() = survey.near_limit;
+        if survey.evicted == 0 {
+            return;
+        }
+        self.metrics.removed.increment(survey.evicted);
+        let before = self.removed();
+        *self.removed.lock() = (before + survey.evicted, clock::ticks());
+        if before == 0 {
+            tracing::warn!("{}: {}", self.label, removal_notice(survey.evicted));
+        }
+    }
+
+    /// The events that the stream's limits have removed, unless that ended long ago.
+    pub(super) fn removed(&self) -> u64 {
+        let (count, at) = *self.removed.lock();
+        if clock::since(at) < REMOVAL_AGE_MAX { count } else { 0 }
+    }
+
+    /// The warning that the stream's limits may remove events soon.
+    pub(super) fn expiring(&self) -> Option<String> {
+        let limit = (*self.near_limit.lock())?;
+        Some(format!(
+            "its oldest undelivered event is past half of its stream's {limit}, which will remove it"
+        ))
+    }
+
     /// An attempt has succeeded, or the trigger has changed.
     pub(super) fn end_failures(&self) {
         self.failures.store(0, Ordering::Relaxed);
@@ -195,6 +233,10 @@ impl Progress {
     }
 }
 
+pub(super) fn removal_notice(count: u64) -> String {
+    format!("its stream's limits have removed {count} of its events before their delivery")
+}
+
 /// The field names are part of the protocol between servers.
 #[derive(Deserialize, Serialize)]
 struct Report {
@@ -206,6 +248,10 @@ struct Report {
     suspension: Option<String>,
     #[serde(default)]
     failing: Option<String>,
+    #[serde(default)]
+    removed: u64,
+    #[serde(default)]
+    expiring: Option<String>,
 }
 
 /// Asks a server about a trigger. It responds with nothing if it does not run it.
@@ -240,6 +286,8 @@ impl Report {
             last_error,
             suspension: progress.suspension(),
             failing: progress.failing(&route),
+            removed: progress.removed(),
+            expiring: progress.expiring(),
         }
     }
 
@@ -253,6 +301,8 @@ impl Report {
             last_error: errors.max_by(|one, other| one.time.cmp(&other.time)),
             suspension: self.suspension.or(other.suspension),
             failing: self.failing.or(other.failing),
+            removed: self.removed + other.removed,
+            expiring: self.expiring.or(other.expiring),
         }
     }
 }
@@ -326,10 +376,15 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
         _ => "waiting",
     };
     let is_idle = state == "running" && report.as_ref().is_some_and(|report| report.is_parked);
+    let warnings = [
+        warning.filter(|_| reason.is_none()),
+        report.as_ref().filter(|report| report.removed > 0).map(|report| removal_notice(report.removed)),
+        report.as_ref().and_then(|report| report.expiring.clone()),
+    ];
     Status {
         state: state.to_owned(),
         author,
-        warning: warning.filter(|_| reason.is_none()),
+        warning: warnings.into_iter().flatten().reduce(|first, second| format!("{first}; {second}")),
         reason: failure.map(|failure| failure.to_string()).or(reason),
         failing: report.as_ref().and_then(|report| report.failing.clone()),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),

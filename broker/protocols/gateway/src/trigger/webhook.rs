@@ -16,8 +16,9 @@ use hyper_rustls::HttpsConnectorBuilder;
 use levee_config::LEVEE_VERSION;
 use levee_config::tls::Authorities;
 use levee_events::codec::{self, Decoded, binary};
+use levee_events::dispatch::Cause;
 use levee_events::event::CONTENT_TYPE;
-use levee_events::resource::secrets::PLACEHOLDER;
+use levee_events::mask::Secrets;
 use levee_events::resource::{Auth, Format, OAuth2, Trigger, TriggerOptions, TriggerSpec};
 use levee_events::sink::{AddressPolicy, Sink};
 use levee_events::{Event, Invalid, delivery, signature};
@@ -28,13 +29,16 @@ use levee_runtime::net::authorities;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
+use serde_json::json;
 
-use super::aws::{self, Signer};
+use super::Key;
+use super::aws::Signer;
 use super::connector::{self, Connector};
 use super::deliver::{Failure, Outcome};
 use super::oauth2::{Token, Tokens};
 use super::pool::Pool;
-use crate::gateway::Gateway;
+use crate::catalog::Entry;
+use crate::gateway::{Gateway, Settings};
 use crate::ingest::{self, store::Carried};
 use crate::problem::Problem;
 use crate::read::page::json_of;
@@ -43,6 +47,10 @@ use crate::shares::budget::Share;
 
 /// How much is read of a response that is no event.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
+/// And of one from AWS, which has a result for each of up to 500 entries.
+const AWS_RESPONSE_BYTES_MAX: usize = 256 << 10;
+/// How much of it is kept, for a dead letter.
+const KEPT_BYTES_MAX: usize = 768;
 /// Headers that frame the request or carry the event, which `auth.headers` can not set.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
@@ -52,13 +60,24 @@ pub(super) struct Webhook(Result<Target, Invalid>);
 
 struct Target {
     headers: HeaderMap,
-    tokens: Option<Tokens>,
+    tokens: Option<Arc<Tokens>>,
     signer: Option<Signer>,
+    secrets: Secrets,
+    is_recorded: bool,
     pool: Arc<Pool>,
     sessions: Arc<Sessions>,
     /// The memory for events in structured mode, and for replies.
     encoded: Share,
     replies: Share,
+}
+
+/// The trigger that a webhook belongs to.
+pub(super) struct Owner<'a> {
+    pub(super) key: &'a Key,
+    pub(super) trigger: &'a Entry<Trigger>,
+    pub(super) settings: &'a Settings,
+    /// Whether its bus records attempts, which show the responses to accepted events too.
+    pub(super) is_recorded: bool,
 }
 
 /// Checks a sink's URL, and its address if it is given as one.
@@ -73,15 +92,16 @@ pub(crate) fn check_url(url: &str, policy: &AddressPolicy) -> Result<(), Invalid
 pub(crate) fn check_auth(
     spec: &TriggerSpec,
     options: &TriggerOptions,
-    policy: &AddressPolicy,
+    settings: &Settings,
+    account: &AccountName,
 ) -> Result<(), Invalid> {
     let Some(auth) = &spec.auth else { return Ok(()) };
     if let Some(aws) = &options.aws {
-        Signer::new(aws, &parse_url(&spec.sink)?).map_err(|error| error.within("aws"))?;
+        Signer::new(aws, &parse_url(&spec.sink)?, settings, account).map_err(|error| error.within("aws"))?;
     }
     if let Some(oauth2) = &options.oauth2 {
         let checked = match Sink::parse(&oauth2.token_url) {
-            Ok(Sink::Url(url)) => check_url(&url, policy),
+            Ok(Sink::Url(url)) => check_url(&url, &settings.sinks),
             _ => Err(Invalid::new("expected an http:// or https:// URL")),
         };
         checked.map_err(|error| error.within("token_url").within("oauth2"))?;
@@ -177,34 +197,40 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
 }
 
 impl Webhook {
+    /// Only the trigger's sink gets its `auth`.
     pub(super) fn new(
         gateway: &Gateway,
-        account: &AccountName,
+        owner: &Owner<'_>,
         url: &str,
         auth: Option<(&Auth, &TriggerOptions)>,
-        policy: &Arc<AddressPolicy>,
     ) -> Self {
         let (auth, options) = auth.map(|(auth, options)| (auth.clone(), options.clone())).unwrap_or_default();
-        let shares = &gateway.shares;
+        let (shares, account) = (&gateway.shares, &owner.key.0);
         let pool = |uri: Uri, auth: &Auth| {
             let connector =
                 HttpsConnectorBuilder::new().with_tls_config(tls(auth, uri.scheme_str() == Some("https"))?);
             let connector =
                 connector.https_or_http().enable_http1().enable_http2().wrap_connector(Connector {
-                    policy: Arc::clone(policy),
+                    policy: Arc::clone(&owner.settings.sinks),
                     lookups: shares.lookups.of_trigger(account),
                 });
             Ok::<_, Invalid>(Pool::new(gateway, uri, connector, shares.sink_connections.of_trigger(account)))
         };
         let tokens = |oauth2: OAuth2| {
-            let pool = pool(parse_url(&oauth2.token_url)?, &of_token_endpoint(&oauth2))?;
-            Ok::<_, Invalid>(Tokens::new(oauth2, pool))
+            let endpoint = |oauth2: &OAuth2| pool(parse_url(&oauth2.token_url)?, &of_token_endpoint(oauth2));
+            gateway.triggers.tokens.get(owner, oauth2, endpoint)
         };
+        let spec = &owner.trigger.document.spec;
         Self(parse_url(url).and_then(|uri| {
             Ok(Target {
                 headers: fixed_headers(&auth)?,
                 tokens: options.oauth2.map(tokens).transpose()?,
-                signer: options.aws.map(|aws| Signer::new(&aws, &uri)).transpose()?,
+                signer: options
+                    .aws
+                    .map(|aws| Signer::new(&aws, &uri, owner.settings, account))
+                    .transpose()?,
+                secrets: Secrets::of(&json!({"sink": url, "auth": spec["auth"], "signing": spec["signing"]})),
+                is_recorded: owner.is_recorded,
                 pool: pool(uri, &auth)?,
                 sessions: Arc::clone(&gateway.sessions),
                 encoded: shares.encoded.of_trigger(account),
@@ -226,10 +252,14 @@ impl Webhook {
         let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
         let (reply_bytes_max, timeout) = (target.sessions.limits().max_payload, trigger.policy.timeout);
         let body = target.body(event, trigger.spec.format).await;
+        let mut token = match &target.tokens {
+            Some(tokens) => Some(tokens.current(&trigger.policy, &report).await?),
+            None => None,
+        };
         let mut may_renew = true;
         loop {
-            let token = match &target.tokens {
-                Some(tokens) => Some(tokens.current(timeout, &report).await?),
+            let keys = match &target.signer {
+                Some(signer) => Some(signer.credential(target.sessions.now()).await?),
                 None => None,
             };
             let mut lease = target.pool.lease(&report).await;
@@ -241,7 +271,12 @@ impl Webhook {
             let mut request = target
                 .request(event, body.clone(), trigger, carried, now)
                 .map_err(|error| Failure::without_response(error.to_string()))?;
-            target.authorize(request.headers_mut(), &body, token.as_ref())?;
+            let headers = request.headers_mut();
+            headers.extend(token.as_ref().map(|token| (header::AUTHORIZATION, token.authorization.clone())));
+            if let Some((signer, keys)) = target.signer.as_ref().zip(keys.as_ref()) {
+                let signed = signer.sign(keys, headers, body.clone());
+                signed.map_err(|error| Failure::without_response(error.to_string()))?;
+            }
             let exchange = async {
                 match lease.send(request).await {
                     Ok(response) => Some(read(response?, now, target, reply_bytes_max).await),
@@ -249,25 +284,28 @@ impl Webhook {
                 }
             };
             let Ok(outcome) = tokio::time::timeout(timeout, exchange).await else {
+                // A sink that got the event may hang on it.
+                let cause = if lease.is_connected() { Cause::Ambiguous } else { Cause::Unavailable };
                 lease.discard();
-                return Err(Failure::without_response(format!("no response within {timeout:?}")));
+                return Err(Failure {
+                    cause,
+                    ..Failure::without_response(format!("no response within {timeout:?}"))
+                });
             };
             let Some(mut outcome) = outcome else { continue };
             lease.finish().await;
-            // A token can be revoked before it expires.
-            if let (Some(tokens), Some(token)) = (&target.tokens, &token)
-                && matches!(outcome, Err(Failure { status: Some(401), .. }))
+            // A token can be revoked before it expires, and some gateways respond to that with 403.
+            if let (Some(tokens), Some(refused)) = (&target.tokens, &token)
+                && matches!(outcome, Err(Failure { status: Some(401 | 403), .. }))
                 && std::mem::take(&mut may_renew)
             {
-                tokens.discard(token).await;
+                token = Some(tokens.renew(refused, &trigger.policy, &report).await?);
                 continue;
             }
-            if let Some(secret) =
-                token.as_ref().map(Token::text).or_else(|| target.signer.as_ref()?.session_token())
-                && let Ok(Outcome::Accepted { body, .. }) | Err(Failure { body, .. }) = &mut outcome
-            {
-                redact(body, secret);
-            }
+            target.mask(
+                &mut outcome,
+                token.as_deref().map(Token::text).or_else(|| keys.as_ref()?.token.as_deref()),
+            );
             return outcome;
         }
     }
@@ -284,10 +322,27 @@ impl Target {
         permit.attach(json)
     }
 
-    fn authorize(&self, headers: &mut HeaderMap, body: &Bytes, token: Option<&Token>) -> Result<(), Failure> {
-        headers.extend(token.map(|token| (header::AUTHORIZATION, token.authorization.clone())));
-        let Some(signer) = &self.signer else { return Ok(()) };
-        signer.sign(headers, body.clone()).map_err(|error| Failure::without_response(error.to_string()))
+    /// All that a sink has said passes through here before it reaches a trace, a dead letter, a status or the log.
+    fn mask(&self, outcome: &mut Result<Outcome, Failure>, token: Option<&str>) {
+        let mask = |text: &[u8]| {
+            self.secrets.mask(&text[..text.len().min(RESPONSE_BYTES_MAX)], token, KEPT_BYTES_MAX)
+        };
+        let (body, reason) = match outcome {
+            Ok(Outcome::Accepted { body, reply, .. }) => {
+                if !self.is_recorded {
+                    body.clear();
+                }
+                (body, reply.as_mut().and_then(|reply| reply.as_mut().err()))
+            }
+            Ok(_) => return,
+            Err(Failure { body, reason, .. }) => (body, Some(reason)),
+        };
+        if !body.is_empty() {
+            *body = mask(body).into();
+        }
+        if let Some(reason) = reason {
+            *reason = String::from_utf8_lossy(&mask(reason.as_bytes())).into_owned();
+        }
     }
 
     fn request(
@@ -360,24 +415,24 @@ async fn read(
         });
     }
     // Reading it to the end keeps the connection.
-    let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX, |_| Ok(())).await?;
-    if target.signer.is_some()
-        && let Some((status, reason)) = aws::temporary_failure(&head, &body)
-    {
-        return Err(Failure { status: Some(status), body, ..Failure::without_response(reason.to_owned()) });
-    }
-    if head.status.is_success() {
-        return Ok(Outcome::Accepted { status, body, reply: None });
-    }
+    let bytes_max = if target.signer.is_some() { AWS_RESPONSE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+    let (body, is_whole) = read_up_to(body, bytes_max, |_| Ok(())).await?;
+    let (status, cause, reason) = match target.signer.as_ref().map(|signer| signer.error(&head, &body)) {
+        Some(Some(error)) => (error.status, error.cause, error.reason),
+        // The rest may have named a failed entry.
+        Some(None) if head.status.is_success() && !is_whole && body.len() <= bytes_max => {
+            (502, Cause::Unavailable, "the response is cut short".to_owned())
+        }
+        _ if head.status.is_success() => return Ok(Outcome::Accepted { status, body, reply: None }),
+        _ => (status, Cause::of_status(status), format!("the sink responded with {}", head.status)),
+    };
+    let retry_after = retry_after(&head.headers, now);
+    Err(Failure { status: Some(status), cause, retry_after, reason, body, is_elsewhere: false })
+}
+
+pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let now = UNIX_EPOCH + Duration::from_nanos(now.0.unsigned_abs());
-    let retry_after = text(header::RETRY_AFTER).and_then(|value| delivery::retry_after(value, now));
-    Err(Failure {
-        status: Some(status),
-        retry_after,
-        reason: format!("the sink responded with {}", head.status),
-        body,
-        is_elsewhere: false,
-    })
+    delivery::retry_after(headers.get(header::RETRY_AFTER)?.to_str().ok()?, now)
 }
 
 /// The start of a body, and whether that is all of it.
@@ -401,14 +456,6 @@ pub(super) async fn read_up_to(
         }
     };
     Ok((bytes.into(), is_whole))
-}
-
-/// Removes a token from a response, which others may read in a dead letter.
-fn redact(response: &mut Bytes, token: &str) {
-    let text = String::from_utf8_lossy(response);
-    if !token.is_empty() && text.contains(token) {
-        *response = text.replace(token, PLACEHOLDER).into();
-    }
 }
 
 /// hyper's own errors only say in which phase the request failed.
