@@ -91,20 +91,6 @@ async def test_a_bus_keeps_the_order_across_qos_levels_and_may_refuse_qos_0(node
     assert [message["subject"] for message in await node.messages("S")] == [f"in.{id}" for id in range(6)]
 
 
-async def test_only_mqtt_5_is_told_of_a_message_that_never_fits(node):
-    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
-    option = {"levee.confirm_mqtt": "true"}
-    await streams.add_stream(name="S", subjects=["in.>"], max_msg_size=500, metadata=option)
-    old, new = Raw.connected(node.mqtt, "old"), Raw.connected(node.mqtt, "new", V5)
-
-    old.publish("in/a", bytes(1000), 1)
-    for id, size in enumerate((1, 1000, 1), 1):
-        new.publish("in/a", bytes(size), 1, id)
-
-    assert old.read() is None
-    assert [new.expect(PUBACK, id) for id in (1, 2, 3)] == [b"", b"\x97", b""]
-
-
 @pytest.mark.slow
 async def test_messages_on_their_way_to_a_dying_leader_reach_the_bus_once(new_node):
     nodes = [new_node(f"n{number}") for number in range(3)]

@@ -307,7 +307,7 @@ impl Services for Proxy {
         self.directory.defers(account, subject)
     }
 
-    fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+    fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
         self.directory.confirms(account, subject)
     }
 

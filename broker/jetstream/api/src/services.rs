@@ -103,7 +103,7 @@ impl Services for StreamServices {
         self.remote.resolve(subject).is_none() && self.jetstream.server.directory().defers(account, subject)
     }
 
-    fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+    fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
         self.jetstream.server.directory().confirms(account, subject)
     }
 

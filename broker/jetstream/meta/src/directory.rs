@@ -85,6 +85,7 @@ struct StreamEntry {
     allows_direct: bool,
     /// See [`confirmation::of`].
     confirms: Option<bool>,
+    message_bytes_max: usize,
     settings: PublishSettings,
 }
 
@@ -480,6 +481,10 @@ impl Streams {
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             confirms: confirmation::of(&assignment.config),
+            message_bytes_max: usize::try_from(assignment.config.max_msg_size)
+                .ok()
+                .filter(|max| *max > 0)
+                .unwrap_or(usize::MAX),
             settings: PublishSettings {
                 name: assignment.config.name.clone(),
                 no_ack: assignment.config.no_ack,

@@ -214,6 +214,7 @@ impl<'a> RouteBuilder<'a> {
                 if let Some(mut crossing) = crossing.filter(|crossing| !crossing.route.is_empty()) {
                     crossing.route.imports_any_stream =
                         repeat::takes_any_stream(import.subjects.exported().as_bytes(), subject);
+                    crossing.route.is_uninvited = import.is_uninvited;
                     route.crossings.push(crossing);
                 }
             });

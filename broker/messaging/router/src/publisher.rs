@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
 
+#[doc(hidden)]
+pub use self::confirmed::ConfirmingStream;
 use crate::route::{Route, RouteCache, RouteScope, settle};
 use crate::stage::{Recipients, Stage, Staged};
 use crate::{AccountTable, InboundItem, Router, Subscriber};

@@ -41,6 +41,8 @@ pub struct Route {
     pub(crate) is_mapped: bool,
     /// Whether it continues an import of any stream's advisories, which has thus passed the original of a repeat.
     pub(crate) imports_any_stream: bool,
+    /// Whether it continues a stream import that neither the exporter nor the operator has chosen.
+    pub(crate) is_uninvited: bool,
     /// Whether the publisher may publish on the subject.
     pub(crate) verdict: Verdict,
     /// Whether it is on the stage's list of routes with deliveries to count.
@@ -48,7 +50,7 @@ pub struct Route {
     /// Set if it is meant for a fenced stream or a standby.
     pub(crate) misdirection: Option<Box<Misdirection>>,
     /// See [`Services::confirms`](crate::Services::confirms). It is looked up when a publisher first asks.
-    pub(crate) confirms: Option<bool>,
+    pub(crate) confirms: Option<Option<usize>>,
 }
 
 /// A local subscription, and where its messages are staged.

@@ -30,10 +30,11 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
-    /// Whether a protocol with acknowledgments of its own must wait for the stream of this subject.
+    /// If a protocol with acknowledgments of its own must wait for the stream of this subject: the size of the largest message
+    /// that the stream takes.
     #[doc(hidden)]
-    fn confirms(&self, _account: &AccountName, _subject: &[u8]) -> bool {
-        false
+    fn confirms(&self, _account: &AccountName, _subject: &[u8]) -> Option<usize> {
+        None
     }
 
     /// The fenced stream or standby that a publish is meant for.
@@ -142,8 +143,8 @@ impl ServiceRegistry {
         self.entries().any(|entry| entry.services.defers(account, subject))
     }
 
-    pub(super) fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
-        self.entries().any(|entry| entry.services.confirms(account, subject))
+    pub(super) fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
+        self.entries().find_map(|entry| entry.services.confirms(account, subject))
     }
 
     pub(super) fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::ending::Ending;
 use crate::frontend::MqttParts;
-use crate::monitoring::{LastFailure, Metrics};
+use crate::monitoring::{LastFailure, LastRefusal, Metrics};
 use crate::store::{Store, StoreError};
 use crate::{site, sweep};
 
@@ -70,6 +70,7 @@ impl Accounts {
             metrics: Metrics::new(name),
             connect_failure: LastFailure::default(),
             request_failure: LastFailure::default(),
+            refusal: LastRefusal::default(),
         });
         let subject = eviction_subject(&self.server);
         // Its task only spawns others, so it keeps up.
@@ -78,14 +79,14 @@ impl Accounts {
         account
     }
 
-    /// The accounts whose streams fail their clients.
+    /// The accounts whose streams fail their clients, or whose messages are dropped.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let accounts = self.accounts.lock();
         let problems = accounts.iter().filter_map(|(name, account)| {
             let refused = account.connect_failure.problem(name, "refused");
             refused.or_else(|| account.request_failure.problem(name, "disconnected"))
         });
-        problems.collect()
+        problems.chain(accounts.iter().filter_map(|(name, account)| account.refusal.problem(name))).collect()
     }
 
     /// Closes all connections, and waits until they have saved their sessions.
@@ -119,6 +120,7 @@ pub(crate) struct Account {
     pub(crate) connect_failure: LastFailure,
     /// Of a connected client. Cleared when a publish has been stored.
     pub(crate) request_failure: LastFailure,
+    pub(crate) refusal: LastRefusal,
 }
 
 struct Member {

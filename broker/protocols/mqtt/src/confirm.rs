@@ -1,33 +1,41 @@
-//! The write to a bus, or to another stream of the user's, that the acknowledgment of a publish waits for.
+//! The write to a bus, or to another stream of the user's, that a publish waits for.
 
 use bytes::Bytes;
-use levee_protocol::api::{ApiError, PubAck, code};
+use levee_protocol::api::{ApiError, PubAck};
+use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_router::MessageRef;
 use levee_router::local_client::{Received, Request, RequestError};
+use levee_router::publisher::ConfirmingStream;
 use levee_stream_handle::Error;
 
+use crate::message::Message;
 use crate::store::{MSG_ID, Store, StoreError};
 
 /// One such write in flight.
 pub(crate) struct Confirmation {
+    /// That of the stream.
+    pub(crate) account: AccountName,
     subject: Bytes,
     /// The response topic, which gets the PubAck as it does from any stream. May be empty.
     reply: Vec<u8>,
-    /// With QoS 0 it only keeps the order, and a refusal ends no connection.
-    pub(crate) qos: u8,
 }
 
 impl Confirmation {
-    /// With an id, the write is repeated for a new leader, and stored once.
-    pub(crate) fn begin(message: MessageRef<'_>, id: &str, qos: u8) -> (Request, Self) {
-        let mut header = HeaderBuilder::from_block(message.header);
-        if HeaderBlock(message.header).get(MSG_ID).is_none() {
-            header.push(MSG_ID, id);
+    /// With an id, the write is repeated for a new leader, and stored once. `index` counts the streams of the message, because
+    /// two imports may lead to the same one.
+    pub(crate) fn begin(message: &Message, stream: &ConfirmingStream, index: usize) -> (Request, Self) {
+        let mut header = HeaderBuilder::from_block(&message.header);
+        if HeaderBlock(&message.header).get(MSG_ID).is_none() {
+            header.push(
+                MSG_ID,
+                if index == 0 { message.id.clone() } else { format!("{}.{index}", message.id) },
+            );
         }
-        let [subject, payload] = [message.subject, message.payload].map(Bytes::copy_from_slice);
+        let (subject, payload) =
+            (Bytes::copy_from_slice(&stream.subject), Bytes::copy_from_slice(&message.payload));
         let write = Request { subject: subject.clone(), header: header.finish().into(), payload };
-        (write, Self { subject, reply: message.reply.to_vec(), qos })
+        let reply = if stream.is_importer { Vec::new() } else { message.reply.clone() };
+        (write, Self { account: stream.account.clone(), subject, reply })
     }
 
     /// A conflict or a fence in the user's stream says nothing about the session, so it is a refusal like any other.
@@ -53,12 +61,6 @@ impl Confirmation {
             }
         })
     }
-}
-
-/// Whether the stream would refuse the message however often the client repeats it.
-pub(crate) fn is_too_large(error: &StoreError) -> bool {
-    let codes = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM];
-    matches!(error, StoreError::Refused(error) if codes.contains(&error.err_code))
 }
 
 /// Reads the response to any write.

@@ -9,7 +9,7 @@
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
 //! | `subscriptions`, `window` | a session's filters; its unacknowledged deliveries |
 //! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
-//! | `confirm` | the write to a bus that an acknowledgment waits for |
+//! | `confirm`, `refusal` | the write to a bus that a publish waits for; the failures that end only one message |
 //! | `consumer`, `cover` | the consumers that queue QoS 1 and 2 messages; their filters |
 //! | `handover` | a shared subscription's message for a member that may not receive it |
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
@@ -32,6 +32,7 @@ mod history;
 mod message;
 mod monitoring;
 mod packet;
+mod refusal;
 mod session;
 mod site;
 mod store;

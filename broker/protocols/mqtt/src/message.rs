@@ -22,6 +22,9 @@ pub(crate) struct Message {
     pub(crate) header: Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub(crate) payload: Vec<u8>,
+    /// Whether the streams that confirm it have it.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_confirmed: bool,
 }
 
 impl Message {
@@ -32,6 +35,7 @@ impl Message {
             reply: reply.into(),
             header: header.into(),
             payload: payload.into(),
+            is_confirmed: false,
         }
     }
 

@@ -15,12 +15,20 @@ use parking_lot::Mutex;
 use crate::store::StoreError;
 
 const FAILING: Kind = kinds::error("mqtt_failing", "LeveeMqttFailing");
+const REFUSING: Kind = kinds::warning("mqtt_messages_refused", "LeveeMqttMessagesRefused");
+/// How long a refused message is listed.
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Clients retry, so a failure that has not recurred for this long affects none of them any more.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(120);
 
 const CONNECTIONS: Family = ("levee_mqtt_connections", "Open MQTT connections");
 const RECEIVED: Family = ("levee_mqtt_received_msgs_total", "Messages that MQTT clients published");
 const SENT: Family = ("levee_mqtt_sent_msgs_total", "Messages delivered to MQTT clients");
+const REFUSED: Family = (
+    "levee_mqtt_refused_msgs_total",
+    "Messages of MQTT clients that were dropped, because a retry would fail too",
+);
 const DISCONNECTS: &str = "levee_mqtt_disconnects_total";
 
 pub(crate) fn describe() {
@@ -37,6 +45,7 @@ pub(crate) struct Metrics {
     pub(crate) connections: Gauge,
     pub(crate) received: Counter,
     pub(crate) sent: Counter,
+    pub(crate) refused: Counter,
 }
 
 impl Metrics {
@@ -46,6 +55,7 @@ impl Metrics {
             connections: scope.gauge(CONNECTIONS),
             received: scope.counter(RECEIVED, &[]),
             sent: scope.counter(SENT, &[]),
+            refused: scope.counter(REFUSED, &[]),
             _scope: scope,
         }
     }
@@ -84,5 +94,37 @@ impl LastFailure {
         let (cause, _) = self.cause.lock().clone().filter(|(_, at)| clock::since(*at) < FAILURE_AGE_MAX)?;
         let affected = Affected { account: Some(account.to_string()), ..Affected::default() };
         Some(FAILING.of(affected, format!("MQTT clients are {effect}: {cause}")))
+    }
+}
+
+/// An account's latest refused message. An MQTT 3.1.1 client is not notified of it, so the operator has to be.
+#[derive(Default)]
+pub(crate) struct LastRefusal(Mutex<Option<RefusedMessage>>);
+
+/// Times are in the clock's ticks.
+struct RefusedMessage {
+    text: String,
+    at: u64,
+    logged_at: u64,
+}
+
+impl LastRefusal {
+    pub(crate) fn record(&self, account: &AccountName, client_id: &str, cause: &str) {
+        let client_id: String = client_id.chars().take(100).collect();
+        let text = format!("a message of the MQTT client {client_id:?} was dropped: {cause}");
+        let (mut last, at) = (self.0.lock(), clock::ticks());
+        let logged_at = last.as_ref().map(|last| last.logged_at);
+        let logged_at =
+            logged_at.filter(|at| clock::since(*at) < REFUSAL_LOG_INTERVAL).unwrap_or_else(|| {
+                tracing::warn!("account {account}: {text}");
+                at
+            });
+        *last = Some(RefusedMessage { text, at, logged_at });
+    }
+
+    pub(crate) fn problem(&self, account: &AccountName) -> Option<Problem> {
+        let text =
+            self.0.lock().as_ref().filter(|last| clock::since(last.at) < REFUSAL_AGE_MAX)?.text.clone();
+        Some(REFUSING.of(Affected { account: Some(account.to_string()), ..Affected::default() }, text))
     }
 }

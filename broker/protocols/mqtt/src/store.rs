@@ -1,9 +1,10 @@
 //! The three streams that hold an account's MQTT state, and requests to them. The broker makes these in its own name, so
 //! users need no permissions for them.
 
+use std::collections::HashMap;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
@@ -17,6 +18,7 @@ use levee_router::local_client::{LocalUser, Requester};
 use levee_router::{ClientInfo, ConnectionKind, Router};
 use levee_runtime::clock;
 use levee_stream_handle::{Error, Message, Options, Page, Read, Streams};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::frontend::MqttParts;
@@ -107,7 +109,8 @@ pub(crate) struct Store {
     pub(crate) account: AccountName,
     pub(crate) streams: Streams,
     pub(crate) roles: Roles,
-    confirmations: OnceLock<Requester>,
+    /// By the account of the streams.
+    confirmations: Mutex<HashMap<AccountName, Requester>>,
     /// Whether the streams existed at the last check.
     is_ready: AtomicBool,
     creating: tokio::sync::Mutex<()>,
@@ -125,7 +128,7 @@ impl Store {
             account,
             streams,
             roles,
-            confirmations: OnceLock::new(),
+            confirmations: Mutex::default(),
             is_ready: AtomicBool::new(false),
             creating: Default::default(),
         }
@@ -137,10 +140,11 @@ impl Store {
         LocalUser { client, domain_prefix: None, max_payload: usize::MAX }
     }
 
-    /// The queue for the user's own streams. It is separate, so that a congested one delays no session.
-    pub(crate) fn confirmations(&self) -> &Requester {
-        self.confirmations
-            .get_or_init(|| Requester::to_streams(self.router(), Self::user(&self.account), INBOX))
+    /// The queue for the streams of users, in this account or behind an import. It is separate, so that a congested one delays no
+    /// session.
+    pub(crate) fn confirmations(&self, account: &AccountName) -> Requester {
+        let start = || Requester::to_streams(self.router(), Self::user(account), INBOX);
+        self.confirmations.lock().entry(account.clone()).or_insert_with(start).clone()
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {

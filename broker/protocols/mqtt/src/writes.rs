@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use levee_runtime::clock;
-use levee_stream_handle::{Message, PendingAppend};
+use levee_stream_handle::Message;
 use tokio::time::Instant;
 
 /// With this many entries, or this many bytes, the client's socket is not read.
@@ -16,7 +16,7 @@ const ENTRIES_MAX: usize = 4096;
 const BYTES_MAX: usize = 8 << 20;
 
 /// Requests, each with what to do after its response. `R` is the future of a response.
-pub(crate) struct Writes<T, R: Future = PendingAppend> {
+pub(crate) struct Writes<T, R: Future> {
     staged: Vec<(Option<Message>, usize, T)>,
     sent: VecDeque<Sent<T, R>>,
     bytes: usize,
@@ -78,7 +78,8 @@ impl<T, R: Future + Unpin> Writes<T, R> {
         Some((first.outcome, first.then))
     }
 
-    fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Ready when [`Self::take_done`] has an entry.
+    pub(crate) fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(first) = self.sent.front_mut() else { return Poll::Pending };
         if let Some(response) = &mut first.response {
             first.outcome = Some(ready!(response.poll_unpin(context)));

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::subject;
 
 use super::Directory;
@@ -39,23 +39,37 @@ impl Directory {
             .is_some_and(|buses| buses.has_bindings)
     }
 
-    /// Whether the stream or standby of a subject must have an MQTT message before that is acknowledged.
+    /// The name of a group's stream, without a partition's suffix, if a bus may use it. A stream that a bus has created counts
+    /// before that bus is known here.
     #[doc(hidden)]
     #[must_use]
-    pub fn confirms(&self, account: &AccountName, subject: &[u8]) -> bool {
+    pub fn stream_of_buses(&self, group: GroupId) -> Option<String> {
+        let streams = self.streams.read();
+        let stream = streams.by_group.get(&group)?;
+        let name = stream.partition_of.as_ref().unwrap_or(&stream.settings.name);
+        let has_bus = || streams.buses.get(&stream.account).is_some_and(|all| all.contains_key(name));
+        (stream.confirms == Some(true) || has_bus()).then(|| name.clone())
+    }
+
+    /// If the stream or standby of a subject must have an MQTT message before that is acknowledged: the size of the largest
+    /// message that it takes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
         let streams = self.streams.read();
         let group = streams.by_account.get(account).and_then(|known| {
             [&known.captures, &known.standby_captures]
                 .into_iter()
                 .find_map(|all| all.find_match(subject, |_| true))
         });
-        let Some(stream) = group.and_then(|group| streams.by_group.get(group)) else { return false };
-        stream.confirms.unwrap_or_else(|| {
+        let stream = streams.by_group.get(group?)?;
+        let confirms = stream.confirms.unwrap_or_else(|| {
             let name = stream.partition_of.as_ref().unwrap_or(&stream.settings.name);
             let buses = streams.buses.get(account).and_then(|all| all.get(name));
             buses.is_some_and(|buses| {
                 buses.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
             })
-        })
+        });
+        confirms.then_some(stream.message_bytes_max)
     }
 }

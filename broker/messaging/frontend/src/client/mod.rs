@@ -2,6 +2,7 @@
 //! [`Sessions`](crate::nats::Sessions), with their limits, permissions and monitoring. The router delivers to its inbox, and the
 //! protocol writes to its socket.
 
+mod held;
 mod port;
 
 use std::fmt::Display;
@@ -27,6 +28,8 @@ use levee_runtime::budget::Share;
 use levee_runtime::clock;
 use levee_runtime::net::tcp;
 
+#[doc(hidden)]
+pub use self::held::{Offered, Wait};
 use self::port::PortState;
 pub use self::port::{AuthOverrides, ClientHandler, ClientPort};
 use crate::admission::{self, Admission};
@@ -56,8 +59,8 @@ pub struct Client<S> {
     /// The messages since the last flush, for streams.
     chunk: Vec<u8>,
     destination: Vec<u8>,
-    can_confirm: bool,
-    must_confirm: bool,
+    /// Whether a message was staged since the last flush.
+    has_staged: bool,
     received: TrafficCount,
     budget: YieldBudget,
     should_flush: bool,
@@ -118,8 +121,7 @@ impl<S> Client<S> {
             publisher: Publisher::new(Arc::clone(port.sessions.router()), Arc::clone(&handle.subscriber)),
             chunk: Vec::new(),
             destination: Vec::new(),
-            can_confirm: false,
-            must_confirm: false,
+            has_staged: false,
             received: TrafficCount::default(),
             budget: YieldBudget::default(),
             should_flush: false,
@@ -349,7 +351,7 @@ impl<S> Client<S> {
     /// Staged messages refer to their routes, so these change only between flushes.
     #[inline]
     fn refresh_routes(&mut self) {
-        if self.received.msgs == 0 {
+        if !self.has_staged {
             self.publisher.refresh_routes();
         }
     }
@@ -363,31 +365,16 @@ impl<S> Client<S> {
     fn stage(&mut self, route: RouteId, message: MessageRef<'_>) {
         let item = InboundItem::append(&mut self.chunk, message);
         let staged = Staged { message, to: message.subject, tail: &[] };
-        self.must_confirm = self.can_confirm && self.publisher.needs_confirmation(route, &self.destination);
-        let published = if self.must_confirm {
-            self.publisher.publish_past_stream(route, &staged, item)
-        } else {
-            self.publisher.publish(route, &staged, item, false)
-        };
-        let work = published.copies + self.publisher.take_looked_up();
-        self.should_flush = self.budget.should_yield_after(work)
+        let published = self.publisher.publish(route, &staged, item, false);
+        self.has_staged = true;
+        self.count_work(published.copies);
+    }
+
+    #[inline]
+    fn count_work(&mut self, copies: usize) {
+        self.should_flush = self.budget.should_yield_after(copies + self.publisher.take_looked_up())
             || self.publisher.stage.staged() > STAGED_MAX
             || self.admission.is_charge_due(self.received);
-    }
-
-    /// Sets whether the protocol acknowledges the next messages, and so can wait for a stream that asks for it.
-    #[doc(hidden)]
-    #[inline]
-    pub fn set_can_confirm(&mut self, can_confirm: bool) {
-        self.can_confirm = can_confirm;
-    }
-
-    /// Whether the last message was kept from such a stream. The protocol then has to store it on [`Self::destination`].
-    #[doc(hidden)]
-    #[inline]
-    #[must_use]
-    pub fn must_confirm(&self) -> bool {
-        self.must_confirm
     }
 
     /// The subject of the last message that was published or checked, after the account's mappings. Empty if one drops it.
@@ -441,7 +428,7 @@ impl<S> Client<S> {
     /// Sends the staged messages. Under backpressure, returns a future to await before publishing more.
     #[must_use]
     pub fn flush(&mut self) -> Option<BoxFuture<'static, ()>> {
-        if self.received.msgs == 0 {
+        if !std::mem::take(&mut self.has_staged) && self.received.msgs == 0 {
             // This ends an unused turn.
             return self.admission.charge(self.received);
         }

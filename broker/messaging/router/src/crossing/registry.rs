@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use levee_config::Config;
 use levee_config::sharing::{
-    self, Export, Import, ImportFault, Kind, Renaming, ResolvedImport, ResponseType,
+    self, Access, Export, Import, ImportFault, Kind, Renaming, ResolvedImport, ResponseType,
 };
 use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
@@ -77,6 +77,7 @@ struct Draft<'a> {
     router: &'a Router,
     state: &'a mut State,
     server: Arc<ServerNames>,
+    has_operator: bool,
     rules: BTreeMap<AccountName, AccountRules>,
     replies: BTreeMap<AccountName, Arc<ReplyTable>>,
     stream_imports: StreamImports,
@@ -99,6 +100,7 @@ impl Router {
             router: self,
             state: &mut state,
             server: Arc::new(server),
+            has_operator: config.operator.is_some(),
             rules: BTreeMap::new(),
             replies: BTreeMap::new(),
             stream_imports: StreamImports::new(),
@@ -218,7 +220,9 @@ impl Draft<'_> {
                 .entry(importer.clone())
                 .or_default()
                 .push((exporter.clone(), subjects.clone()));
-            let active = StreamImport { importer: self.router.account(importer), subjects };
+            let is_uninvited =
+                self.has_operator && matches!(export.access, Access::Public | Access::AccountToken(_));
+            let active = StreamImport { importer: self.router.account(importer), subjects, is_uninvited };
             self.rules_of(exporter).stream_importers.insert(import.subjects.exported().as_bytes(), active);
             return;
         }

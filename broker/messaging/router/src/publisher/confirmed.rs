@@ -1,40 +1,58 @@
-//! Hot path: a publish in two halves, for a protocol that needs the stream's PubAck for itself. Subscribers get the message as
-//! it was sent, and the stream gets a copy with another reply subject, to which no subscriber can respond.
+//! Hot path: a publish in two halves, for a protocol that needs the streams' PubAcks for itself. Each stream gets a copy with
+//! another reply subject, to which no subscriber can respond. Subscribers get the message afterwards, as it was sent.
+
+use levee_protocol::ids::AccountName;
 
 use super::{Published, Publisher, RouteId};
-use crate::route::{Route, RouteCache};
+use crate::crossing::{Crossing, CrossingKind};
+use crate::route::Route;
+use crate::services::ServiceRegistry;
 use crate::stage::{Stage, Staged};
 use crate::{InboundItem, SinkId};
 
+/// A stream that [confirms](crate::Services::confirms) a message.
+#[derive(Debug)]
+pub struct ConfirmingStream {
+    /// The stream's account.
+    pub account: AccountName,
+    /// The subject of the message there.
+    pub subject: Vec<u8>,
+    /// Whether the message reaches it through a stream import, which carries no responses.
+    pub is_importer: bool,
+    /// `None` for a standby.
+    sink: Option<SinkId>,
+}
+
 impl Publisher {
-    /// Whether the next message on this route is for a stream of the client's account that [confirms](crate::Services::confirms)
-    /// it. `destination` is its subject after mappings.
+    /// The streams that confirm the next message on this route, after mappings and imports. With a `size`, only those that would
+    /// refuse a message of that size.
     #[doc(hidden)]
-    pub fn needs_confirmation(&mut self, id: RouteId, destination: &[u8]) -> bool {
-        let Some(account) = &self.account else { return false };
-        let Some(route) = after_mapping(&mut self.routes, &mut self.stage, id) else { return false };
-        // A standby takes nothing, so the confirmation fails, as it should.
-        (!route.sinks.is_empty() || route.misdirection.is_some())
-            && *route
-                .confirms
-                .get_or_insert_with(|| self.router.services().confirms(&account.name, destination))
+    #[inline]
+    pub fn confirming_streams(
+        &mut self,
+        RouteId(at): RouteId,
+        subject: &[u8],
+        size: Option<usize>,
+    ) -> Vec<ConfirmingStream> {
+        let Some(account) = &self.account else { return Vec::new() };
+        let mut search =
+            Search { services: self.router.services(), stage: &mut self.stage, size, found: Vec::new() };
+        search.visit(self.routes.route(at), &account.name, subject, false);
+        search.found
     }
 
-    /// Like [`Self::publish`], for all destinations but that stream.
+    /// Like [`Self::publish`], for all destinations but these streams.
     #[doc(hidden)]
-    pub fn publish_past_stream(&mut self, id: RouteId, staged: &Staged<'_>, item: InboundItem) -> Published {
-        let stream = after_mapping(&mut self.routes, &mut self.stage, id).and_then(|route| {
-            let at = route.sinks.iter().position(|sink| self.stage.is_stream(*sink))?;
-            Some(route.sinks.remove(at))
-        });
-        // Publishing uses up the roll, which is needed once more to restore the cached route.
-        let roll = self.stage.next_roll();
+    pub fn publish_past_streams(
+        &mut self,
+        id: RouteId,
+        staged: &Staged<'_>,
+        item: InboundItem,
+        streams: &[ConfirmingStream],
+    ) -> Published {
+        let ends = self.stage.sink_ends(|sink| streams.iter().any(|stream| stream.sink == Some(sink)));
         let published = self.publish(id, staged, item, false);
-        self.stage.replace_roll(Some(roll));
-        if let Some(route) = after_mapping(&mut self.routes, &mut self.stage, id) {
-            route.sinks.extend(stream);
-        }
-        self.stage.replace_roll(None);
+        self.stage.truncate_sinks(&ends);
         published
     }
 
@@ -49,16 +67,40 @@ impl Publisher {
     }
 }
 
-/// `None` if a mapping drops the next message.
-fn after_mapping<'a>(
-    routes: &'a mut RouteCache,
-    stage: &mut Stage,
-    RouteId(at): RouteId,
-) -> Option<&'a mut Route> {
-    let route = routes.route(at);
-    if route.is_mapped {
-        route.mapped(stage.next_roll()).map(|mapped| &mut mapped.route)
-    } else {
-        Some(route)
+/// Follows a message through the crossings of its route.
+struct Search<'a> {
+    services: &'a ServiceRegistry,
+    stage: &'a mut Stage,
+    size: Option<usize>,
+    found: Vec<ConfirmingStream>,
+}
+
+impl Search<'_> {
+    fn visit(&mut self, route: &mut Route, account: &AccountName, subject: &[u8], is_importer: bool) {
+        if route.is_mapped {
+            if let Some(Crossing { table, subject, route, .. }) = route.mapped(self.stage.next_roll()) {
+                self.visit(route, &table.name, subject, is_importer);
+            }
+            return;
+        }
+        // A standby takes nothing, so the confirmation fails, as it should.
+        if (!route.sinks.is_empty() || route.misdirection.is_some())
+            && let Some(size_max) =
+                *route.confirms.get_or_insert_with(|| self.services.confirms(account, subject))
+            && self.size.is_none_or(|size| size > size_max)
+        {
+            let mut sinks = route.sinks.iter().map(|at| self.stage.sink_id(*at));
+            let sink = sinks.find(|sink| matches!(sink, SinkId::Stream(_)));
+            let (account, subject) = (account.clone(), subject.to_vec());
+            self.found.push(ConfirmingStream { account, subject, is_importer, sink });
+        }
+        for Crossing { kind, table, subject, route } in &mut route.crossings {
+            match kind {
+                // Otherwise any tenant could stop the exporter's clients with a full stream.
+                CrossingKind::Stream if !route.is_uninvited => self.visit(route, &table.name, subject, true),
+                CrossingKind::Request { .. } => self.visit(route, &table.name, subject, is_importer),
+                CrossingKind::Stream | CrossingKind::Mapped(_) | CrossingKind::Response { .. } => {}
+            }
+        }
     }
 }

@@ -22,6 +22,14 @@ pub(super) struct SinkSlot {
     copies: Vec<u8>,
 }
 
+/// How much one slot held at some moment.
+pub(crate) struct SinkEnd {
+    slot: usize,
+    items: usize,
+    copied: usize,
+    copies: usize,
+}
+
 impl Stage {
     pub(crate) fn sink_slot(&mut self, account: &AccountName, to: Arc<dyn Sink>) -> u32 {
         let id = to.id();
@@ -41,7 +49,34 @@ impl Stage {
 
     /// Whether the sink in this slot is a stream.
     pub(crate) fn is_stream(&self, at: u32) -> bool {
-        matches!(self.sinks[at as usize].to.id(), SinkId::Stream(_))
+        matches!(self.sink_id(at), SinkId::Stream(_))
+    }
+
+    pub(crate) fn sink_id(&self, at: u32) -> SinkId {
+        self.sinks[at as usize].to.id()
+    }
+
+    /// The present ends of the chosen sinks' messages.
+    pub(crate) fn sink_ends(&self, is_chosen: impl Fn(SinkId) -> bool) -> Vec<SinkEnd> {
+        let chosen = self.sinks.iter().enumerate().filter(|(_, known)| is_chosen(known.to.id()));
+        chosen
+            .map(|(slot, SinkSlot { items, copied, copies, .. })| SinkEnd {
+                slot,
+                items: items.len(),
+                copied: copied.len(),
+                copies: copies.len(),
+            })
+            .collect()
+    }
+
+    /// Removes what was staged after these ends.
+    pub(crate) fn truncate_sinks(&mut self, ends: &[SinkEnd]) {
+        for end in ends {
+            let slot = &mut self.sinks[end.slot];
+            slot.items.truncate(end.items);
+            slot.copied.truncate(end.copied);
+            slot.copies.truncate(end.copies);
+        }
     }
 
     /// Notes a message of the current chunk for a sink of the route.

@@ -14,6 +14,7 @@ use rmqtt_codec::v5;
 
 use super::burst::Burst;
 use super::deliver::Queue;
+use super::held::Held;
 use super::output::Output;
 use super::receive::{self, Inbound, RECEIVE_MAX, TOPIC_ALIAS_MAX};
 use super::retained::RetainedReads;
@@ -96,7 +97,7 @@ pub(super) async fn accept(
         subscriptions: Subscriptions::default(),
         inbound: Inbound::default(),
         burst: Burst::default(),
-        held: Writes::new(),
+        held: Held::new(),
         writes: Writes::new(),
         feed: None,
         retained: RetainedReads::default(),

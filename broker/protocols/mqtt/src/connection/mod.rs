@@ -5,7 +5,7 @@
 //! |---|---|
 //! | this one | the loop, its timers, and the end of the connection |
 //! | [`handshake`] | CONNECT |
-//! | [`receive`] | the client's publishes |
+//! | [`receive`], [`held`] | the client's publishes; those that are stored before they are routed |
 //! | [`subscribe`] | SUBSCRIBE and UNSUBSCRIBE |
 //! | [`burst`] | many of them in a row |
 //! | [`retained`] | the retained messages that a subscription brings |
@@ -16,6 +16,7 @@ mod burst;
 mod deliver;
 mod feed;
 mod handshake;
+mod held;
 mod output;
 mod receive;
 mod retained;
@@ -42,14 +43,16 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use self::burst::Burst;
 use self::deliver::Queue;
 use self::feed::Feed;
+use self::held::Held;
 use self::output::Output;
-use self::receive::{Held, Inbound};
+use self::receive::Inbound;
 use self::retained::RetainedReads;
 use crate::account::{Account, Accounts, Membership};
-use crate::confirm::{Confirmation, check_stored};
+use crate::confirm::check_stored;
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::packet::{Ack, Frame, Version, control, kind, reason};
+use crate::refusal::Refusal;
 use crate::session::{Session, WINDOW};
 use crate::store::StoreError;
 use crate::subscriptions::Subscriptions;
@@ -89,8 +92,7 @@ struct Connection {
     subscriptions: Subscriptions,
     burst: Burst,
     inbound: Inbound,
-    /// The writes of retained messages, and what waits for them.
-    held: Writes<Held>,
+    held: Held,
     writes: Writes<Then, Response>,
     /// Only if the session has had a subscription with a consumer.
     feed: Option<Box<Feed>>,
@@ -104,8 +106,12 @@ struct Connection {
 enum Then {
     Nothing,
     Send(Ack),
-    /// The write is to a stream of the user's.
-    Confirm(Box<Confirmation>),
+    /// The write stores a message with this QoS, so a refusal ends only that message.
+    Stored {
+        qos: u8,
+    },
+    /// The next acknowledgment gets this reason code.
+    Refuse(u8),
     /// A released QoS 2 message is stored, and the session can drop it.
     Complete(u16),
     /// The window is saved, with the packet ids of the packets that wait for that.
@@ -219,7 +225,15 @@ impl Connection {
         let (mut rest, bytes_max) = (&input[..], self.packet_bytes_max());
         let mut publishes = 0;
         let step = loop {
-            let Some(frame) = Frame::first(rest, bytes_max)? else { break Step::NeedsInput };
+            self.skip(&mut rest);
+            let frame = match Frame::first(rest, bytes_max) {
+                Ok(Some(frame)) => frame,
+                Ok(None) => break Step::NeedsInput,
+                Err(refusal) => match self.begin_skip(rest, refusal)? {
+                    true => continue,
+                    false => break Step::NeedsInput,
+                },
+            };
             if self.is_write_bound() || self.client.should_flush() {
                 break Step::Pause;
             }
@@ -313,25 +327,24 @@ impl Connection {
     }
 
     fn complete_writes(&mut self) -> Result<(), StoreError> {
-        self.release_held()?;
+        self.advance_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
-            let outcome = outcome.map(|response| match &then {
-                Then::Confirm(confirmation) => confirmation.end(&self.account.store, response),
-                _ => check_stored(response).map_err(StoreError::from),
-            });
-            if matches!((&outcome, &then), (Some(Ok(())), Then::Send(_) | Then::Confirm(_))) {
-                self.account.request_failure.clear();
-            }
-            if let Some(Err(error)) = outcome
-                && !self.survives(&error, &then)
-            {
-                // Nothing may follow a failed write. The client repeats what is not acknowledged.
-                (self.held, self.writes) = (Writes::new(), Writes::new());
-                return Err(error);
+            match outcome.map(|response| check_stored(response).map_err(StoreError::from)) {
+                Some(Ok(())) if matches!(then, Then::Send(_)) => self.account.request_failure.clear(),
+                Some(Err(error)) => {
+                    let (Then::Stored { qos }, Some(refusal)) = (&then, Refusal::of(&error)) else {
+                        // Nothing may follow a failed write. The client repeats what is not acknowledged.
+                        (self.held, self.writes) = (Held::new(), Writes::new());
+                        return Err(error);
+                    };
+                    self.report(&refusal);
+                    self.inbound.refusal = (*qos > 0).then_some(refusal.code);
+                }
+                Some(Ok(())) | None => {}
             }
             match then {
-                Then::Nothing => {}
-                Then::Confirm(_) => self.inbound.confirmations -= 1,
+                Then::Nothing | Then::Stored { .. } => {}
+                Then::Refuse(code) => self.inbound.refusal = Some(code),
                 Then::Send(ack) => self.send_ack(ack),
                 Then::Complete(id) => self.complete_release(id),
                 Then::SendHeld => self.output.saved(),
@@ -357,23 +370,14 @@ impl Connection {
         }
         self.output.send(&self.client, &self.account.metrics);
         let streams = &self.account.store.streams;
-        self.held.send(|message| streams.append(message)).await;
-        let store = &self.account.store;
-        self.writes
-            .send_by(|message, then| {
-                let queue = if matches!(then, Then::Confirm(_)) {
-                    store.confirmations()
-                } else {
-                    streams.requester()
-                };
-                queue.send(Vec::new(), message)
-            })
-            .await;
+        self.writes.send(|message| streams.requester().send(Vec::new(), message)).await;
         if let Some(feed) = &mut self.feed {
             feed.count_queued(self.queue.bytes());
             feed.send_acks(streams.requester()).await;
         }
+        // A bus may still be transforming earlier QoS 0 messages, which the held ones must not overtake.
         OptionFuture::from(backpressure).await;
+        self.held.send(&self.account.store).await;
     }
 
     /// Waits for all writes. They are conditional on the session's record, so this precedes each change of that.

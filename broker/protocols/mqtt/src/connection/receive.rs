@@ -1,34 +1,30 @@
 //! Hot path: the client's publishes. Each goes to the router at once, and is acknowledged when all of its writes are
-//! committed, including [that to a bus](crate::confirm).
-//!
-//! A retained message is the exception: it is held until it is stored, and so is whatever follows it. A new subscription
-//! therefore either finds it in the stream or is in time for its delivery.
+//! committed. Retained messages and those for a bus are the exceptions: they are [held](super::held) until they are stored.
 //!
 //! With QoS 2, a session that outlives its connection stores the message under its packet id before PUBREC, publishes it at
 //! PUBREL, and deletes it before PUBCOMP. If a server dies between the last two, the next one publishes it again with the
 //! same message id, and the stream drops the duplicate. Any other session publishes at once, and only remembers the
-//! packet id.
+//! packet id. A bus gets the message before PUBREC in either case, because PUBCOMP cannot carry a refusal.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use levee_frontend::client::Reservation;
+use levee_frontend::client::{Offered, Wait};
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;
 use levee_router::local_client::Request;
 use prost::Message as _;
 
+use super::held::{HeldPublish, Next};
 use super::{Connection, Then};
-use crate::confirm::{Confirmation, is_too_large};
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::headers::{self, Flags};
 use crate::message::{self, Message};
-use crate::packet::publish::{Property, Publish};
+use crate::packet::publish::{Oversized, Property, Publish};
 use crate::packet::{Ack, Frame, Version, kind, reason};
-use crate::store::StoreError;
+use crate::refusal::Refusal;
 use crate::topic;
-use crate::writes::Writes;
 
 /// Unacknowledged publishes that an MQTT 5 client may have.
 pub(super) const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(1024).expect("it is not zero");
@@ -43,10 +39,9 @@ pub(super) struct Inbound {
     exchanges: BTreeMap<u16, Exchange>,
     /// The size of the unreleased messages.
     unreleased_bytes: usize,
-    /// The writes to buses that are in flight. While there are any, a QoS 0 message follows them, or it would overtake them.
-    pub(super) confirmations: usize,
-    /// Whether a bus has refused the message of the next PUBACK.
-    pub(super) is_refused: bool,
+    /// The reason code of the next PUBACK or PUBREC, if a stream has refused its message.
+    pub(super) refusal: Option<u8>,
+    oversized: Option<Oversized>,
     message_ids: u64,
     buffers: Buffers,
 }
@@ -58,14 +53,6 @@ enum Exchange {
     Releasing,
     /// Published on arrival.
     Published,
-}
-
-/// What waits until a retained message is stored.
-pub(super) enum Held {
-    /// That message, or a later one.
-    Publish(Box<Message>, Reservation),
-    /// A write or an acknowledgment, which keeps its order with those of the messages.
-    Write(Option<Request>, Then),
 }
 
 /// The parts of the current message.
@@ -98,9 +85,14 @@ impl Connection {
         self.translate(&publish, &mut buffers)?;
         let Buffers { subject, reply, header } = &buffers;
         let message = MessageRef { subject, reply, header, payload: publish.payload };
-        check_size(&self.client, header.len() + publish.payload.len())?;
+        let bytes = header.len() + publish.payload.len();
         let flags = Flags { qos: publish.qos, retain: publish.retain, ..Flags::default() };
-        if publish.qos == 2 {
+        if let Err(ending) = check_size(&self.client, bytes) {
+            if publish.qos == 0 {
+                return Err(ending);
+            }
+            self.refuse_oversized(publish.qos, publish.id, bytes);
+        } else if publish.qos == 2 {
             self.on_qos2(publish.id, message, &flags)?;
         } else {
             let code = self.route(message, &flags, None);
@@ -110,6 +102,45 @@ impl Connection {
         }
         self.inbound.buffers = buffers;
         Ok(())
+    }
+
+    /// Begins to skip the packet that [`Frame::first`] has refused, if the client would otherwise repeat it for ever. An MQTT 5
+    /// client knows the limit, and the standard demands its disconnection. Returns false if more input is needed first.
+    pub(super) fn begin_skip(&mut self, input: &[u8], refusal: Ending) -> Result<bool, Ending> {
+        if self.version == Version::V5 {
+            return Err(refusal);
+        }
+        self.inbound.oversized = Oversized::parse(input, refusal)?;
+        Ok(self.inbound.oversized.is_some())
+    }
+
+    /// Removes what belongs to a skipped packet from the input.
+    #[inline]
+    pub(super) fn skip(&mut self, input: &mut &[u8]) {
+        let Some(packet) = &mut self.inbound.oversized else { return };
+        let count = packet.unread.min(input.len());
+        *input = &input[count..];
+        packet.unread -= count;
+        if let Some(Oversized { qos, id, payload_bytes, .. }) =
+            self.inbound.oversized.take_if(|packet| packet.unread == 0)
+        {
+            self.refuse_oversized(qos, id, payload_bytes);
+        }
+    }
+
+    #[cold]
+    fn refuse_oversized(&mut self, qos: u8, id: u16, bytes: usize) {
+        let refusal = Refusal::over_max_payload(bytes, self.client.limits().max_payload);
+        self.report(&refusal);
+        let kind = if qos == 1 { kind::PUBACK } else { kind::PUBREC };
+        self.stage(None, Then::Send(Ack { kind, id, code: refusal.code }));
+    }
+
+    /// Notifies the operator of a dropped message.
+    pub(super) fn report(&self, refusal: &Refusal) {
+        let (account, client_id) = (&self.account, &self.session.record.client_id);
+        account.metrics.refused.increment(1);
+        account.refusal.record(&account.store.account, client_id, &refusal.cause);
     }
 
     /// Fills `buffers` with the NATS form of a publish.
@@ -152,101 +183,59 @@ impl Connection {
         Ok(())
     }
 
-    /// Publishes or holds a message. Returns the reason code of its acknowledgment.
+    /// Publishes or holds a message, which may be one that the session has `stored`. Returns the reason code of its
+    /// acknowledgment.
     #[inline]
-    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) -> u8 {
+    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, stored: Option<&Message>) -> u8 {
         if is_internal(message.subject, message.reply) {
             return reason::NOT_AUTHORIZED;
         }
-        if flags.retain || !self.held.is_empty() {
-            return self.hold(message, flags, id);
-        }
-        self.client.set_can_confirm(flags.qos > 0 || self.inbound.confirmations > 0);
-        if !self.client.publish(message) {
-            return reason::NOT_AUTHORIZED;
-        }
-        self.stage_writes(message, flags, id);
-        reason::SUCCESS
-    }
-
-    fn hold(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) -> u8 {
-        let Some(reservation) = self.client.reserve(message) else { return reason::NOT_AUTHORIZED };
-        let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
-        let mapped = MessageRef { subject: self.client.destination(), ..message };
-        let write = (flags.retain && !mapped.subject.is_empty())
-            .then(|| message::retained_write(mapped, &id, self.account.store.now()));
-        let message = Box::new(Message::new(id, message));
-        let bytes = message.encoded_len();
-        self.held.stage_sized(write, Held::Publish(message, reservation), bytes);
-        reason::SUCCESS
-    }
-
-    /// Publishes the retained messages that are stored by now, and what has waited for them.
-    pub(super) fn release_held(&mut self) -> Result<(), StoreError> {
-        // All are taken before the first is published, which refreshes the routes: these must be newer than the commits.
-        let done: Vec<_> = std::iter::from_fn(|| self.held.take_done()).collect();
-        for (outcome, held) in done {
-            if let Some(Err(error)) = outcome {
-                self.held = Writes::new();
-                return Err(error.into());
-            }
-            match held {
-                Held::Publish(message, reservation) => {
-                    let flags = Flags::parse(&message.header);
-                    self.client.set_can_confirm(flags.qos > 0 || self.inbound.confirmations > 0);
-                    self.client.publish_reserved(message.borrowed(), reservation);
-                    self.stage_writes(message.borrowed(), &flags, Some(&message.id));
-                }
-                Held::Write(request, then) => self.writes.stage(request, then),
+        let wait = match flags.qos {
+            _ if flags.retain || !self.held.is_empty() => Wait::Always,
+            0 => Wait::IfTooLarge,
+            _ => Wait::ForStreams,
+        };
+        match self.client.offer(message, wait) {
+            Offered::Denied => return reason::NOT_AUTHORIZED,
+            Offered::Published => self.stage_writes(message, flags, stored.map(|stored| stored.id.as_str())),
+            Offered::Held(reservation, streams) => {
+                let held = stored.cloned().unwrap_or_else(|| Message::new(self.next_message_id(), message));
+                let mapped = MessageRef { subject: self.client.destination(), ..message };
+                let retained_write = (flags.retain && !mapped.subject.is_empty())
+                    .then(|| message::retained_write(mapped, &held.id, self.account.store.now()));
+                let next = Next::Publish(reservation);
+                self.hold(HeldPublish { message: held, session_write: None, streams, retained_write, next });
             }
         }
-        Ok(())
+        reason::SUCCESS
     }
 
     /// Stages the writes of the message that was just published.
     #[inline]
-    fn stage_writes(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) {
-        if self.client.must_confirm() || message::is_stored(self.client.destination(), flags) {
+    pub(super) fn stage_writes(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) {
+        if message::is_stored(self.client.destination(), flags) {
             let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
             let message = MessageRef { subject: self.client.destination(), ..message };
-            if self.client.must_confirm() {
-                let (write, confirmation) = Confirmation::begin(message, &id, flags.qos);
-                self.inbound.confirmations += 1;
-                self.writes.stage(Some(write), Then::Confirm(Box::new(confirmation)));
-            }
             for write in message::writes(message, &id, self.account.store.now()) {
-                self.writes.stage(Some(write), Then::Nothing);
+                self.writes.stage(Some(write), Then::Stored { qos: flags.qos });
             }
         }
-    }
-
-    /// Whether the connection goes on after a failed write. Only MQTT 5 can tell a client not to repeat a message.
-    pub(super) fn survives(&mut self, error: &StoreError, then: &Then) -> bool {
-        let Then::Confirm(confirmation) = then else { return false };
-        self.inbound.is_refused = confirmation.qos == 1 && self.version == Version::V5 && is_too_large(error);
-        if self.inbound.is_refused {
-            self.account.request_failure.record(error);
-        }
-        self.inbound.is_refused || confirmation.qos == 0
     }
 
     #[inline]
     pub(super) fn send_ack(&mut self, mut ack: Ack) {
-        if ack.kind == kind::PUBACK && std::mem::take(&mut self.inbound.is_refused) {
-            ack.code = reason::QUOTA_EXCEEDED;
+        if matches!(ack.kind, kind::PUBACK | kind::PUBREC)
+            && let Some(code) = self.inbound.refusal.take()
+        {
+            ack.code = code;
+            // The exchange ends here, and the client may use its packet id again.
+            if ack.kind == kind::PUBREC
+                && let Some(Exchange::Unreleased(message)) = self.inbound.exchanges.remove(&ack.id)
+            {
+                self.inbound.unreleased_bytes -= message.encoded_len();
+            }
         }
         ack.put(self.output.ready(), self.version);
-    }
-
-    /// Stages a write or an acknowledgment behind those of all earlier publishes.
-    #[inline]
-    fn stage(&mut self, request: Option<Request>, then: Then) {
-        if self.held.is_empty() {
-            self.writes.stage(request, then);
-        } else {
-            let bytes = request.as_ref().map_or(0, |request| request.payload.len());
-            self.held.stage_sized(None, Held::Write(request, then), bytes);
-        }
     }
 
     /// With an id, a write that is in flight when its stream's leader dies is sent again, and stored once.
@@ -257,7 +246,13 @@ impl Connection {
 
     fn on_qos2(&mut self, id: u16, message: MessageRef<'_>, flags: &Flags<'_>) -> Result<(), Ending> {
         let pubrec = |code| Then::Send(Ack { kind: kind::PUBREC, id, code });
-        if self.inbound.exchanges.contains_key(&id) {
+        if let Some(exchange) = self.inbound.exchanges.remove(&id) {
+            if let Exchange::Unreleased(message) = &exchange
+                && !message.is_confirmed
+            {
+                self.store_unreleased(id, message, None);
+            }
+            self.inbound.exchanges.insert(id, exchange);
             self.stage(None, pubrec(reason::SUCCESS));
             return Ok(());
         }
@@ -286,9 +281,33 @@ impl Connection {
         let message = Box::new(Message::new(self.next_message_id(), message));
         let write = self.session.state_write(&id.to_string(), message.encode_to_vec());
         self.inbound.unreleased_bytes += write.payload.len();
+        self.store_unreleased(id, &message, Some(write));
         self.inbound.exchanges.insert(id, Exchange::Unreleased(message));
-        self.stage(Some(write), pubrec(reason::SUCCESS));
+        self.stage(None, pubrec(reason::SUCCESS));
         Ok(())
+    }
+
+    /// Stages the writes that a PUBREC waits for. The session needs none for a PUBLISH that is repeated.
+    fn store_unreleased(&mut self, id: u16, message: &Message, session_write: Option<Request>) {
+        let streams = self.client.confirming_streams(&message.subject);
+        if streams.is_empty() {
+            return self.stage(session_write, Then::Stored { qos: 2 });
+        }
+        let (message, next) = (message.clone(), Next::AwaitRelease(id));
+        self.hold(HeldPublish { message, session_write, streams, retained_write: None, next });
+    }
+
+    /// Stores that the streams have an unreleased message. Its client may return when they have forgotten the message id.
+    pub(super) fn record_confirmation(&mut self, id: u16, message_id: &str) {
+        if let Some(Exchange::Unreleased(message)) = self.inbound.exchanges.get_mut(&id)
+            && message.id == message_id
+        {
+            self.inbound.unreleased_bytes -= message.encoded_len();
+            message.is_confirmed = true;
+            let write = self.session.state_write(&id.to_string(), message.encode_to_vec());
+            self.inbound.unreleased_bytes += write.payload.len();
+            self.writes.stage(Some(write), Then::Nothing);
+        }
     }
 
     pub(super) fn on_pubrel(&mut self, id: u16) {
@@ -300,13 +319,15 @@ impl Connection {
             Some(Exchange::Unreleased(message)) => {
                 self.inbound.unreleased_bytes -= message.encoded_len();
                 self.inbound.exchanges.insert(id, Exchange::Releasing);
-                self.route(message.borrowed(), &Flags::parse(&message.header), Some(&message.id));
+                self.route(message.borrowed(), &Flags::parse(&message.header), Some(&*message));
                 self.stage(None, Then::Complete(id));
             }
         }
     }
 
     pub(super) fn complete_release(&mut self, id: u16) {
+        // PUBCOMP has no reason code for a refusal.
+        self.inbound.refusal = None;
         self.inbound.exchanges.remove(&id);
         let deletion = self.session.state_write(&id.to_string(), Vec::new());
         self.writes.stage(Some(deletion), Then::Send(Ack::success(kind::PUBCOMP, id)));

@@ -31,6 +31,7 @@ pub(crate) mod reason {
     pub(crate) const UNSPECIFIED_ERROR: u8 = 0x80;
     pub(crate) const MALFORMED_PACKET: u8 = 0x81;
     pub(crate) const PROTOCOL_ERROR: u8 = 0x82;
+    pub(crate) const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
     pub(crate) const UNSUPPORTED_VERSION: u8 = 0x84;
     pub(crate) const CLIENT_ID_INVALID: u8 = 0x85;
     pub(crate) const BAD_USER_NAME_OR_PASSWORD: u8 = 0x86;

@@ -77,6 +77,33 @@ impl<'a> Publish<'a> {
     }
 }
 
+/// An MQTT 3.1.1 PUBLISH with QoS 1 or 2 that is too large to read, and is skipped.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Oversized {
+    pub(crate) qos: u8,
+    pub(crate) id: u16,
+    pub(crate) payload_bytes: usize,
+    /// The bytes of the packet that are not skipped yet.
+    pub(crate) unread: usize,
+}
+
+impl Oversized {
+    /// Reads the start of a packet that [`Frame::first`] has refused with `refusal`. `None` until its packet id has arrived.
+    pub(crate) fn parse(input: &[u8], refusal: Ending) -> Result<Option<Self>, Ending> {
+        let mut reader = ByteReader::new(input);
+        let (Some(flags @ kind::PUBLISH..=kind::PUBLISH_LAST), Some(len)) = (reader.u8(), reader.variable())
+        else {
+            return Err(refusal);
+        };
+        let qos @ (1 | 2) = (flags >> 1) & 3 else { return Err(refusal) };
+        let unread = input.len() - reader.rest().len() + len;
+        let Some(topic) = reader.binary() else { return Ok(None) };
+        let Some(id) = reader.u16_be() else { return Ok(None) };
+        let payload_bytes = len.checked_sub(topic.len() + 4).filter(|_| id != 0).ok_or(refusal)?;
+        Ok(Some(Self { qos, id, payload_bytes, unread }))
+    }
+}
+
 /// A property of a PUBLISH packet (section 3.3.2.3).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Property<'a> {
