@@ -677,6 +677,18 @@ tests:
           - {labels: '{alertname="LeveeMqttFailing", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeMqttClientsRejected", job="levee", reason="Duplicate Client ID"}', value: 1}
 
+  - name: MQTT messages that are dropped, or acknowledged too early, alert at once
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="mqtt_messages_refused", account="A"}', values: 1x5}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="mqtt_unconfirmed", account="A", bus="b"}', values: 1x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LeveeMqttMessagesRefused", job="levee", account="A"}', value: 1}
+          - {labels: '{alertname="LeveeMqttUnconfirmed", job="levee", account="A", bus="b"}', value: 1}
+
   - name: slow leaf links
     interval: 1m
     input_series:

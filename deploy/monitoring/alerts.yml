@@ -626,6 +626,20 @@ groups:
           summary: "MQTT clients of account {{ $labels.account }} are refused or disconnected, because its streams fail."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttfailing
 
+      - alert: LeveeMqttMessagesRefused
+        expr: max by (job, account) (levee_problem{kind="mqtt_messages_refused"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages of MQTT clients of account {{ $labels.account }} were refused and dropped."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttmessagesrefused
+
+      - alert: LeveeMqttUnconfirmed
+        expr: max by (job, account, bus) (levee_problem{kind="mqtt_unconfirmed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Bus {{ $labels.bus }} gets MQTT messages that are acknowledged before it has them."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttunconfirmed
+
       - alert: LeveeMqttClientsRejected
         expr: |
           60 * sum by (job, reason) (rate(

@@ -20,6 +20,7 @@ from servers import ACCOUNTS, Node, cluster_gateway
 from support import harness
 from support.faults import Link, preloading
 from support.harness import TIMEOUT, basic, event, free_port, nats_cli, until
+from support.mqtt_clients import PUBACK, Raw
 from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
@@ -860,7 +861,10 @@ async def mqtt_connect(port):
 async def triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink):
     watcher, node = scraped("edge", user="ops")
     hub, mqtt, leaf = harness.Node(tmp_path, "hub", node.http), free_port(), free_port()
-    hub.configure([hub], top=f"leafnodes {{ listen: '127.0.0.1:{leaf}' }}")
+    far = free_port()
+    hub.configure(
+        [hub], top=f"leafnodes {{ listen: '127.0.0.1:{leaf}' }}, mqtt {{ listen: '127.0.0.1:{far}' }}"
+    )
     top = f"""{ACCOUNTS}
         mqtt {{ listen: '127.0.0.1:{mqtt}' }}
         leafnodes {{ remotes: [{{ url: 'nats://127.0.0.1:{leaf}', account: BANK }}] }}
@@ -904,6 +908,19 @@ async def triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink):
         await watcher.sees_end(*watcher.alerts)
         await watcher.lists(trigger_dead_lettering="billing of bus orders: an event became a dead letter")
         metrics = (await node.metrics()).splitlines()
+        # A PUBLISH to "t" with QoS 1 and 2 MiB.
+        writer.write(b"\x32\x80\x80\x80\1\0\1t\0\1" + bytes((2 << 20) - 5))
+        await node.create("/v1/buses/meters", headers=basic("bob"))
+        device = Raw.connected(far, "device")
+
+        async def has_crossed():
+            device.publish("bus/meters/a", b"", 1)
+            device.expect(PUBACK, 1)
+            return (await node.get("/v1/streams/BUS_meters/messages", basic("bob")))["messages"]
+
+        await until(has_crossed)
+        device.close()
+        await watcher.sees(mqtt_messages_refused="exceed the max_payload", mqtt_unconfirmed="bus meters gets")
     finally:
         hub.kill()
         writer.close()

@@ -88,7 +88,11 @@ impl Services for StreamServices {
         else {
             return Resolved { sinks: Vec::new(), responders: false };
         };
-        self.jetstream.host.forwarder().resolve(group)
+        let mut resolved = self.jetstream.host.forwarder().resolve(group);
+        if let Some(stream) = self.jetstream.server.directory().stream_of_buses(group) {
+            self.jetstream.batch_check.wrap(account, &stream, &mut resolved.sinks);
+        }
+        resolved
     }
 
     fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {

@@ -92,6 +92,8 @@ pub(crate) struct LiveBus {
     pub(crate) metrics: BusMetrics,
     /// When a schema violation was last logged, in the clock's ticks.
     pub(crate) warned_at: AtomicU64,
+    /// When it last got an MQTT message whose acknowledgment has not waited for it, in the clock's ticks, or 0.
+    pub(crate) unconfirmed_at: AtomicU64,
 }
 
 /// A bus and its children.
@@ -167,6 +169,7 @@ enum Compiled {
 pub(crate) struct Catalog {
     /// They run the programs of the resources.
     pub(crate) workers: Arc<Pool>,
+    pub(crate) max_payload: usize,
     snapshot: ArcSwap<Snapshot>,
     /// By revision, which is a log index and so names one resource.
     compiled: Mutex<HashMap<u64, Compiled>>,
@@ -174,7 +177,12 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub(crate) fn new(max_payload: usize) -> Self {
-        Self { workers: Pool::new(max_payload), snapshot: ArcSwap::default(), compiled: Mutex::default() }
+        Self {
+            workers: Pool::new(max_payload),
+            max_payload,
+            snapshot: ArcSwap::default(),
+            compiled: Mutex::default(),
+        }
     }
 
     /// The resources as this server knows them.
@@ -308,6 +316,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) 
         buckets,
         metrics,
         recorder: Recorder::default(),
+        unconfirmed_at: AtomicU64::new(0),
         warned_at: AtomicU64::new(0),
     }
 }

@@ -109,7 +109,9 @@ impl Frontend for GatewayFrontend {
     }
 
     fn problems(&self) -> Vec<problemz::Problem> {
-        trigger::problems::list(&self.gateway)
+        let mut problems = trigger::problems::list(&self.gateway);
+        problems.extend(ingest::mqtt::problems(&self.gateway.catalog.snapshot()));
+        problems
     }
 
     /// HTTP clients hold no state here, and readers resume on another server, so they are all released after the grace.

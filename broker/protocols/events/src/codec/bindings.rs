@@ -27,17 +27,9 @@ impl Message<'_> {
     #[must_use]
     pub fn to_event_by_bindings(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
         let header = HeaderBlock(self.header);
-        let content_type = header.get_str("Nmqtt-Content-Type").or_else(|| stored::content_type(self.header));
-        let is_structured =
-            content_type.is_some_and(|found| media_type(found).eq_ignore_ascii_case(STRUCTURED));
-        let decoded = if is_structured {
-            structured::decode(self.payload).ok()
-        } else {
-            let unannounced =
-                || content_type.is_none().then(|| structured::decode(self.payload).ok()).flatten();
-            stored::decode(self.header, self.payload).or_else(|| self.of_properties()).or_else(unannounced)
-        };
-        let mut event = decoded
+        let (content_type, is_structured) = self.mode();
+        let mut event = self
+            .decode_by_bindings()
             .map_or_else(|| self.wrapped_with_headers(partition, wrap_as), |event| self.as_firing(event));
         // Both are optional, and left out if they are not valid attributes.
         if let Some(content_type) =
@@ -54,6 +46,25 @@ impl Message<'_> {
             let _ = event.add(KEY, encoded);
         }
         event
+    }
+
+    /// The event as its publisher sent it. `None` if the message is no valid event, and is wrapped in one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decode_by_bindings(&self) -> Option<Event> {
+        let (content_type, is_structured) = self.mode();
+        if is_structured {
+            return structured::decode(self.payload).ok();
+        }
+        let unannounced = || content_type.is_none().then(|| structured::decode(self.payload).ok()).flatten();
+        stored::decode(self.header, self.payload).or_else(|| self.of_properties()).or_else(unannounced)
+    }
+
+    /// The content type, and whether it announces a structured event.
+    fn mode(&self) -> (Option<&str>, bool) {
+        let own = HeaderBlock(self.header).get_str("Nmqtt-Content-Type");
+        let content_type = own.or_else(|| stored::content_type(self.header));
+        (content_type, content_type.is_some_and(|found| media_type(found).eq_ignore_ascii_case(STRUCTURED)))
     }
 
     /// The binary mode of MQTT 5.

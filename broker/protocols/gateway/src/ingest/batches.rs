@@ -7,24 +7,28 @@ use http::StatusCode;
 use levee_events::codec::stored::Message;
 use levee_events::resource::SchemaMode;
 use levee_jetstream::{BatchRules, JetStream, Verdict};
+use levee_meta::server::Server;
 use levee_meta::{Meta, unavailable};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_router::Inbound;
+use levee_router::{Inbound, Sink};
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::admit::{Refusal, check_schemas};
+use super::mqtt::Intake;
 use crate::catalog::{BusNode, Catalog, Snapshot};
 
 /// Events that are decoded and checked at a time.
 const CHUNK_EVENTS: usize = 1024;
 
+/// It also gives [MQTT messages](super::mqtt) their rules.
 pub(crate) struct BusSchemas {
     meta: Arc<Meta>,
-    catalog: Arc<Catalog>,
+    pub(super) server: Arc<Server>,
+    pub(super) catalog: Arc<Catalog>,
     /// Has seen the meta state that the catalog has. A server without the gateway's port does not follow it otherwise.
     refreshed: Mutex<Option<watch::Receiver<u64>>>,
 }
@@ -33,14 +37,15 @@ impl BusSchemas {
     /// Makes the catalog's schemas this server's rules for batches.
     pub(crate) fn install(jetstream: &JetStream, catalog: &Arc<Catalog>) {
         let (meta, catalog) = (Arc::clone(jetstream.nodes.meta()), Arc::clone(catalog));
-        jetstream.batch_check.set(Arc::new(Self { meta, catalog, refreshed: Mutex::default() }));
+        let server = Arc::clone(&jetstream.server);
+        jetstream.batch_check.set(Arc::new(Self { meta, server, catalog, refreshed: Mutex::default() }));
     }
 
-    fn is_current(&self) -> bool {
+    pub(super) fn is_current(&self) -> bool {
         self.refreshed.lock().as_ref().is_some_and(|changes| !changes.has_changed().unwrap_or(false))
     }
 
-    async fn refresh(self: &Arc<Self>) -> Result<(), ApiError> {
+    pub(super) async fn refresh(self: &Arc<Self>) -> Result<(), ApiError> {
         let (changes, this) = (self.meta.changes(), Arc::clone(self));
         tasks::offload(move || this.catalog.refresh(&this.meta))
             .await
@@ -67,6 +72,10 @@ impl BatchRules for BusSchemas {
             Ok(())
         };
         Some(verdict.boxed())
+    }
+
+    fn wrap(self: Arc<Self>, account: &AccountName, stream: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
+        Arc::new(Intake { rules: self, account: account.clone(), stream: stream.to_owned(), sink })
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod admit;
 pub(crate) mod batches;
 pub(crate) mod handshake;
 pub(crate) mod hook;
+pub(crate) mod mqtt;
 pub(crate) mod store;
 
 use std::sync::Arc;
