@@ -126,22 +126,48 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
             }
         }
     }
-    let mut wanted = Wanted::new();
+    let (mut wanted, mut attempts) = (Wanted::new(), Wanted::new());
     for (target, Described { mut spec, origin }) in targets {
         validate(&target, &mut spec)
             .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
+        // Any file may add them to a bus, as it may add a trigger.
+        if matches!(target, Target::Bus(_))
+            && let Some(limits) = spec.as_object_mut().and_then(|settings| settings.shift_remove("attempts"))
+        {
+            let described = Described { spec: limits, origin: origin.child("attempts") };
+            check_same(&target, &described, attempts.get(&target))?;
+            attempts.insert(target.clone(), described);
+        }
         if target.is_only_named(&spec) && wanted.contains_key(&target) {
             continue;
         }
-        let earlier = wanted.get(&target).filter(|earlier| !target.is_only_named(&earlier.spec));
-        if let Some(earlier) = earlier.filter(|earlier| earlier.spec != spec) {
-            bail!("{origin}: {target} is described twice, differently; also at {}", earlier.origin);
-        }
-        wanted.insert(target, Described { spec, origin });
+        let described = Described { spec, origin };
+        check_same(
+            &target,
+            &described,
+            wanted.get(&target).filter(|earlier| !target.is_only_named(&earlier.spec)),
+        )?;
+        wanted.insert(target, described);
+    }
+    for (target, limits) in attempts {
+        wanted.entry(target).and_modify(|bus| bus.spec["attempts"] = limits.spec);
     }
     ensure!(!wanted.is_empty(), "there is nothing to apply");
     check_bus_streams(&wanted)?;
     Ok(wanted)
+}
+
+fn check_same(target: &Target, described: &Described, earlier: Option<&Described>) -> anyhow::Result<()> {
+    match earlier.filter(|earlier| earlier.spec != described.spec) {
+        Some(earlier) => {
+            bail!(
+                "{}: {target} is described twice, differently; also at {}",
+                described.origin,
+                earlier.origin
+            )
+        }
+        None => Ok(()),
+    }
 }
 
 impl Described {

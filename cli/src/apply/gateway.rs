@@ -7,7 +7,11 @@ use levee_client::{Client, Error};
 use levee_events::Invalid;
 use levee_events::resource::Bus;
 use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SUBJECT};
+use levee_protocol::api::code;
 use serde_json::Value;
+
+/// How often a write is tried that loses to concurrent ones. Each of those succeeds, so few tries are needed.
+const WRITE_TRIES_MAX: usize = 16;
 
 /// Whether the server has an event gateway.
 pub(super) async fn is_enabled(client: &Client) -> anyhow::Result<bool> {
@@ -53,7 +57,23 @@ pub(super) async fn check_sinks(client: &Client, trigger: &Value) -> anyhow::Res
 }
 
 pub(super) async fn put(client: &Client, path: &str, spec: &Value) -> anyhow::Result<()> {
-    accepted(send(client, "PUT", path, spec).await?).map(drop)
+    accepted(send_put(client, path, spec).await?).map(drop)
+}
+
+/// Repeats a write while another changes the same resource, or creates the same stream.
+pub(super) async fn send_put(client: &Client, path: &str, spec: &Value) -> anyhow::Result<Option<Response>> {
+    let has_lost = |response: &Response| {
+        [code::RESOURCE_CHANGED, code::STREAM_NAME_EXISTS]
+            .iter()
+            .any(|code| response.body["err_code"] == *code)
+    };
+    for _ in 1..WRITE_TRIES_MAX {
+        let response = send(client, "PUT", path, spec).await?;
+        if !response.as_ref().is_some_and(has_lost) {
+            return Ok(response);
+        }
+    }
+    send(client, "PUT", path, spec).await
 }
 
 /// `None` if the server has no gateway.

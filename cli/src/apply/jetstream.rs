@@ -12,7 +12,7 @@ use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerLimits, Placement, Republish, ServerLimits, StreamConfig,
-    StreamSource, Strictness, SubjectTransform, consumer_check, parse_request, validate_update,
+    StreamSource, Strictness, SubjectTransform, code, consumer_check, parse_request, validate_update,
 };
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::topic::BORN_KEY;
@@ -190,6 +190,15 @@ pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> 
 
 /// Creates or updates the target. It reads the configuration again, so that it does not undo what others changed since the plan.
 pub(super) async fn write(client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
+    let is_taken = |error: &levee_client::Error| error.has_code(code::STREAM_NAME_EXISTS);
+    match write_once(client, target, spec).await {
+        // Another run has just created the stream, so this one updates it.
+        Err(error) if error.downcast_ref().is_some_and(is_taken) => write_once(client, target, spec).await,
+        written => written,
+    }
+}
+
+async fn write_once(client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
     let stream = stream_of(target);
     let existing = match target {
         Target::Consumer { name, .. } => client.consumer_config(&stream, name).await?,

@@ -26,10 +26,15 @@ pub(super) fn translate(manifests: Vec<Described>) -> anyhow::Result<Vec<(Target
         _ => vec![manifest],
     };
     let manifests: Vec<Described> = manifests.into_iter().flat_map(items).collect();
-    let brokers =
-        manifests.iter().map(|manifest| &manifest.spec).filter(|manifest| manifest["kind"] == "Broker");
-    let deliveries: BTreeMap<&str, &Value> =
-        brokers.map(|broker| (text(&broker["metadata"]["name"]), &broker["spec"]["delivery"])).collect();
+    let mut deliveries: BTreeMap<&str, &Value> = BTreeMap::new();
+    for Described { spec: broker, origin } in
+        manifests.iter().filter(|manifest| manifest.spec["kind"] == "Broker")
+    {
+        let (name, delivery) = (text(&broker["metadata"]["name"]), &broker["spec"]["delivery"]);
+        if deliveries.insert(name, delivery).is_some_and(|earlier| earlier != delivery) {
+            bail!("{origin}: Broker {name:?} is described twice, with a different delivery");
+        }
+    }
     let mut targets = Vec::new();
     for Described { spec: manifest, origin } in &manifests {
         let (kind, name) = (text(&manifest["kind"]), text(&manifest["metadata"]["name"]).to_owned());

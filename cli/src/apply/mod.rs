@@ -1,5 +1,6 @@
 //! `levee apply` and `levee export`: streams, consumers, buckets and the event gateway's resources as one file.
 
+mod author;
 mod dropped;
 mod export;
 mod file;
@@ -20,6 +21,7 @@ use std::process::ExitCode;
 
 use levee_client::Client;
 use levee_events::resource::secrets;
+use levee_gateway::KeptParts;
 use levee_protocol::api::kept_options::Metadata;
 use serde_json::{Value, json};
 use similar::algorithms::{Capture, Compact, Replace, myers};
@@ -48,6 +50,9 @@ pub(crate) struct Apply {
     /// Replace the schemas of event types even if they reject events that were valid.
     #[arg(long)]
     force: bool,
+    /// Become the author of the triggers, hooks and schedules that do not change, too. They then work with your permissions.
+    #[arg(long)]
+    take_over: bool,
     /// Do not ask at a terminal before a transform or a schema is removed, or `options` adds partitions.
     #[arg(short, long)]
     yes: bool,
@@ -126,13 +131,13 @@ impl Apply {
     async fn apply(self) -> anyhow::Result<()> {
         let wanted = file::read(&self.files)?;
         let client = self.connection.client("levee apply").await?;
-        let flags = Flags { dry_run: self.dry_run, force: self.force };
+        let flags = Flags { dry_run: self.dry_run, force: self.force, take_over: self.take_over };
         // Everything is planned before anything is changed.
         let (mut plan, mut steps) = (Plan::new(&client, flags).await, Vec::new());
         let mut planned = Ok(());
         for (target, described) in &wanted {
-            match self.plan(&mut plan, target, described).await {
-                Ok((step, report)) => steps.push((target, &described.origin, step, report)),
+            match Self::plan(&mut plan, target, described).await {
+                Ok(step) => steps.push((target, described, step)),
                 Err(error) => {
                     planned = Err(described.origin.explain(target, error));
                     break;
@@ -141,35 +146,33 @@ impl Apply {
         }
         if self.dry_run {
             let mut refusal = plan.refusal().await;
-            for (index, (target, origin, _, report)) in steps.into_iter().enumerate() {
+            for (index, (target, described, mut step)) in steps.into_iter().enumerate() {
                 if let Some((_, error)) = refusal.take_if(|(refused, _)| *refused == index) {
-                    return Err(origin.explain(target, error));
+                    return Err(described.origin.explain(target, error));
                 }
-                print(&report);
+                author::predict(&mut step, self.take_over);
+                print(&self.report(target, &step)?);
             }
             return planned;
         }
         planned?;
-        self.confirm_irreversible(steps.iter().map(|(target, _, step, _)| (*target, step)))?;
-        for (target, origin, step, report) in steps {
-            self.write(&client, target, &step).await.map_err(|error| origin.explain(target, error))?;
-            print(&report);
+        self.confirm_irreversible(steps.iter().map(|(target, _, step)| (*target, step)))?;
+        for (target, Described { spec, origin }, mut step) in steps {
+            self.write(&client, target, spec, &mut step)
+                .await
+                .map_err(|error| origin.explain(target, error))?;
+            print(&self.report(target, &step)?);
         }
         Ok(())
     }
 
-    /// The step for a target, and its report.
     async fn plan(
-        &self,
         plan: &mut Plan<'_>,
         target: &Target,
         Described { spec, origin }: &Described,
-    ) -> anyhow::Result<(Step, String)> {
+    ) -> anyhow::Result<Step> {
         let kept = plan.without_imported_order(target, spec, origin).await?;
-        let spec = kept.as_ref().unwrap_or(spec);
-        let step = plan.add(target, spec).await?;
-        let report = self.report(target, spec, &step)?;
-        Ok((step, report))
+        plan.add(target, kept.as_ref().unwrap_or(spec)).await
     }
 
     /// Scripts have no terminal, and are not asked.
@@ -192,13 +195,12 @@ impl Apply {
     }
 
     /// The lines that are printed for a target.
-    fn report(&self, target: &Target, spec: &Value, step: &Step) -> anyhow::Result<String> {
-        let Step { before, after, notes, .. } = step;
+    fn report(&self, target: &Target, step: &Step) -> anyhow::Result<String> {
+        let Step { before, after, notes, request, .. } = step;
+        let has_secrets = request.as_ref().is_some_and(|spec| secrets::redacted(spec) != *spec);
         let outcome = match (before, self.dry_run) {
-            (Some(before), _) if before == after && secrets::redacted(spec) != *spec => {
-                "unchanged, unless its secrets differ"
-            }
-            (Some(before), _) if before == after => "unchanged",
+            (Some(_), _) if !step.is_changed && has_secrets => "unchanged, unless its secrets differ",
+            (Some(_), _) if !step.is_changed => "unchanged",
             (Some(_), true) => "would be updated",
             (Some(_), false) => "updated",
             (None, true) => "would be created",
@@ -214,23 +216,51 @@ impl Apply {
         Ok(report)
     }
 
-    async fn write(&self, client: &Client, target: &Target, step: &Step) -> anyhow::Result<()> {
-        let Some(spec) = &step.request else { return Ok(()) };
-        if let Target::Schedule { bus, name } = target {
-            return schedule::write(client, (bus, name), &Schedule::parse(spec)?).await;
-        }
-        let Some(path) = target.path() else { return jetstream::write(client, target, spec).await };
-        // Another file may have created the bus since the plan was made.
-        if step.before.is_none() && target.is_only_named(spec) && gateway::get(client, &path).await?.is_some()
+    /// Carries out a step, and adds what only its result shows. `entry` is what the files say of the target.
+    async fn write(
+        &self,
+        client: &Client,
+        target: &Target,
+        entry: &Value,
+        step: &mut Step,
+    ) -> anyhow::Result<()> {
+        let path = match target {
+            Target::Schedule { bus, name } => Some(schedule::path(bus, name)),
+            _ => target.path(),
+        };
+        // Another file may have created the bus since the plan was made, and a server of an earlier release would reset it.
+        if step.before.is_none()
+            && target.is_only_named(entry)
+            && gateway::get(client, path.as_deref().unwrap_or_default()).await?.is_some()
         {
             return Ok(());
         }
-        let query = match target {
-            Target::Type { .. } if self.force => "?force=true",
-            Target::Trigger { .. } if step.before.as_ref() == Some(&step.after) => "?keep_paused=true",
-            _ => "",
-        };
-        gateway::put(client, &format!("{path}{query}"), spec).await
+        let query = self.query(target, entry, step);
+        match (&step.request, target, &path) {
+            (None, ..) => {}
+            (Some(spec), Target::Schedule { bus, name }, _) => {
+                step.is_changed |=
+                    schedule::write(client, (bus, name), &Schedule::parse(spec)?, &query).await?;
+            }
+            (Some(spec), _, Some(path)) => gateway::put(client, &format!("{path}{query}"), spec).await?,
+            (Some(spec), _, None) => jetstream::write(client, target, spec).await?,
+        }
+        if let Some(path) = path.filter(|_| step.status["author"].is_string()) {
+            author::compare(step, &gateway::get(client, &path).await?.unwrap_or_default()["status"]);
+        }
+        Ok(())
+    }
+
+    /// Only the server can compare secrets and users, and merge a bus with one that was written since the plan.
+    fn query(&self, target: &Target, entry: &Value, step: &Step) -> String {
+        let keep_author = !self.take_over;
+        match target {
+            Target::Bus(_) => KeptParts::of_entry(entry).query(),
+            Target::Type { .. } if self.force => "?force=true".to_owned(),
+            Target::Trigger { .. } => format!("?keep_author={keep_author}&keep_paused={}", !step.is_changed),
+            Target::Hook(_) | Target::Schedule { .. } => format!("?keep_author={keep_author}"),
+            _ => String::new(),
+        }
     }
 }
 
@@ -241,7 +271,7 @@ pub(crate) async fn try_metadata(
     consumer: Option<&str>,
     metadata: &Metadata,
 ) -> anyhow::Result<()> {
-    let options = Flags { dry_run: true, force: false };
+    let options = Flags { dry_run: true, force: false, take_over: false };
     let (mut plan, mut target) = (Plan::new(client, options).await, Target::Stream(stream.to_owned()));
     if let Some(name) = consumer {
         plan.add(&target, &json!({})).await?;

@@ -54,21 +54,23 @@ pub(super) async fn all(client: &Client, name: &str, bus: &Bus) -> anyhow::Resul
     Ok(schedules)
 }
 
-/// Writes a schedule, unless it is stored already.
+/// Writes a schedule, unless it is stored already. Returns whether it is new as a resource or as a message.
 pub(super) async fn write(
     client: &Client,
     (bus_name, name): (&str, &str),
     schedule: &Schedule,
-) -> anyhow::Result<()> {
-    match gateway::send(client, "PUT", &path(bus_name, name), &json!(schedule)).await? {
+    query: &str,
+) -> anyhow::Result<bool> {
+    match gateway::send_put(client, &format!("{}{query}", path(bus_name, name)), &json!(schedule)).await? {
         // The release or the feature level is too low, or the stream takes no further consumer.
         Some(refusal)
             if refusal.status == 404 || (refusal.status == 400 && refusal.body["err_code"].is_u64()) => {}
-        response => return gateway::accepted(response).map(drop),
+        Some(created) if created.status == 201 => return Ok(true),
+        response => return gateway::accepted(response).map(|_| false),
     }
     let bus = gateway::bus(client, bus_name).await?;
     if read(client, &bus.stream, &Schedule::subject(bus_name, name)).await? == Some(json!(schedule)) {
-        return Ok(());
+        return Ok(false);
     }
     let existing =
         client.stream_config(&bus.stream).await?.context("the stream of its bus does not exist")?;
@@ -89,7 +91,7 @@ pub(super) async fn write(
     }
     let ack = client.publish(Schedule::subject(bus_name, name), header.finish(), event.data).await?;
     ensure!(!ack.duplicate, "its stream dropped the schedule as a duplicate");
-    Ok(())
+    Ok(true)
 }
 
 /// Changes the configuration of a bus's stream so that it takes the bus's schedules.

@@ -61,6 +61,8 @@ use levee_runtime::tasks;
 
 pub use self::access::Client;
 use self::gateway::Gateway;
+#[doc(hidden)]
+pub use self::manage::kept::KeptParts;
 pub use self::manage::over_nats;
 pub use self::problem::Problem;
 pub use self::programs::run_if_worker;

@@ -85,7 +85,7 @@ impl Plan<'_> {
             "it stays paused; use `nats consumer resume {stream} {TRIGGER_PREFIX}{bus}:{name}`"
         ));
         // A server of an earlier release resumes it at any write.
-        if before == spec {
+        if before == spec && !self.options.take_over {
             self.request = None;
         }
     }

@@ -26,6 +26,7 @@ use super::Target;
 pub(super) struct Flags {
     pub(super) dry_run: bool,
     pub(super) force: bool,
+    pub(super) take_over: bool,
 }
 
 /// The state of the account after the targets that were planned so far.
@@ -42,6 +43,10 @@ pub(super) struct Plan<'a> {
     notes: Vec<String>,
     /// Its [`Step::request`].
     request: Option<Value>,
+    /// Its [`Step::status`].
+    status: Value,
+    /// Whether it changes a stream, which its own settings do not show.
+    changes_stream: bool,
 }
 
 /// What applying one target does.
@@ -49,6 +54,10 @@ pub(super) struct Step {
     /// Its settings now, as a file has them and without secrets. `None` if it does not exist.
     pub(super) before: Option<Value>,
     pub(super) after: Value,
+    /// Whether it is known to change anything.
+    pub(super) is_changed: bool,
+    /// The `status` that the gateway shows for it now, or `null`.
+    pub(super) status: Value,
     /// Other effects, such as removed messages.
     pub(super) notes: Vec<String>,
     /// The settings to write, with secrets. `None` if it is left alone.
@@ -67,6 +76,8 @@ impl<'a> Plan<'a> {
             buses: BTreeMap::new(),
             notes: Vec::new(),
             request: None,
+            status: Value::Null,
+            changes_stream: false,
         }
     }
 
@@ -89,6 +100,11 @@ impl<'a> Plan<'a> {
             }
         };
         self.declarations.target += 1;
-        Ok(Step { before, after, notes: std::mem::take(&mut self.notes), request: self.request.take() })
+        let is_changed = std::mem::take(&mut self.changes_stream) || before.as_ref() != Some(&after);
+        // Resources with an author are written in any case, because their secrets or the author's JWT may be new.
+        let is_needless = !is_changed && matches!(target, Target::Bus(_) | Target::Type { .. });
+        let request = self.request.take().filter(|_| !is_needless);
+        let (notes, status) = (std::mem::take(&mut self.notes), self.status.take());
+        Ok(Step { before, after, is_changed, status, notes, request })
     }
 }

@@ -2,10 +2,10 @@
 
 use anyhow::Context as _;
 use levee_events::Invalid;
-use levee_events::resource::{Bus, Trigger, TriggerOptions, secrets};
+use levee_events::resource::{Bus, BusOptions, Trigger, TriggerOptions, secrets};
 use levee_events::schema::check_compatible;
 use levee_events::sink::Sink;
-use levee_gateway::bus_streams;
+use levee_gateway::{KeptParts, bus_streams};
 use levee_protocol::api::StreamConfig;
 use serde_json::{Map, Value, json};
 
@@ -32,11 +32,11 @@ impl Plan<'_> {
         if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
             self.existing_trigger((bus, name), (before, spec), status);
         }
-        if let Some(status) = status.filter(|status| status["state"] == "suspended") {
-            let tense = if self.options.dry_run { "is" } else { "was" };
-            self.notes
-                .push(format!("it {tense} suspended: {}", status["reason"].as_str().unwrap_or_default()));
-        }
+        self.status = status.unwrap_or_default();
+        let spec = &match (target, &before) {
+            (Target::Bus(_), Some(before)) => self.merged_bus(before, spec),
+            _ => spec.clone(),
+        };
         secrets::restore(&mut spec.clone(), before.as_ref()).map_err(|mut error| {
             error.detail += "; write the secret, {env: NAME} or {file: PATH} in its place";
             error
@@ -51,6 +51,33 @@ impl Plan<'_> {
             _ => {}
         }
         Ok((before, secrets::redacted(spec)))
+    }
+
+    /// A bus keeps its `attempts` if its entry has none, and its other settings if the entry has nothing else.
+    fn merged_bus(&mut self, before: &Value, entry: &Value) -> Value {
+        let merged = KeptParts::of_entry(entry).merge(entry, before);
+        let keys = merged.as_object().into_iter().flat_map(Map::keys);
+        let kept: Vec<&str> = keys.map(String::as_str).filter(|key| entry.get(key).is_none()).collect();
+        if !kept.is_empty() {
+            self.notes.push(format!("it keeps {}", kept.join(", ")));
+        }
+        self.request = Some(merged.clone());
+        merged
+    }
+
+    /// Notes if writing a bus creates its stream of attempts again, or undoes an operator's edit of that.
+    async fn stream_of_attempts(&mut self, name: &str, spec: &Value) -> Result<(), Invalid> {
+        let Some(limits) = BusOptions::split(spec)?.1.attempts else { return Ok(()) };
+        let wanted = bus_streams::attempts(name, &limits, 1);
+        let is_same =
+            |found: StreamConfig| (found.max_age, found.max_bytes) == (wanted.max_age, wanted.max_bytes);
+        // The user may lack the permission to read it.
+        if self.config_of(&wanted.name).await.is_ok_and(|found| !found.is_some_and(is_same)) {
+            self.changes_stream = true;
+            self.notes
+                .push(format!("its stream {} is missing or has other limits, and is restored", wanted.name));
+        }
+        Ok(())
     }
 
     async fn bus(&mut self, name: &str, before: Option<&Value>, spec: &Value) -> anyhow::Result<()> {
@@ -81,6 +108,9 @@ impl Plan<'_> {
             }
             Err(error) => return Err(error.into()),
         }
+        if before == Some(spec) {
+            self.stream_of_attempts(name, spec).await?;
+        }
         self.buses.insert(name.to_owned(), bus);
         Ok(())
     }
@@ -98,6 +128,7 @@ impl Plan<'_> {
         let replicas = bus_streams::default_replicas(self.survey.servers.unwrap_or(1));
         let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
         bus_streams::adjust(&mut config, bus, old);
+        self.changes_stream = existing.as_ref() != Some(&config);
         // An operator may have edited the stream. The difference of the bus does not show that this is undone.
         if let Some((existing, old)) = existing.zip(old)
             && existing.max_age != config.max_age
@@ -173,10 +204,14 @@ impl Plan<'_> {
             Some(planned) => planned.stream.clone(),
             None => gateway::bus(self.client, bus).await?.stream,
         };
-        let before = match schedule::read(self.client, &stream, &Schedule::subject(bus, name)).await? {
+        let mut before = match schedule::read(self.client, &stream, &Schedule::subject(bus, name)).await? {
             None => gateway::get(self.client, &schedule::path(bus, name)).await?,
             message => message,
         };
+        self.status = before
+            .as_mut()
+            .and_then(|before| before.as_object_mut()?.shift_remove("status"))
+            .unwrap_or_default();
         Ok((before, json!(Schedule::parse(spec)?)))
     }
 

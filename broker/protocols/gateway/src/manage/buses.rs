@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
@@ -11,6 +11,7 @@ use levee_events::resource::{Bus, BusOptions, BusSpec, Order, check_name};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{StreamConfig, call};
 
+use super::kept::KeptParts;
 use super::{Change, check_transform, level, listed, read_spec, shown_with_failure};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
@@ -65,7 +66,7 @@ pub(crate) async fn get(
 
 /// Create or replace a bus.
 #[utoipa::path(put, path = "/v1/buses/{bus}", tag = "buses", operation_id = "put_bus", request_body = BusWithOptions,
-    params(("bus" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    params(("bus" = String, Path), ("If-Match" = Option<String>, Header), KeptParts), responses(
     (status = 201, description = "Created", body = BusSpec),
     (status = 200, description = "Replaced", body = BusSpec),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
@@ -74,15 +75,19 @@ pub(crate) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Caller(client): Caller,
     Path(name): Path<String>,
+    Query(kept): Query<KeptParts>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     check_name(&name)?;
-    let spec = read_spec(&gateway, &client, &headers, body).await?;
-    let (settings, options) = BusOptions::split(&spec)?;
-    let bus = Bus::deferred(&name, settings)?;
+    let mut spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);
+    if let Some(node) = existing {
+        spec = kept.merge(&spec, &node.bus.document.spec);
+    }
+    let (settings, options) = BusOptions::split(&spec)?;
+    let bus = Bus::deferred(&name, settings)?;
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
     let operation = if creates_stream { Endpoint::StreamCreate } else { Endpoint::StreamUpdate };
     client.require_endpoint(operation, &[&bus.stream])?;

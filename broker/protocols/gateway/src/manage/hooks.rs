@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
@@ -12,6 +12,7 @@ use levee_events::resource::{HookSpec, check_name, secrets};
 use levee_protocol::api::endpoints::Endpoint;
 use serde_json::json;
 
+use super::kept::KeptAuthor;
 use super::{Change, buses, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, Entry, HOOKS, Snapshot};
@@ -58,7 +59,7 @@ pub(crate) async fn get(
 
 /// Create or replace a hook.
 #[utoipa::path(put, path = "/v1/hooks/{name}", tag = "hooks", operation_id = "put_hook", request_body = HookSpec,
-    params(("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    params(("name" = String, Path), ("If-Match" = Option<String>, Header), KeptAuthor), responses(
     (status = 201, description = "Created", body = HookSpec),
     (status = 200, description = "Replaced", body = HookSpec),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
@@ -67,6 +68,7 @@ pub(crate) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Caller(client): Caller,
     Path(name): Path<String>,
+    Query(query): Query<KeptAuthor>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
@@ -79,6 +81,9 @@ pub(crate) async fn put(
         .try_for_each(|existing| require(&client, &catalog, Endpoint::StreamUpdate, &existing.value))?;
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
+    if let Some(same) = change.same_of_other_author(&spec).filter(|_| query.keep_author) {
+        return Ok(same);
+    }
     let hook = convert::<HookSpec>(&spec)?.validated()?;
     gateway.jetstream.nodes.meta().read(|meta| meta.require_level("this dialect", hook.dialect.level()))?;
     let node = catalog

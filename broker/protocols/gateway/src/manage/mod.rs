@@ -3,6 +3,7 @@
 
 pub(crate) mod buses;
 pub(crate) mod hooks;
+pub(crate) mod kept;
 pub(crate) mod level;
 pub mod over_nats;
 pub(crate) mod schedules;
@@ -78,6 +79,12 @@ impl<'a, T> Change<'a, T> {
         Ok(Self { login: self.gateway.settings().access.record(self.client)?, ..self })
     }
 
+    /// The response for a resource that another user has written just like this, and whose author the caller would become.
+    fn same_of_other_author(&self, spec: &Value) -> Option<Response> {
+        let same = self.existing.filter(|old| old.document.spec == *spec)?;
+        (same.document.user != self.client.identity.user).then(|| shown(same))
+    }
+
     /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
     async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
         Ok(resources::check_writable(&self.gateway.jetstream.resources, self.client.account(), stream)
@@ -96,7 +103,9 @@ impl<'a, T> Change<'a, T> {
         };
         let is_unchanged = |old: &&Entry<T>| {
             let old = &old.document;
-            (&old.spec, &old.user, &old.login) == (&document.spec, &document.user, &document.login)
+            let has_author = !document.login.is_unrecorded();
+            old.spec == document.spec
+                && (!has_author || (&old.user, &old.login) == (&document.user, &document.login))
         };
         if let Some(unchanged) = self.existing.filter(is_unchanged) {
             return Ok(shown(unchanged));

@@ -37,6 +37,9 @@ pub(crate) struct PutQuery {
     /// Do not resume a paused trigger.
     #[serde(default)]
     keep_paused: bool,
+    /// Change nothing if another user has written the same.
+    #[serde(default)]
+    keep_author: bool,
 }
 
 /// List the triggers of a bus that the user may manage, by name.
@@ -98,6 +101,9 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&node.bus.value.rules.stream).await?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
+    if let Some(same) = change.same_of_other_author(&spec).filter(|_| query.keep_author) {
+        return Ok(same);
+    }
     let (trigger, options) = parse(&gateway, &client, &spec).await?;
     trigger.check_filter_size()?;
     check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;

@@ -1,0 +1,74 @@
+//! What a `PUT` leaves as it is. `levee apply` asks for that, so that it does not undo another writer's change.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The one setting of a bus that is written apart from the others.
+const ATTEMPTS: &str = "attempts";
+
+/// The query of a bus's `PUT`.
+#[derive(Clone, Copy, Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct KeptParts {
+    /// A bus that exists keeps all settings but `attempts`.
+    #[serde(default)]
+    keep_settings: bool,
+    /// A bus that exists keeps its `attempts`.
+    #[serde(default)]
+    keep_attempts: bool,
+}
+
+impl KeptParts {
+    /// The parts of which a file's entry says nothing.
+    #[must_use]
+    pub fn of_entry(entry: &Value) -> Self {
+        let mut keys = entry.as_object().into_iter().flat_map(serde_json::Map::keys);
+        Self { keep_settings: keys.all(|key| key == ATTEMPTS), keep_attempts: entry.get(ATTEMPTS).is_none() }
+    }
+
+    /// The query that asks for it.
+    #[must_use]
+    pub fn query(self) -> String {
+        format!("?keep_settings={}&keep_attempts={}", self.keep_settings, self.keep_attempts)
+    }
+
+    /// The bus that results if `written` replaces `stored`.
+    #[must_use]
+    pub fn merge(self, written: &Value, stored: &Value) -> Value {
+        let source = |is_kept| if is_kept { stored } else { written };
+        let mut members = source(self.keep_settings).as_object().cloned().unwrap_or_default();
+        match source(self.keep_attempts).get(ATTEMPTS) {
+            Some(attempts) => members.insert(ATTEMPTS.to_owned(), attempts.clone()),
+            None => members.shift_remove(ATTEMPTS),
+        };
+        members.into()
+    }
+}
+
+/// The query of a hook's or a schedule's `PUT`.
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct KeptAuthor {
+    /// Change nothing if another user has written the same.
+    #[serde(default)]
+    pub(super) keep_author: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn settings_and_attempts_give_the_same_bus_in_any_order() {
+        let write = |stored: Value, entry: &Value| KeptParts::of_entry(entry).merge(entry, &stored);
+        let entries = [json!({"max_age": "7d"}), json!({"attempts": {}}), json!({})];
+
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let bus = order.map(|at| &entries[at]).into_iter().fold(json!({"replicas": 1}), write);
+
+            assert_eq!(bus, json!({"max_age": "7d", "attempts": {}}), "{order:?}");
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! What `apply` does to the author of a trigger, hook or schedule, whose permissions that resource works with.
+
+use serde_json::Value;
+
+use super::plan::Step;
+
+/// Notes what a real run would do.
+pub(super) fn predict(step: &mut Step, takes_over: bool) {
+    if let Some(reason) = suspension(&step.status) {
+        step.notes.push(format!("it is suspended: {reason}"));
+    }
+    if let Some(author) = step.status["author"].as_str().filter(|author| !author.is_empty())
+        && (step.is_changed || takes_over)
+    {
+        step.notes.push(format!("the user who applies this becomes its author, which is now {author:?}"));
+    }
+}
+
+/// Notes what a step has done, given the resource's status afterwards.
+pub(super) fn compare(step: &mut Step, status: &Value) {
+    if let Some((before, after)) = step.status["author"].as_str().zip(status["author"].as_str())
+        && before != after
+    {
+        step.is_changed = true;
+        step.notes
+            .push(format!("its author was {before:?}, and it now works with the permissions of {after:?}"));
+    }
+    let Some(reason) = suspension(&step.status) else { return };
+    step.is_changed |= suspension(status).is_none();
+    step.notes.push(match step.is_changed {
+        true => format!("it was suspended: {reason}"),
+        false => format!("it stays suspended, unless you use --take-over: {reason}"),
+    });
+}
+
+fn suspension(status: &Value) -> Option<&str> {
+    status["reason"].as_str().filter(|_| status["state"] == "suspended")
+}
