@@ -1,5 +1,7 @@
 """`levee apply` with resources that other files and people manage too."""
 
+import asyncio
+import itertools
 import json
 import os
 import subprocess
@@ -10,11 +12,11 @@ BUS = {"max_age": "7d", "schema_mode": "enforce", "transform": "del(.data.card)"
 TEAM = {"triggers": {"t": {"sink": "subject:out"}}}
 
 
-def files(node, *buses):
+def files(node, *buses, prefix=""):
     """The arguments for one file with each of these entries for the bus `orders`."""
     arguments = ["apply"]
     for number, bus in enumerate(buses):
-        file = node.config.with_name(f"{number}.json")
+        file = node.config.with_name(f"{prefix}{number}.json")
         file.write_text(json.dumps({"buses": {"orders": bus}}))
         arguments += ["-f", file]
     return arguments
@@ -32,6 +34,87 @@ async def test_an_entry_without_settings_leaves_its_bus_alone(start):
     await streams.delete_stream("BUS_orders")
     assert "created again" in await node.levee(*files(node, TEAM))
     assert (await streams.stream_info("BUS_orders")).config.max_age == 7 * 86400
+
+
+async def test_files_give_the_same_bus_in_any_order_and_at_the_same_time(start):
+    node = await start()
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    entries = [BUS, TEAM, {"attempts": {}}]
+
+    async def check_and_delete():
+        assert await node.get("/v1/buses/orders") == BUS | {"attempts": {}}
+        assert (await streams.stream_info("BUS_orders")).config.max_age == 7 * 86400
+        await node.request("DELETE", "/v1/buses/orders", expect=204)
+
+    for order in itertools.permutations(entries):
+        await node.levee(*files(node, *order))
+        await check_and_delete()
+        for entry in order:
+            await node.levee(*files(node, entry))
+        await check_and_delete()
+        await asyncio.gather(*(node.levee(*files(node, one, prefix=at)) for at, one in enumerate(order)))
+        await check_and_delete()
+
+    await node.levee(*files(node, *entries))
+    assert "this removes attempts" in await node.levee(*files(node, {"attempts": None}))
+    assert await node.get("/v1/buses/orders") == BUS | {"attempts": None}
+
+
+async def test_an_apply_that_prints_unchanged_changes_nothing(start, sink):
+    def users(partner="{subscribe: {deny: 'bus.orders.salary'}}"):
+        partner = f"{{user: partner, password: pw, permissions: {partner}}}" if partner else ""
+        return f"authorization {{ users: [{{user: ops, password: pw}}, {partner}] }}"
+
+    node, ops = await start(top=users()), basic("ops")
+    resources = {
+        "/v1/buses/orders": {"max_age": "7d"},
+        "/v1/buses/orders/types/salary": {"owner": "hr"},
+        "/v1/buses/orders/triggers/t": {"sink": sink.url, "auth": {"bearer": "secret"}},
+        "/v1/buses/orders/schedules/s": {"schedule": "@daily", "type": "tick", "source": "/cron"},
+        "/v1/hooks/h": {"bus": "orders", "dialect": "bearer", "secrets": ["secret"]},
+    }
+    for path, spec in resources.items():
+        await node.create(path, spec, basic("partner"))
+    login, file = ["--user", "ops", "--password", "pw"], node.config.with_name("all.json")
+    exported = await node.levee("export", "--json", *login)
+
+    async def apply(text, *flags):
+        file.write_text(text)
+        return await node.levee("apply", "-f", file, *login, *flags)
+
+    async def revisions():
+        return [(await node.request("GET", path, headers=ops)).headers["etag"] for path in resources]
+
+    before = await revisions()
+    for text in (exported, exported.replace("[redacted]", "secret")):
+        assert (await apply(text)).count(": unchanged") == len(resources)
+    await node.send([event(1, "salary"), event(2)], headers=ops)
+    assert [delivery.id for delivery in await sink.wait(1)] == ["2"]
+
+    async def is_suspended():
+        return (await node.get("/v1/buses/orders/triggers/t", ops))["status"]["state"] == "suspended"
+
+    await node.reload(top=users(None))
+    await until(is_suspended)
+    assert (await apply(exported)).count("it stays suspended") == 3
+    assert await revisions() == before
+
+    assert "becomes its author" in await apply(exported, "--take-over", "--dry-run")
+    output = await apply(exported, "--take-over")
+    assert output.count(": updated") == 3
+    assert output.count('its author was "partner", and it now works with the permissions of "ops"') == 2
+
+
+async def test_a_bus_that_undoes_an_edit_of_its_streams_is_updated(node):
+    streams, bus = (await node.nats()).jetstream(timeout=TIMEOUT), BUS | {"attempts": {}}
+    await node.levee(*files(node, bus))
+
+    for name in ("BUS_orders", "ATTEMPTS_orders"):
+        await streams.update_stream((await streams.stream_info(name)).config, max_age=3600)
+
+        assert "bus orders: updated" in await node.levee(*files(node, bus))
+        assert (await streams.stream_info(name)).config.max_age == 7 * 86400
+        assert await node.levee(*files(node, bus)) == "bus orders: unchanged\n"
 
 
 async def test_a_trigger_needs_no_permission_for_its_bus(start):

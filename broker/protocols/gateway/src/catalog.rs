@@ -39,9 +39,9 @@ pub(crate) const KEYS: &str = "keys";
 pub(crate) struct Document {
     /// As its user wrote it.
     pub(crate) spec: Value,
-    /// That user. Triggers and hooks work with its permissions.
+    /// That user. Triggers, hooks and schedules work with its permissions.
     pub(crate) user: String,
-    /// How the user of a trigger or hook logged in. Release 0.2 ignores this field and the next.
+    /// How the user of a trigger, hook or schedule logged in. Release 0.2 ignores this field and the next.
     #[serde(default, skip_serializing_if = "LoginRecord::is_unrecorded")]
     pub(crate) login: LoginRecord,
     /// It is a bus that has marked all streams that it created.

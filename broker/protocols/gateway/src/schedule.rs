@@ -2,6 +2,8 @@
 //!
 //! A schedule's next occurrence is in the metadata of a consumer that matches no message. So it follows the stream into other
 //! sites and backups, and no reader or limit of the stream meets it (broker/design/event-gateway.md).
+//!
+//! A schedule fires only while its author could write it again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use levee_events::codec::stored;
 use levee_events::resource::Schedule;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{
     AckPolicy, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, MessageSelector, call, fsync,
 };
@@ -20,7 +23,7 @@ use levee_reports::problemz;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 
-use crate::access::Client;
+use crate::access::{Client, author};
 use crate::catalog::{Entry, LiveBus};
 use crate::gateway::Gateway;
 use crate::ingest::store;
@@ -129,15 +132,11 @@ impl Timer {
             (self.gateway.settings().access.own_client(&self.account), &self.gateway.sessions);
         let config = provide(&client, bus, name, schedule, sessions.now()).await?;
         let due = config.metadata.get(NEXT).and_then(|text| Timestamp::parse(text).ok());
-        if due.is_none_or(|due| sessions.now() < due) {
-            *self.problem.lock() = None;
-        }
         let Some(due) = due else {
+            *self.problem.lock() = None;
             return std::future::pending().await;
         };
-        while sessions.now() < due {
-            tokio::time::sleep(due.since(sessions.now()).to_std().min(SLEEP_MAX)).await;
-        }
+        self.wait_until(due).await;
         if !self.is_current() {
             return Ok(());
         }
@@ -153,6 +152,52 @@ impl Timer {
         let next = schedule.times()?.next(due, sessions.now());
         write(&client, bus, config, next, ConsumerCreateAction::Update).await.map(drop)
     }
+
+    /// Waits until an occurrence is due and the author has access.
+    async fn wait_until(&self, due: Timestamp) {
+        let (bus, mut was_suspended) = (&self.bus.value, false);
+        loop {
+            let reason = suspension(&self.gateway, &self.account, bus, &self.name, &self.schedule).await;
+            let now = self.gateway.sessions.now();
+            // The problem of a publish that has failed stays until one succeeds.
+            if reason.is_some() || was_suspended || now < due {
+                *self.problem.lock() = reason.as_ref().map(|reason| {
+                    trigger::problems::of_suspended_schedule(&self.account, &bus.name, &self.name, reason)
+                });
+            }
+            if let Some(reason) = reason.as_ref().filter(|_| !was_suspended) {
+                tracing::warn!("bus '{}': schedule '{}' is suspended: {reason}", bus.name, self.name);
+            }
+            was_suspended = reason.is_some();
+            let wait = match reason {
+                Some(_) => RETRY_INTERVAL,
+                None if now < due => due.since(now).to_std().min(SLEEP_MAX),
+                None => return,
+            };
+            tokio::time::sleep(wait).await;
+        }
+    }
+}
+
+/// Fails unless the user may write this schedule.
+pub(crate) fn require(client: &Client, bus: &LiveBus, name: &str) -> Result<(), Problem> {
+    client.require_endpoint(Endpoint::StreamUpdate, &[&bus.rules.stream])?;
+    client.require(&Schedule::subject(&bus.name, name))
+}
+
+/// Why a schedule may not fire. Release 0.6 did not record its author's JWT, so the permissions in that are not checked.
+pub(crate) async fn suspension(
+    gateway: &Gateway,
+    account: &AccountName,
+    bus: &LiveBus,
+    name: &str,
+    schedule: &Entry<Schedule>,
+) -> Option<String> {
+    let cause = match gateway.settings().access.author(account, schedule).await {
+        Ok(author) => require(author.client.as_deref()?, bus, name).err()?.detail,
+        Err(rejection) => rejection.to_string(),
+    };
+    Some(author::suspension(&schedule.document, &cause))
 }
 
 /// Creates a schedule's consumer, or starts it anew if the pattern has changed.

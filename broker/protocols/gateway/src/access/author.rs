@@ -1,4 +1,4 @@
-//! The author of a trigger or hook: the user that last wrote it, and in whose name it works.
+//! The author of a trigger, hook or schedule: the user that last wrote it, and in whose name it works.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::resource::{Schedule, check_name};
@@ -12,7 +12,8 @@ use levee_protocol::api::{PurgeRequest, call};
 use serde_json::json;
 
 use super::buses::require;
-use super::{Change, level, listed, read_spec, shown};
+use super::kept::KeptAuthor;
+use super::{Change, level, listed, read_spec, with_etag};
 use crate::access::Caller;
 use crate::catalog::{self, BUSES, SCHEDULES};
 use crate::gateway::Gateway;
@@ -35,7 +36,7 @@ pub(crate) async fn list(
     Ok(listed(node.schedules.iter()))
 }
 
-/// Read a schedule.
+/// Read a schedule. While it is suspended, it has a `status` with the `state`, the `author` and the `reason`.
 #[utoipa::path(get, path = "/v1/buses/{bus}/schedules/{name}", tag = "schedules", operation_id = "get_schedule",
     params(("bus" = String, Path), ("name" = String, Path)), responses(
     (status = 200, description = "The schedule, with an ETag", body = Schedule),
@@ -50,12 +51,18 @@ pub(crate) async fn get(
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, Endpoint::StreamInfo, node)?;
     let found = node.schedules.get(&name).ok_or_else(|| Problem::not_found("schedule", &name))?;
-    Ok(shown(found))
+    let mut body = found.document.spec.clone();
+    if let Some(reason) =
+        schedule::suspension(&gateway, client.account(), &node.bus.value, &name, found).await
+    {
+        body["status"] = json!({"state": "suspended", "author": found.document.user, "reason": reason});
+    }
+    Ok(with_etag(found.revision, body))
 }
 
-/// Create or replace a schedule, also one that an earlier release stored in the bus's stream.
+/// Create or replace a schedule, also one that an earlier release stored in the bus's stream. The user becomes its author.
 #[utoipa::path(put, path = "/v1/buses/{bus}/schedules/{name}", tag = "schedules", operation_id = "put_schedule", request_body = Schedule,
-    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header), KeptAuthor), responses(
     (status = 201, description = "Created", body = Schedule),
     (status = 200, description = "Replaced", body = Schedule),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
@@ -64,6 +71,7 @@ pub(crate) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Caller(client): Caller,
     Path((bus, name)): Path<(String, String)>,
+    Query(query): Query<KeptAuthor>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
@@ -71,12 +79,14 @@ pub(crate) async fn put(
     let spec = Schedule::parse(&read_spec(&gateway, &client, &headers, body).await?)?;
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    require(&client, Endpoint::StreamUpdate, node)?;
     let (live, subject) = (&node.bus.value, Schedule::subject(&bus, &name));
-    client.require(&subject)?;
+    schedule::require(&client, live, &name)?;
     let (path, existing) = ([BUSES, &bus, SCHEDULES, &name], node.schedules.get(&name));
-    let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&live.rules.stream).await?;
+    if let Some(same) = change.same_of_other_author(&json!(spec)).filter(|_| query.keep_author) {
+        return Ok(same);
+    }
     let own = gateway.settings().access.own_client(client.account());
     if existing.is_none() {
         level::require_in_all_sites(&gateway, client.account(), "a schedule as a resource").await?;

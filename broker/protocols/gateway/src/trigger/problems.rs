@@ -80,6 +80,10 @@ pub(crate) fn of_schedule(account: &AccountName, bus: &str, name: &str, cause: S
     FAILING.of(affected(account, bus, &format!("schedule:{name}")), cause)
 }
 
+pub(crate) fn of_suspended_schedule(account: &AccountName, bus: &str, name: &str, reason: &str) -> Problem {
+    SUSPENDED.of(affected(account, bus, &format!("schedule:{name}")), format!("is suspended: {reason}"))
+}
+
 fn affected(account: &AccountName, bus: &str, trigger: &str) -> Affected {
     Affected {
         account: Some(account.to_string()),
