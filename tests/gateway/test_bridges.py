@@ -134,6 +134,8 @@ async def test_a_trigger_reaches_devices_with_their_qos_also_after_an_absence(no
     returned = Paho(node.mqtt, V5, "device1", expiry=600)
     # The first event is repeated if the device left before it sent its PUBACK.
     assert returned.payloads(1) == ["2"] or returned.payloads(1) == ["2"]
+    await node.levee("trace", "orders", "2", "--resend", "t")
+    assert returned.payloads(1) == ["2"]
     returned.disconnect()
     assert {letter["subject"] for letter in await node.messages("DEAD_orders", 2)} == {"dead.orders.unheard"}
 

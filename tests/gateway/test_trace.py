@@ -148,6 +148,23 @@ async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(nod
     assert [delivery.id for delivery in await sink.wait(3)] == ["1"] * 3
 
 
+@pytest.mark.parametrize("transform", [{}, {"transform": ".data = 1"}], ids=["unchanged", "transformed"])
+async def test_each_resend_reaches_a_bus_or_a_stream_within_the_duplicate_window(node, transform):
+    await record(node)
+    await node.create("/v1/buses/audit")
+    await (await node.nats()).jetstream(timeout=60).add_stream(name="OUT", subjects=["out"])
+    await node.create(TRIGGERS + "bus", {"sink": "bus:audit"} | transform)
+    await node.create(TRIGGERS + "subject", {"sink": "subject:out"} | transform)
+    await node.send(event(1))
+
+    for count in (1, 2, 3):
+        delivered = ("delivered", *[None] * count)
+        await traced(node, 1, bus=delivered, subject=delivered)
+        assert [await stored(node, name) for name in ("BUS_audit", "OUT")] == [count, count]
+        for trigger in ("bus", "subject"):
+            assert "sends the event again" in await node.levee("trace", "orders", "1", "--resend", trigger)
+
+
 async def test_a_returned_event_survives_when_its_trigger_skips_others(node, sink):
     client = await node.nats()
 

@@ -461,7 +461,8 @@ impl Attempt<'_> {
     }
 
     async fn to_bus(&self, bus: &str, mut event: Event, how: Derivation) -> Result<Outcome, Failure> {
-        let Some(id) = how.id_on_bus(self.route, self.delivery, bus, &event) else {
+        let mark = returns::require_mark(self.gateway, self.route, self.delivery.seq)?;
+        let Some(id) = how.id_on_bus(self.route, self.delivery, bus, &event, mark) else {
             self.route.bus.value.metrics.duplicate.increment(1);
             return Ok(Outcome::Duplicate);
         };
@@ -482,7 +483,9 @@ impl Attempt<'_> {
         let account = &self.route.account;
         let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger).await?;
         client.require(subject)?;
-        let mut draft = store::draft(subject.to_owned(), &event, &how.id(self.route, self.delivery));
+        let mark = returns::require_mark(self.gateway, self.route, self.delivery.seq)?;
+        let mut draft =
+            store::draft(subject.to_owned(), &event, &how.stored_id(self.route, self.delivery, mark));
         self.carried.add_to(&mut draft.header, false);
         let is_queued = super::devices::queue(self.gateway, self.route, subject, &mut draft).await?;
         let message = draft.finish();
@@ -555,8 +558,7 @@ impl Attempt<'_> {
         if self.gateway.jetstream.server.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, &route.bus.value).await?;
         }
-        let mark = returns::mark(self.gateway, route, self.delivery.seq)
-            .ok_or_else(|| Problem::unavailable("this server no longer has the trigger's consumer"))?;
+        let mark = returns::require_mark(self.gateway, route, self.delivery.seq)?;
         let id = Derivation::DeadLetter.id(route, self.delivery);
         // The letter of a returned event must not be a duplicate of the one before, which its redrive deletes.
         let id = if mark == 0 { id } else { format!("{id} {mark}") };

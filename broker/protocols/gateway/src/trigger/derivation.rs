@@ -34,6 +34,19 @@ impl Derivation {
         format!("{} {} {}{suffix}", route.consumer, position(route, cause), cause.time.0)
     }
 
+    /// The id in a stream. `mark` is that of the event's return, or 0. Each resend must pass the duplicate check once.
+    pub(super) fn stored_id(self, route: &Route, cause: &Delivery, mark: u64) -> String {
+        format!("{}{}", self.id(route, cause), self.resend_suffix(mark))
+    }
+
+    /// A reply or a dead letter is not what the user has asked to send again.
+    fn resend_suffix(self, mark: u64) -> String {
+        match self {
+            Self::Unchanged | Self::Transformed if mark > 0 => format!("+{mark}"),
+            _ => String::new(),
+        }
+    }
+
     /// The id on a bus; `None` if the event is its own cause, which that bus has.
     ///
     /// An unchanged event keeps one id over any number of triggers, and gets its first id again on the bus that it came from.
@@ -44,19 +57,21 @@ impl Derivation {
         cause: &Delivery,
         bus: &str,
         event: &Event,
+        mark: u64,
     ) -> Option<String> {
         let own = &route.bus.value;
         if bus == own.name && is_same(event, &cause.event) {
             return None;
         }
         if self != Self::Unchanged {
-            return Some(self.id(route, cause));
+            return Some(self.stored_id(route, cause, mark));
         }
         let stored = HeaderBlock(&cause.header).get_str(MESSAGE_ID).unwrap_or_default();
         // The transform of this bus may have made another event of a forwarded one.
         let is_intact = own.rules.spec.transform.is_none() && cause.event.get(HOPS).is_some();
-        let Some(origin) = stored.strip_prefix(FORWARDED).filter(|_| is_intact) else {
-            let id = format!("{FORWARDED}{} {} {} {stored}", own.name, position(route, cause), cause.time.0);
+        let Some(origin) = stored.strip_prefix(FORWARDED).filter(|_| is_intact && mark == 0) else {
+            let (position, resend) = (position(route, cause), self.resend_suffix(mark));
+            let id = format!("{FORWARDED}{} {position} {}{resend} {stored}", own.name, cause.time.0);
             return Some(id.trim_end().to_owned());
         };
         let mut parts = origin.splitn(4, ' ');

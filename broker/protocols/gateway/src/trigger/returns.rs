@@ -9,6 +9,7 @@ use levee_protocol::ids::{ConsumerName, GroupId, Seq};
 
 use super::Route;
 use crate::gateway::Gateway;
+use crate::problem::Problem;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -40,4 +41,10 @@ pub(super) fn mark(gateway: &Gateway, route: &Route, seq: u64) -> Option<u64> {
     let (replica, name) =
         (gateway.jetstream.host.replica(group)?, ConsumerName::parse(&route.consumer).ok()?);
     replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.ack_state().return_mark(Seq(seq))))
+}
+
+/// Like [`mark`], for a message id that depends on it.
+pub(super) fn require_mark(gateway: &Gateway, route: &Route, seq: u64) -> Result<u64, Problem> {
+    mark(gateway, route, seq)
+        .ok_or_else(|| Problem::unavailable("this server no longer has the trigger's consumer"))
 }
