@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use levee_client::{Client, Error};
+use levee_gateway::over_nats::{CHECK_LETTER, Response};
 use levee_protocol::api::call::Call;
 use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{
@@ -22,11 +23,13 @@ use levee_protocol::api::{
 };
 use levee_protocol::ids::StreamName;
 use levee_stream_handle::redrive::{self, DeadLetter, Skip, Unfinished};
+use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
 use self::bystanders::Bystanders;
 use self::publisher::Publisher;
+use crate::apply::gateway;
 use crate::connection::{AccountConnection, Connection};
 
 const CLIENT_NAME: &str = "levee redrive";
@@ -87,6 +90,10 @@ struct Run<'a> {
     is_unchecked: bool,
     /// Whether the user may return originals to a trigger, by the subject of the request. The first request decides.
     may_return: BTreeMap<String, bool>,
+    /// Whether the event gateway says which events their triggers would skip. It is false after the first request that it ignores.
+    checks_triggers: bool,
+    /// Dead letters of triggers that were published, because their originals could not be returned.
+    published_to_bus: u64,
     /// When a trigger first had the event of its dead letter still open.
     first_ahead: Option<Instant>,
     published: u64,
@@ -138,6 +145,8 @@ impl Redrive {
             kept: 0,
             is_unchecked: false,
             may_return: BTreeMap::new(),
+            checks_triggers: true,
+            published_to_bus: 0,
             first_ahead: None,
             published: 0,
             duplicates: 0,
@@ -156,6 +165,7 @@ impl Redrive {
             result = run.delete_finished(&mut signals).await;
         }
         println!("{}", run.summary());
+        run.report_published();
         run.report_kept();
         if run.skipped > 0 {
             println!(
@@ -222,6 +232,11 @@ impl Run<'_> {
             Ok(letter) => letter,
             Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
         };
+        if letter.trigger().is_some()
+            && let Some(reason) = self.check_trigger(seq.0).await?
+        {
+            return Ok(Outcome::Skipped(reason));
+        }
         let origin = self.origin_of(&letter).await?;
         let origin = origin.as_deref();
         let Redrive { failed_consumer, dry_run, keep, .. } = *self.options;
@@ -239,7 +254,10 @@ impl Run<'_> {
             Some(outcome) => outcome,
             None => {
                 let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
-                self.publish(&letter, origin, &id, payload.into()).await?
+                let outcome = self.publish(&letter, origin, &id, payload.into()).await?;
+                self.published_to_bus +=
+                    u64::from(letter.trigger().is_some() && matches!(outcome, Outcome::Published));
+                outcome
             }
         };
         if dry_run && matches!(outcome, Outcome::Published) {
@@ -260,6 +278,30 @@ impl Run<'_> {
             return Err(error).context("its message was sent back, but it could not be deleted");
         }
         Ok(outcome)
+    }
+
+    /// Why the trigger of this dead letter would skip its event, which would then be lost with the letter.
+    async fn check_trigger(&mut self, seq: u64) -> anyhow::Result<Option<String>> {
+        if !self.checks_triggers {
+            return Ok(None);
+        }
+        let letter = json!({"stream": self.stream.config.name, "seq": seq});
+        // A redrive does not need the gateway, a recent server, or the permission for this request.
+        let cause = match gateway::send(&self.client, "GET", CHECK_LETTER, &letter).await {
+            Ok(None) => "this server has no event gateway".to_owned(),
+            Ok(Some(Response { status: 404, .. })) => "the server is of an earlier release".to_owned(),
+            Ok(response) => {
+                let reason = gateway::accepted(response).context("check its trigger")?;
+                return Ok(reason.as_str().map(str::to_owned));
+            }
+            Err(error) => format!("{error:#}"),
+        };
+        self.checks_triggers = false;
+        let warning = format!(
+            "A dead letter that its trigger's filters no longer match is deleted without a delivery. That was not checked: {cause}"
+        );
+        self.bystanders.warn(warning, "Redrive anyway?").await?;
+        Ok(None)
     }
 
     async fn delete(&self, stream: &str, seq: u64) -> Result<(), Error> {
@@ -297,6 +339,16 @@ impl Run<'_> {
             self.awaited.pop_front();
         }
         Ok(())
+    }
+
+    fn report_published(&self) {
+        if self.published_to_bus > 0 {
+            let verb = if self.options.dry_run { "would be published" } else { "published" };
+            println!(
+                "{} of them {verb} to the bus, and not only returned to a trigger.",
+                self.published_to_bus
+            );
+        }
     }
 
     fn report_kept(&self) {

@@ -101,7 +101,7 @@ async def test_each_trigger_has_its_own_dead_letter_even_if_a_bus_drops_it(node,
     assert [letter["subject"] for letter in await node.messages("DEAD_orders")] == ["dead.orders.c"]
 
 
-async def test_a_redriven_event_is_delivered_or_counted_or_stays_a_dead_letter(node, sink):
+async def test_a_redriven_event_is_delivered_or_stays_a_dead_letter(node, sink):
     sink.respond = lambda _: 400
     fresh = {"filters": [{"cesql": "NOT EXISTS knativeerrorcode"}], "sink": sink.url + "/fresh"}
     for name, spec in {"fresh": fresh, "narrowed": {"sink": sink.url}, "deleted": {"sink": sink.url}}.items():
@@ -116,6 +116,7 @@ async def test_a_redriven_event_is_delivered_or_counted_or_stays_a_dead_letter(n
     output = await node.levee("redrive", "DEAD_orders")
 
     await sink.wait(2, "/fresh")
-    await counted(node, "narrowed", "dropped", 1)
-    assert "only its trigger would take it" in output
-    assert [letter["subject"] for letter in await node.messages("DEAD_orders")] == ["dead.orders.deleted"]
+    assert "only its trigger would take it" in output and "filters do not match" in output
+    assert "1 redriven, 0 already redriven, 2 skipped" in output
+    left = {letter["subject"] for letter in await node.messages("DEAD_orders")}
+    assert left == {"dead.orders.deleted", "dead.orders.narrowed"}

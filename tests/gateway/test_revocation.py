@@ -110,6 +110,60 @@ async def test_a_trigger_has_only_the_current_permissions_of_its_author(start, s
     await until(lambda: has_audited("2", "3"))
 
 
+@pytest.mark.parametrize(
+    ("permissions", "cause"),
+    [(None, "no such user"), ("{publish: {deny: 'schedules.>'}}", "schedules.orders.s")],
+)
+async def test_a_schedule_fires_only_while_its_author_has_access(start, permissions, cause):
+    node, path = await start(top=accounts()), BUS + "/schedules/s"
+
+    async def count(kind):
+        messages = (await node.get("/v1/streams/BUS_orders/messages?limit=1000", ADMIN))["messages"]
+        return sum(message["headers"]["ce-type"] == kind for message in messages)
+
+    async def exceeds(kind, number):
+        return await count(kind) > number
+
+    async def is_listed():
+        async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+            return "trigger_suspended" in await response.text()
+
+    await node.create(BUS, headers=ADMIN)
+    await node.create(path, {"schedule": "@every 1s", "type": "ann", "source": "/cron"}, basic("ann"))
+    await until(lambda: exceeds("ann", 0))
+
+    await node.reload(top=accounts(permissions))
+
+    await until(is_listed)
+    assert cause in (await status_in(node, "suspended", path))["reason"]
+    fired = await count("ann")
+    await node.create(path + "2", {"schedule": "@every 1s", "type": "admin", "source": "/cron"}, ADMIN)
+    await until(lambda: exceeds("admin", 1))
+    assert await count("ann") == fired
+
+    await node.reload(top=accounts())
+    await until(lambda: exceeds("ann", fired))
+    assert "status" not in await node.get(path, ADMIN)
+
+
+async def test_an_event_that_the_author_may_not_read_is_neither_resent_nor_redriven(start, sink):
+    node, login = await start(top=accounts()), ["--user", "admin", "--password", "pw"]
+    sink.respond = lambda _: 400
+    await node.create(BUS, headers=ADMIN)
+    await node.create(TRIGGER, {"sink": sink.url}, basic("ann"))
+    await node.send(event(1, "secret"), headers=ADMIN)
+
+    async def letters():
+        return (await node.get("/v1/streams/DEAD_orders/messages", ADMIN))["messages"]
+
+    await until(letters)
+    await node.reload(top=accounts("{subscribe: {deny: bus.orders.secret}}"))
+
+    assert "may not read" in await node.levee("trace", "orders", "1", "--resend", "t", *login, expect=1)
+    assert "may not read" in await node.levee("redrive", "DEAD_orders", *login)
+    assert len(await letters()) == 1
+
+
 async def test_a_bus_deletes_only_the_streams_that_it_created(start, sink):
     node = await start(top=accounts("{publish: ['$JS.API.*.*.MINE', '$JS.API.*.*.MINE.>']}"))
     client = await node.nats(user="admin", password="pw")

@@ -136,7 +136,7 @@ async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(nod
     await node.send(event(1))
     await traced(node, 1, t=("dead", 400))
 
-    assert "1 redriven" in await node.levee("redrive", "DEAD_orders")
+    assert await node.levee("redrive", "DEAD_orders") == "1 redriven, 0 already redriven, 0 skipped\n"
 
     await traced(node, 1, t=("dead", 400, 400))
     assert [await stored(node, name) for name in ("BUS_orders", "DEAD_orders")] == [1, 1]
@@ -144,7 +144,8 @@ async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(nod
     sink.respond = lambda _: 204
     await (await node.nats()).jetstream(timeout=60).purge_stream("BUS_orders")
     assert "type" not in await traced(node, 1, t=("dead", 400, 400))
-    assert "1 redriven" in await node.levee("redrive", "DEAD_orders")
+    output = await node.levee("redrive", "DEAD_orders")
+    assert all(part in output for part in ("Kafka groups, subscribers", "1 redriven", "1 of them published"))
     assert [delivery.id for delivery in await sink.wait(3)] == ["1"] * 3
 
 

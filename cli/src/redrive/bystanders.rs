@@ -11,6 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{progress, table};
 
+const QUESTION: &str = "Publish anyway?";
+
 pub(super) struct Bystanders {
     client: Client,
     asks: bool,
@@ -37,17 +39,27 @@ impl Bystanders {
         letter: &DeadLetter<'_>,
         origin: &StreamConfig,
     ) -> anyhow::Result<()> {
+        let stream = origin.whole_name();
+        if letter.trigger().is_some() {
+            let warning = format!(
+                "Some originals are gone or cannot be returned to their trigger, so their dead letters are published to {stream}. \
+                 Other triggers skip them, but its Kafka groups, subscribers and readers get those events again."
+            );
+            self.warn(warning, QUESTION).await?;
+        }
         if origin.retention == RetentionPolicy::WorkQueue {
             return Ok(());
         }
-        let stream = origin.whole_name();
         if !self.unnamed.contains_key(&origin.name) {
             // The user may lack the permission, which a redrive does not need otherwise.
             let listed = self.client.consumers(&origin.name).await;
             if let Err(error) = &listed {
-                self.warn(format!(
-                    "Other consumers of {stream} may get messages again; listing them failed: {error}"
-                ))
+                self.warn(
+                    format!(
+                        "Other consumers of {stream} may get messages again; listing them failed: {error}"
+                    ),
+                    QUESTION,
+                )
                 .await?;
             }
             self.unnamed.insert(origin.name.clone(), listed.unwrap_or_default());
@@ -63,14 +75,15 @@ impl Bystanders {
         } else {
             ""
         };
-        self.warn(format!(
-            "These consumers of {stream} also get messages again{advice}: {}",
-            names.join(", ")
-        ))
+        self.warn(
+            format!("These consumers of {stream} also get messages again{advice}: {}", names.join(", ")),
+            QUESTION,
+        )
         .await
     }
 
-    async fn warn(&mut self, warning: String) -> anyhow::Result<()> {
+    /// Prints a warning once, and asks at a terminal. Fails if the operator declines.
+    pub(super) async fn warn(&mut self, warning: String, question: &'static str) -> anyhow::Result<()> {
         if self.given.contains(&warning) {
             return Ok(());
         }
@@ -83,7 +96,7 @@ impl Bystanders {
         let (mut interrupt, mut terminate) =
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let (sender, answer) = tokio::sync::oneshot::channel();
-        std::thread::spawn(move || sender.send(progress::ask("Publish anyway?")));
+        std::thread::spawn(move || sender.send(progress::ask(question)));
         tokio::select! {
             _ = interrupt.recv() => bail!("interrupted"),
             _ = terminate.recv() => bail!("interrupted"),

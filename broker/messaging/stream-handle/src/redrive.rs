@@ -8,6 +8,7 @@
 //! remembers that, so a later redrive deletes a letter that was kept, and does not repeat its job.
 //!
 //! A trigger's original is always returned if that is possible. Otherwise its letter is published, and other triggers skip it.
+//! A letter whose event the trigger itself would skip by now stays where it is.
 
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
@@ -183,6 +184,13 @@ impl<'a> DeadLetter<'a> {
             return Some((consumer.clone(), Skip::TriggerDeleted(consumer)));
         }
         (retention == RetentionPolicy::Interest).then(|| (consumer.clone(), Skip::ConsumerDeleted(consumer)))
+    }
+
+    /// The consumer of the trigger that has written it, if one has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trigger(&self) -> Option<&'a str> {
+        self.header.get_str(TRIGGER)
     }
 
     /// Whether it is a trigger's, and its original is returned even if the user has not asked for that.

@@ -2,11 +2,14 @@
 //!
 //! It follows [`levee_stream_handle::redrive`], as `levee redrive` does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, Bytes};
+use axum::extract::State;
 use http::StatusCode;
+use levee_gateway::over_nats::Management;
 use levee_gateway::{Client, Problem};
 use levee_protocol::api::call::Call;
 use levee_protocol::api::consumer_return::Returned;
@@ -25,6 +28,7 @@ use tokio::time::Instant;
 
 use super::publish::store;
 use crate::access::Actor;
+use crate::console::Console;
 use crate::input::{self, LIMIT_MAX};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -60,7 +64,26 @@ enum Outcome {
     Failed(String),
 }
 
-pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Value>, Problem> {
+/// What was done with one dead letter.
+struct Handled {
+    outcome: Outcome,
+    /// Set if the letter must stay until a worker has finished the job.
+    check: Option<Call<Returned>>,
+    /// Whether a trigger's letter went to all readers of its bus, because the original could not be returned.
+    is_on_bus: bool,
+}
+
+impl From<Outcome> for Handled {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, check: None, is_on_bus: false }
+    }
+}
+
+pub(crate) async fn post(
+    State(console): State<Arc<Console>>,
+    actor: Actor,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
     let Letters { stream, seqs, to } = input::json(body, BODY_BYTES_MAX).await?;
     if seqs.len() > LIMIT_MAX {
         return Err(Problem::bad_request(format_args!("a request has at most {LIMIT_MAX} sequences")));
@@ -71,14 +94,19 @@ pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Value>, Proble
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let (mut results, mut awaited) = (Vec::new(), Vec::new());
     let deadline = clock::monotonic() + WORKER_PATIENCE;
+    let gateway = console.monitor.sessions.router().find_services::<Management>();
     for seq in seqs {
         let id = message_id(stream.as_str(), created, Seq(seq));
-        let (outcome, check) = match redrive(&client, &stream, seq, &id, to, deadline).await {
+        let handled = redrive(&client, gateway.as_deref(), &stream, seq, &id, to, deadline).await;
+        let Handled { outcome, check, is_on_bus } = match handled {
             Err(problem) if results.is_empty() => return Err(problem),
-            outcome => outcome.unwrap_or_else(|problem| (Outcome::Failed(problem.detail), None)),
+            handled => handled.unwrap_or_else(|problem| Outcome::Failed(problem.detail).into()),
         };
         let mut result = json!(outcome);
         result["seq"] = seq.into();
+        if is_on_bus {
+            result["published_to_bus"] = true.into();
+        }
         awaited.extend(check.map(|check| (results.len(), seq, check)));
         results.push(result);
         if matches!(outcome, Outcome::Failed(_)) {
@@ -95,22 +123,27 @@ pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Value>, Proble
     Ok(Json(json!({ "results": results })))
 }
 
-/// Also returns a check if the dead letter must stay until a worker has finished the job.
 async fn redrive(
     client: &Client,
+    gateway: Option<&Management>,
     stream: &StreamName,
     seq: u64,
     id: &str,
     to: Destination,
     deadline: Instant,
-) -> Result<(Outcome, Option<Call<Returned>>), Problem> {
+) -> Result<Handled, Problem> {
     let Some(stored) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
-        return Ok((Outcome::Skipped("there is no such message".to_owned()), None));
+        return Ok(Outcome::Skipped("there is no such message".to_owned()).into());
     };
     let letter = match DeadLetter::parse(&stored.header) {
         Ok(letter) => letter,
-        Err(reason) => return Ok((Outcome::Skipped(reason.to_string()), None)),
+        Err(reason) => return Ok(Outcome::Skipped(reason.to_string()).into()),
     };
+    if let Some(gateway) = gateway.filter(|_| letter.trigger().is_some())
+        && let Some(reason) = gateway.check_letter(client, stream.as_str(), seq).await?
+    {
+        return Ok(Outcome::Skipped(reason.to_owned()).into());
+    }
     let info = match letter.origin() {
         Some(name) => client.streams.call_if_exists(&call::stream_info(name.as_str())).await?,
         None => None,
@@ -124,18 +157,19 @@ async fn redrive(
         None => None,
     };
     let awaits_worker = may_be_removed && returned.is_some();
+    let is_for_bus = letter.trigger().is_some() && returned.is_none();
     let outcome = match returned {
         Some(outcome) => outcome,
         None => publish(client, &letter, origin, id, &stored.payload).await?,
     };
     if !matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
-        return Ok((outcome, None));
+        return Ok(outcome.into());
     }
     let check = letter.check_call(origin, true).filter(|_| awaits_worker);
     if check.is_none() {
         delete(client, stream, seq).await?;
     }
-    Ok((outcome, check))
+    Ok(Handled { is_on_bus: is_for_bus && matches!(outcome, Outcome::Redriven), outcome, check })
 }
 
 async fn delete(client: &Client, stream: &StreamName, seq: u64) -> Result<(), Problem> {

@@ -8,7 +8,7 @@ use axum::body::Body;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{Method, StatusCode};
 use levee_auth::users::Identity;
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, StreamName};
 use levee_router::{ClientInfo, Inbound, Resolved, Services, Sink};
 use levee_runtime::tasks;
 use serde::{Deserialize, Serialize};
@@ -19,12 +19,17 @@ use super::triggers;
 use crate::access::{Caller, Client};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::trace::resend;
 
 /// The subject of requests. Only a server with a gateway responds, and only to its own clients.
 pub const SUBJECT: &str = "$LEVEE.API.GATEWAY";
 /// A `GET` of this path with a trigger as its body asks whether the user may use the trigger's sinks and `auth`. It changes
 /// nothing, and assumes that buses exist. The response is `null`, or the `pointer` and `detail` of the refusal.
 pub const CHECK_SINKS: &str = "/v1/sinks/check";
+/// A `GET` of this path with the `stream` and `seq` of a dead letter as its body asks whether its trigger would still deliver the
+/// event. The response is `null`, or the reason why it would not.
+#[doc(hidden)]
+pub const CHECK_LETTER: &str = "/v1/letters/check";
 
 /// A request to a route that manages resources.
 #[derive(Debug, Deserialize, Serialize)]
@@ -76,6 +81,17 @@ impl Management {
     ) -> Result<http::Response<Body>, Problem> {
         client.require(SUBJECT)?;
         self.0.route(client, request).await
+    }
+
+    /// See [`CHECK_LETTER`]. It needs only the permission to read the dead letter.
+    #[doc(hidden)]
+    pub async fn check_letter(
+        &self,
+        client: &Client,
+        stream: &str,
+        seq: u64,
+    ) -> Result<Option<&'static str>, Problem> {
+        resend::check_letter(&self.0.gateway, client, stream, seq).await
     }
 }
 
@@ -132,6 +148,13 @@ impl Bridge {
             let (trigger, options) = triggers::parse(&self.gateway, client, &body).await?;
             let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &options, &|_| true).err();
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
+        }
+        if method == Method::GET.as_str() && path == CHECK_LETTER {
+            let letter = body["stream"].as_str().zip(body["seq"].as_u64());
+            let (stream, seq) = letter.ok_or_else(|| Problem::bad_request("expected a stream and a seq"))?;
+            let stream = StreamName::parse(stream).map_err(Problem::bad_request)?;
+            let reason = resend::check_letter(&self.gateway, client, stream.as_str(), seq).await?;
+            return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(reason) });
         }
         self.call(client, &method, &path, Body::from(body.to_string())).await
     }

@@ -1,4 +1,5 @@
-//! Sends a stored event to one sink again, by returning it to that trigger's consumer.
+//! Sends a stored event to one sink again, by returning it to that trigger's consumer. A trigger skips a returned
+//! event like any other, so a resend and a redrive first check that it would not.
 
 use std::sync::Arc;
 
@@ -6,15 +7,21 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use http::{HeaderMap, StatusCode};
+use levee_events::Event;
+use levee_events::codec::stored::{self, ANNOTATIONS, HOPS};
 use levee_events::json::convert;
-use levee_protocol::api::call;
+use levee_events::resource::Trigger;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
+use levee_protocol::api::{MessageSelector, call};
+use levee_protocol::ids::Seq;
+use levee_stream_handle::redrive::DeadLetter;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::search::Search;
 use super::{Position, report, stream_of};
-use crate::access::Caller;
-use crate::catalog;
+use crate::access::{Caller, Client};
+use crate::catalog::{self, Entry};
 use crate::gateway::Gateway;
 use crate::manage::{level, read_spec, triggers};
 use crate::problem::Problem;
@@ -51,11 +58,54 @@ pub(crate) async fn post(
     let Some((event, subject)) = search.event_at(position).await? else {
         return Err(Problem::new(StatusCode::NOT_FOUND, "the bus has no event at this position"));
     };
-    if !report::matches(&search, trigger, &event, &subject).await {
-        return Err(Problem::new(StatusCode::CONFLICT, "the trigger's filters do not match the event"));
+    if let Some(reason) = skip_reason(&search, trigger, &event, &subject).await {
+        return Err(Problem::new(StatusCode::CONFLICT, reason));
     }
     let (stream, consumer) = (stream_of(search.bus, position.partition), consumer::name(search.bus, &name));
     let own = gateway.settings().access.own_client(client.account());
     let returned = own.streams.call(&call::consumer_return(&stream, &consumer, position.original())).await?;
     Ok((StatusCode::ACCEPTED, Json(Resent { duplicate: returned.duplicate })))
+}
+
+/// Why its trigger would skip the event of this dead letter. `None` also if the message is no dead letter of a trigger that exists.
+pub(crate) async fn check_letter(
+    gateway: &Arc<Gateway>,
+    client: &Client,
+    stream: &str,
+    seq: u64,
+) -> Result<Option<&'static str>, Problem> {
+    let Some(message) = client.streams.get(stream, MessageSelector::Seq(Seq(seq))).await? else {
+        return Ok(None);
+    };
+    let catalog = catalog::current(gateway).await?;
+    let find = || {
+        let letter = DeadLetter::parse(&message.header).ok()?;
+        let (bus, name) = letter.trigger()?.strip_prefix(TRIGGER_PREFIX)?.split_once(':')?;
+        let node = catalog.find_bus(client.account(), bus)?;
+        let event = stored::decode(&message.header, &message.payload)?;
+        Some((node, node.triggers.get(name)?, event, letter.subject_text()))
+    };
+    let Some((node, trigger, mut event, subject)) = find() else { return Ok(None) };
+    let search = Search { gateway, client, bus: &node.bus.value };
+    // The original may have had attributes with the names of those that a dead letter adds.
+    if skip_reason(&search, trigger, &event, &subject).await.is_none() {
+        return Ok(None);
+    }
+    ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| event.remove(name));
+    Ok(skip_reason(&search, trigger, &event, &subject).await)
+}
+
+async fn skip_reason(
+    search: &Search<'_>,
+    trigger: &Arc<Entry<Trigger>>,
+    event: &Event,
+    subject: &str,
+) -> Option<&'static str> {
+    if !report::matches(search, trigger, event, subject).await {
+        return Some("the trigger's filters do not match the event");
+    }
+    // A suspended trigger keeps the event.
+    let author = search.gateway.settings().access.author(search.client.account(), trigger).await.ok()?;
+    let is_withheld = author.client.as_ref()?.is_denied(subject.as_bytes());
+    is_withheld.then_some("the trigger's author may not read the event")
 }

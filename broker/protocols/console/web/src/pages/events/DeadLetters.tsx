@@ -40,6 +40,7 @@ interface Outcome {
   outcome: "redriven" | "duplicate" | "skipped" | "failed";
   reason?: string | null;
   kept?: string;
+  published_to_bus?: true;
 }
 
 export function DeadLetters({ stream }: { stream: string | undefined }) {
@@ -170,7 +171,9 @@ function RedriveDialog({ stream, letters }: { stream: string; letters: Message[]
     const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
     const kept = results.filter(({ kept }) => kept !== undefined).length;
     const advice = ` Kept here: ${kept}. Another redrive deletes those that are recorded as finished.`;
-    const done = `Redrove ${plural(moved, "dead letter")}.${kept > 0 ? advice : ""}`;
+    const published = results.filter((result) => result.published_to_bus).length;
+    const warning = ` Published to the bus again, for its Kafka groups and subscribers too: ${published}.`;
+    const done = `Redrove ${plural(moved, "dead letter")}.${published > 0 ? warning : ""}${kept > 0 ? advice : ""}`;
     if (!left) return done;
     refresh();
     throw new Error(
