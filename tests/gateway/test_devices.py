@@ -5,6 +5,7 @@ import json
 import pytest
 from support.harness import TIMEOUT, basic, event, free_port, until
 from support.mqtt_clients import PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Paho, Raw, text
+from support.operator_mode import NKey
 
 BUS = "/v1/buses/b"
 RETAIN = 1
@@ -145,6 +146,31 @@ async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devi
     assert codes == [b"", b"\x97", b""] and device.read()[0] != PUBACK
     assert await subjects(node, "BUS_b", basic("b")) == ["in.0", "in.2"]
     assert await problems(node, "mqtt_unconfirmed") == []
+
+
+async def test_a_tenant_that_imports_a_public_export_cannot_stop_its_devices(start, tmp_path):
+    operator, system, devices, tenant, user = (NKey(tmp_path, kind) for kind in "OAAAU")
+    unlimited = dict.fromkeys(["subs", "data", "payload"], -1)
+    limits = unlimited | dict.fromkeys(
+        ["conn", "disk_storage", "streams", "consumer", "imports", "exports"], -1
+    )
+    limits["wildcards"], shared = True, {"subject": "in.>", "type": "stream"}
+    imports = [shared | {"account": devices.public}]
+    top = f"""operator: '{operator.issue(operator, type="operator")}'
+      system_account: {system.public}, resolver: MEMORY
+      resolver_preload {{
+        {system.public}: '{operator.issue(system, type="account")}'
+        {devices.public}: '{operator.issue(devices, type="account", limits=limits, exports=[shared])}'
+        {tenant.public}: '{operator.issue(tenant, type="account", limits=limits, imports=imports)}'
+      }}"""
+    own, other = (one.issue(user, type="user", bearer_token=True, **unlimited) for one in (devices, tenant))
+    node, bearer = await start_with_mqtt(start, top), {"authorization": f"Bearer {other}"}
+    await node.create(BUS, {"subject": "in.{type}", "bindings": True, "transform": 'error("no")'}, bearer)
+    device = Raw.connected(node.mqtt, "device", V5, flags=0xC2, tail=text("device") + text(own))
+
+    assert exchange(device, "in/a", b"", 1) == b""
+
+    await until(lambda: problems(node, "mqtt_unconfirmed"))
 
 
 async def test_a_bus_behind_a_leaf_link_masks_events_and_is_named_in_the_status(start, new_node):
