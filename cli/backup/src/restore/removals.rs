@@ -205,7 +205,8 @@ impl Replay {
         let newer = self.subjects.get(record.subject);
         let is_replaced =
             self.has_stream_rollup || newer.is_some_and(|newer| newer.has_rollup || newer.count >= limit);
-        let stays = !(is_replaced || self.is_purged(seq, record.subject)) || !is_in_doubt;
+        let is_covered = is_replaced || self.is_purged(seq, record.subject);
+        let stays = !(is_covered && is_in_doubt);
 
         let intent = self.rolls_up.then(|| PublishIntent::parse(record.header).ok()).flatten();
         let rollup = intent.and_then(|intent| intent.rollup);
