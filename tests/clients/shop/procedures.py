@@ -1,6 +1,7 @@
 """The procedures of the manual, and failures. Those that concern one server pick the leader of ORDERS."""
 
 import asyncio
+import json
 import secrets
 import shutil
 import signal
@@ -137,9 +138,8 @@ async def restore_to_a_time(run):
     key.write_text(secrets.token_hex(32))
 
     async def backup(command, place, *arguments):
-        await cluster.levee(
-            "backup", command, place, cluster.directory / "backups", "--key-file", key, *arguments
-        )
+        store = [place, cluster.directory / "backups", "--key-file", key]
+        return json.loads(await cluster.levee("backup", command, *store, "--json", *arguments))
 
     await backup("create", "--to")
     await run.settle()
@@ -148,7 +148,8 @@ async def restore_to_a_time(run):
     await run.settle()
     await backup("create", "--to")
     run.caused.add("restore_unfinished")
-    await backup("restore", "--from", "--until", moment, "--overwrite", "--yes")
+    report = await backup("restore", "--from", "--until", moment, "--overwrite", "--yes")
+    assert {"ORDERS", "KV_prices"} <= {one["stream"] for one in report["plan"] if one["discarded"]}, report
     for name, part in run.parts.items():
         # An old stream may also have stored the item that is still in flight.
         part.unreplicated = range(kept[name], len(part.lines) + 1)
