@@ -188,13 +188,30 @@ async fn cut_power(world: &Arc<World>, rng: &mut Rng) -> Result<(), String> {
         sleep(rng.millis(2000, 9000)).await;
         return Ok(());
     }
-    // A quorum loses power. The third server survives with more, and is away for a while, or loses its power too.
+    // A quorum loses power right after a PubAck. The third server survives with more, and is away for a while, or loses its
+    // power too.
+    publish_once(&Client::new(world), TARGET, false).await;
     let away = (kind == 1).then(|| isolate(third));
     let victims = if kind == 2 { &hosts[..] } else { &hosts[..2] };
     victims.iter().for_each(|host| world.crash(host, Loss::AllBut(rng.pick(&[0, 0, 50]))));
     for host in victims {
         sleep(rng.millis(1, 300)).await;
         world.start(host);
+    }
+    if kind == 1
+        && rng.percent(60)
+        && let Some(leader) = leader_of_a_blank_term(world).await
+    {
+        // Both end before the record arrives. The survivor then votes for the follower, whose log ends in a later term but
+        // lacks messages.
+        victims.iter().for_each(|host| world.crash(host, Loss::Nothing));
+        sleep(rng.millis(50, 300)).await;
+        world.start(if first.node() == leader.node() { second } else { first });
+        world.trace.count("votes of survivors");
+        drop(away);
+        sleep(rng.millis(7000, 9000)).await;
+        world.start(&leader);
+        return Ok(());
     }
     if rng.percent(60) {
         interrupt_recovery(world, rng).await;
@@ -223,4 +240,20 @@ async fn interrupt_recovery(world: &Arc<World>, rng: &mut Rng) {
         }
         sleep(Duration::from_millis(2)).await;
     }
+}
+
+/// Waits until a suspect replica has committed the first entry of its term, and is about to record the loss.
+async fn leader_of_a_blank_term(world: &World) -> Option<Arc<Host>> {
+    let is_about_to_record = |stream: &crate::streams::Stream| {
+        let group = stream.replica.group();
+        group.may_have_lost_entries() && group.leadership().borrow().leading
+    };
+    let until = Instant::now() + Duration::from_secs(12);
+    while Instant::now() < until {
+        if let Some(stream) = world.replicas(Site::East, TARGET).into_iter().find(is_about_to_record) {
+            return Some(Arc::clone(&stream.process.host));
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+    None
 }

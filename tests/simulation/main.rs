@@ -161,7 +161,13 @@ fn streams_serve_while_a_fault_stays() {
 
 #[test]
 fn early_acks_are_lost_only_with_a_quorum() {
-    let exercised = ["lost messages", "reported gaps", "interrupted recoveries", "options turned off"];
+    let exercised = [
+        "lost messages",
+        "reported gaps",
+        "interrupted recoveries",
+        "votes of survivors",
+        "options turned off",
+    ];
     run_seeds("early_acks_are_lost_only_with_a_quorum", Run::early, 24, &exercised);
 }
 

@@ -1,16 +1,16 @@
 //! Finds out whether a group may have lost early entries (broker/design/early-acks.md).
 //!
 //! A replica that has lost its power with unsynced early entries is *suspect*. Every voter had received each early entry that was
-//! committed, so the group has lost nothing if a voter that is not suspect grants its vote to the leader, or leads. Otherwise the
-//! leader stays suspect until its machine has recorded the loss. Its followers become suspect with it, before they discard
-//! anything, so that the duty passes to any successor.
+//! committed, so the group has lost nothing if a voter that is not suspect leads, or if its vote shows that the leader has all its
+//! entries. Otherwise the leader stays suspect until its machine has recorded the loss. Its followers become suspect with it,
+//! before they discard anything, so that the duty passes to any successor.
 
 use levee_storage::EntryLog;
 use parking_lot::Mutex;
 
 use crate::group::{Group, GroupCore};
 use crate::replication::codec::LeaderView;
-use crate::types::{AppendRequest, LeaderId};
+use crate::types::{AppendRequest, LeaderId, LogId, VoteRequest, VoteResponse};
 
 /// Changes whether a log is suspect.
 pub(crate) struct Suspicion {
@@ -41,6 +41,13 @@ impl Suspicion {
             self.log.set_suspect(false);
         }
     }
+}
+
+/// Whether a response shows that the candidate has all of the voter's entries. A granted vote alone does not: the candidate's log
+/// may end in the later term of a suspect leader, which lacked some.
+pub(crate) fn is_cleared_by(request: &VoteRequest, response: &VoteResponse) -> bool {
+    let term = |last: Option<LogId>| last.map(|id| id.leader_id);
+    response.vote_granted && term(request.last_log_id) == term(response.last_log_id)
 }
 
 impl GroupCore {
@@ -86,5 +93,28 @@ impl Group {
     #[doc(hidden)]
     pub fn loss_recorded(&self, raft_term: u64) {
         self.0.instance.network.suspicion.end(LeaderId { term: raft_term, node_id: self.0.node });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::ids::NodeId;
+
+    use super::*;
+    use crate::types::Vote;
+
+    #[test]
+    fn only_a_vote_for_a_log_that_ends_in_the_same_term_clears_the_candidate() {
+        let id = |(term, index)| Some(LogId::new(LeaderId { term, node_id: NodeId(1) }, index));
+        let clears = |candidate, voter, is_granted| {
+            let vote = Vote::new(9, NodeId(1));
+            let response = VoteResponse::new(vote, id(voter), is_granted);
+            is_cleared_by(&VoteRequest::new(vote, id(candidate)), &response)
+        };
+
+        assert!(clears((2, 66), (2, 66), true) && clears((2, 70), (2, 66), true));
+        assert!(!clears((2, 61), (2, 66), false));
+        // The candidate has lost 62 to 66, and has the first entry of a leader that had lost them too.
+        assert!(!clears((3, 62), (2, 66), true));
     }
 }

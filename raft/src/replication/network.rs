@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::early::suspicion::Suspicion;
+use crate::early::suspicion::{self, Suspicion};
 use crate::early::{EarlyAcks, Receipt};
 use crate::election::heartbeat_frame;
 use crate::election::peers::Peers;
@@ -307,7 +307,7 @@ impl Link {
         let timeout = if kind == Kind::Vote { append_timeout.max(election_max) } else { election_max };
         let frame = self.await_frame(answer, RPCTypes::Vote, timeout).await?;
         let response = codec::decode_vote_response(&frame.head).map_err(malformed)?;
-        if kind == Kind::Vote && response.vote_granted && frame.payloads.is_empty() {
+        if kind == Kind::Vote && frame.payloads.is_empty() && suspicion::is_cleared_by(&request, &response) {
             self.network.suspicion.end(*request.vote.leader_id());
         }
         Ok(response)
