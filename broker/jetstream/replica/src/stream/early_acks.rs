@@ -12,6 +12,7 @@ use levee_protocol::api::fsync;
 use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::record::Block;
+use levee_protocol::wire::headers::HeaderBlock;
 use levee_storage::UNSYNCED_MESSAGES_MAX;
 
 use crate::stream::Replica;
@@ -52,10 +53,14 @@ impl Replica {
         is_applied.load(Ordering::Acquire) && is_assigned.load(Ordering::Acquire)
     }
 
-    /// Whether a block of publishes may commit before its sync. It may not if a sender forgets a message once it is stored.
+    /// Whether a block of publishes may commit before its sync. It may not if a sender forgets a message once it is stored, or
+    /// if a message is a rollup, as the purge of a key is.
     pub(super) fn acks_block_early(&self, block: &Block) -> bool {
-        let needs_sync =
-            |header: &[u8]| fsync::is_required(header) || Sender::of(header) == Sender::Republisher;
+        let needs_sync = |header: &[u8]| {
+            fsync::is_required(header)
+                || Sender::of(header) == Sender::Republisher
+                || HeaderBlock(header).get("Nats-Rollup").is_some()
+        };
         self.acks_early() && !(0..block.count()).any(|position| needs_sync(block.record(position).header))
     }
 }
