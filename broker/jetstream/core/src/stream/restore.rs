@@ -174,6 +174,7 @@ impl StreamMachine {
             return Ok(refused("messages are out of order"));
         }
         self.messages.skip_to(last.0);
+        self.messages.derive_last_used();
         self.restoring = false;
         self.restored_to = last.0;
         self.messages.last_time = self.messages.last_time.max(last_time);
