@@ -71,7 +71,10 @@ pub(super) struct State {
 impl State {
     pub(super) fn of(machine: &StreamMachine) -> Self {
         let last_seq = machine.last_seq().0;
-        Self { last_seq, live: (1..=last_seq).filter(|seq| machine.is_live(Seq(*seq))).collect() }
+        Self {
+            last_seq,
+            live: machine.live_runs(1, last_seq).flat_map(|(first, last)| first..=last).collect(),
+        }
     }
 }
 
