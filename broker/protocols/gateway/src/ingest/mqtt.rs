@@ -166,7 +166,7 @@ impl Intake {
         let own_id = message.decode_by_bindings().map(|event| stored::message_id(&event));
         let mut transformed: Option<Event> = None;
         for bus in bound.into_iter().filter(|bus| bus.program.is_some()) {
-            let input = transformed.take().unwrap_or_else(|| {
+            let input = transformed.clone().unwrap_or_else(|| {
                 let mut event = bus.value.event(&message, None);
                 // A wrapped message has its sequence as its id, and that is not known yet.
                 if own_id.is_none() {
@@ -174,8 +174,23 @@ impl Intake {
                 }
                 event
             });
-            let Some(output) = self.transform(bus, input).await? else { return Ok(None) };
-            transformed = Some(output);
+            let problem = match self.transform(bus, &input).await {
+                Ok(None) => return Ok(None),
+                Ok(output) => {
+                    transformed = output;
+                    continue;
+                }
+                Err(problem) => problem,
+            };
+            // Without a worker, the client has to send the message again.
+            let is_transient = problem.is(StatusCode::SERVICE_UNAVAILABLE);
+            // A transform is written for events, so a plain payload on which it fails is stored as it is.
+            if is_transient || own_id.is_some() {
+                bus.value.metrics.count_refusal(problem.status);
+                let error =
+                    if is_transient { ApiError::too_many_requests() } else { ApiError::bad_request() };
+                return Err(ApiError { description: problem.detail, ..error });
+            }
         }
         let (mut new_header, payload) = match transformed {
             Some(event) => (stored::headers(&event), event.data),
@@ -187,28 +202,23 @@ impl Intake {
         Ok(Some((new_header.finish(), payload)))
     }
 
-    async fn transform(&self, bus: &Entry<LiveBus>, event: Event) -> Result<Option<Event>, ApiError> {
-        let Some(program) = &bus.program else { return Ok(Some(event)) };
+    async fn transform(&self, bus: &Entry<LiveBus>, event: &Event) -> Result<Option<Event>, Problem> {
+        let Some(program) = &bus.program else { return Ok(Some(event.clone())) };
         let (bus, bytes_max) = (&bus.value, self.rules.catalog.max_payload.max(event.data.len()));
-        let problem = match program.apply(&event).await {
-            Ok(Some(output)) if output.data.len() > bytes_max => Problem::new(
+        match program.apply(event).await {
+            Ok(Some(output)) if output.data.len() > bytes_max => Err(Problem::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format_args!(
                     "the transform of the bus {} made more than {bytes_max} bytes of data",
                     bus.name
                 ),
-            ),
+            )),
             Ok(output) => {
                 bus.metrics.dropped.increment(u64::from(output.is_none()));
-                return Ok(output);
+                Ok(output)
             }
-            Err(failure) => failure.of_event(format_args!("the transform of the bus {}", bus.name)),
-        };
-        bus.metrics.count_refusal(problem.status);
-        // Without a worker, the client has to send the message again.
-        let is_transient = problem.is(StatusCode::SERVICE_UNAVAILABLE);
-        let error = if is_transient { ApiError::too_many_requests() } else { ApiError::bad_request() };
-        Err(ApiError { description: problem.detail, ..error })
+            Err(failure) => Err(failure.of_event(format_args!("the transform of the bus {}", bus.name))),
+        }
     }
 
     fn reject(&self, reply: &[u8], error: &ApiError) {
