@@ -123,14 +123,22 @@ async def test_a_message_over_max_payload_or_a_limit_of_the_own_streams_ends_alo
 
 
 @pytest.mark.parametrize(
-    ("of_devices", "of_bus"),
+    ("of_devices", "of_bus", "refusal"),
     [
-        ("exports: [{stream: 'out.>'}]", "imports: [{stream: {account: D, subject: 'out.>'}, to: 'in.>'}]"),
-        ("imports: [{service: {account: B, subject: 'in.>'}, to: 'out.>'}]", "exports: [{service: 'in.>'}]"),
+        (
+            "exports: [{stream: 'out.>'}]",
+            "imports: [{stream: {account: D, subject: 'out.>'}, to: 'in.>'}]",
+            b"",
+        ),
+        (
+            "imports: [{service: {account: B, subject: 'in.>'}, to: 'out.>'}]",
+            "exports: [{service: 'in.>'}]",
+            b"\x97",
+        ),
     ],
     ids=["stream", "service"],
 )
-async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devices, of_bus):
+async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devices, of_bus, refusal):
     top = f"""no_auth_user: d, accounts {{
       D {{ jetstream: enabled, users: [{{user: d, password: pw}}], {of_devices} }}
       B {{ jetstream: enabled, users: [{{user: b, password: pw}}], {of_bus} }}
@@ -143,9 +151,36 @@ async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devi
     codes = [exchange(device, f"out/{at}", payload, 1) for at, payload in enumerate([b"", LARGE, b""])]
     device.publish("out/full", b"", 1)
 
-    assert codes == [b"", b"\x97", b""] and device.read()[0] != PUBACK
+    assert codes == [b"", refusal, b""] and device.read()[0] != PUBACK
     assert await subjects(node, "BUS_b", basic("b")) == ["in.0", "in.2"]
     assert await problems(node, "mqtt_unconfirmed") == []
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+async def test_the_limit_of_an_importer_takes_no_message_from_the_exporter(start, qos):
+    top = """no_auth_user: d, accounts {
+      D { jetstream: enabled, users: [{user: d, password: pw}], exports: [{stream: 'in.>'}] }
+      B { jetstream: enabled, users: [{user: b, password: pw}], imports: [{stream: {account: D, subject: 'in.>'}}] }
+    }"""
+    node = await start_with_mqtt(start, top)
+    await node.create(BUS, {"subject": "in.{type}"}, basic("b"))
+    await limit(node, "BUS_b", {"user": "b", "password": "pw"}, max_msg_size=500)
+    await (await node.nats()).jetstream(timeout=TIMEOUT).add_stream(name="OWN", subjects=["in.>"])
+    listener, device = Paho(node.mqtt, V5), Raw.connected(node.mqtt, "device", V5)
+    listener.subscribe("in/#", 1)
+
+    device.publish("in/a", b"a" * 1000)
+    assert exchange(device, "in/b", b"b" * 1000, qos) == b""
+
+    assert sorted(listener.payloads(2)) == ["a" * 1000, "b" * 1000]
+
+    async def are_stored():
+        return await subjects(node, "OWN", basic("d")) == ["in.a", "in.b"]
+
+    await until(are_stored)
+    assert await subjects(node, "BUS_b", basic("b")) == []
+    assert 'levee_mqtt_refused_msgs_total{account="D"} 2' in await node.metrics()
+    listener.disconnect()
 
 
 async def test_a_tenant_that_imports_a_public_export_cannot_stop_its_devices(start, tmp_path):
@@ -228,3 +263,15 @@ async def test_the_transform_of_a_bus_with_bindings_masks_drops_and_refuses(node
     assert [one.headers["ce-type"] for one in received] == ["a", "io.nats.message", "b"]
     assert all(b"masked" in one.body for one in received)
     assert await subjects(node, "BUS_b") == ["in.a", "in.raw", "in.will"]
+
+
+async def test_a_plain_payload_on_which_the_transform_fails_is_stored_unchanged(node):
+    await node.create(BUS, {"subject": "in.{type}", "bindings": True, "transform": "del(.data.card)"})
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    device, payloads = Raw.connected(node.mqtt, "device", V5), [b"21.5", b"ON", b"[1,2]", b"\xff\0", b""]
+
+    for payload in [*payloads, b'{"card":4111}']:
+        assert exchange(device, "in/a", payload, 1) == b""
+
+    stored = [(await streams.get_msg("BUS_b", seq)).data or b"" for seq in range(1, 7)]
+    assert stored == [*payloads, b"{}"]

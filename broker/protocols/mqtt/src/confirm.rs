@@ -15,6 +15,8 @@ use crate::store::{MSG_ID, Store, StoreError};
 pub(crate) struct Confirmation {
     /// That of the stream.
     pub(crate) account: AccountName,
+    /// Whether that account only imports the message, and so has no say in whether others get it.
+    pub(crate) is_importer: bool,
     subject: Bytes,
     /// The response topic, which gets the PubAck as it does from any stream. May be empty.
     reply: Vec<u8>,
@@ -35,7 +37,7 @@ impl Confirmation {
             (Bytes::copy_from_slice(&stream.subject), Bytes::copy_from_slice(&message.payload));
         let write = Request { subject: subject.clone(), header: header.finish().into(), payload };
         let reply = if stream.is_importer { Vec::new() } else { message.reply.clone() };
-        (write, Self { account: stream.account.clone(), subject, reply })
+        (write, Self { account: stream.account.clone(), is_importer: stream.is_importer, subject, reply })
     }
 
     /// A conflict or a fence in the user's stream says nothing about the session, so it is a refusal like any other.

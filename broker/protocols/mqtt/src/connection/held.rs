@@ -1,7 +1,8 @@
 //! The publishes that must be stored before their subscribers get them, and whatever follows those.
 //!
 //! A held message passes three queues, in each of which it may wait for writes. It skips a queue that is empty and has no write for
-//! it, so nothing overtakes it. A message that is [refused](crate::refusal) gets no further.
+//! it, so nothing overtakes it. A message that is [refused](crate::refusal) gets no further, unless only an importer's stream
+//! has refused it.
 //!
 //! | queue | write | why it comes first |
 //! |---|---|---|
@@ -96,6 +97,7 @@ impl Held {
     }
 
     /// Sends the staged writes. Waits while the streams exert backpressure.
+    #[expect(clippy::async_yields_async, reason = "the queue awaits the response, so that requests overlap")]
     pub(super) async fn send(&mut self, store: &Store) {
         for queue in &mut self.queues {
             queue
@@ -150,6 +152,9 @@ impl Connection {
             match outcome {
                 Some(Ok(())) if at == STREAMS => self.account.request_failure.clear(),
                 Some(Err(error)) => match Refusal::of(&error) {
+                    Some(refusal) if matches!(&entry, Entry::Confirm(stream, _) if stream.is_importer) => {
+                        self.report(&refusal);
+                    }
                     Some(refusal) => self.held.refusals[at] = Some(refusal),
                     // With QoS 0 a stream may miss a message.
                     None if matches!(entry, Entry::Confirm(_, 0)) => {}
