@@ -220,7 +220,7 @@ async def test_a_throttled_backlog_slows_down_and_uses_up_no_attempt(node, sink,
     assert len(sink.received) < 600
 
 
-@pytest.mark.parametrize("status", [403, 502])
+@pytest.mark.parametrize("status", [403, 408])
 async def test_a_response_about_the_sink_uses_up_no_attempt_although_others_succeed(node, sink, status):
     def refusals():
         return sum(delivery.id == "unlucky" for delivery in sink.received)
@@ -235,6 +235,25 @@ async def test_a_response_about_the_sink_uses_up_no_attempt_although_others_succ
 
     await until(is_accepted)
     assert await finish(node) == []
+
+
+@pytest.mark.parametrize("status", [403, 502, 504])
+async def test_an_event_that_blocks_its_key_becomes_a_dead_letter_or_is_reported(node, sink, status):
+    sink.respond = lambda delivery: status if delivery.id == "bad" else 204
+    await node.create(TRIGGER, {"sink": sink.url, "order": "key", "delivery": HOLD | {"retry": 0}})
+    await node.send([event("bad", partitionkey="k"), event("next", partitionkey="k")])
+
+    async def is_noticed():
+        await node.send(event(len(sink.received), partitionkey="other"))
+        if status == 403:
+            return "keeps refusing the event with sequence 1" in (await node.status("t")).get("failing", "")
+        return any(delivery.id == "next" for delivery in sink.received)
+
+    await until(is_noticed)
+    sink.respond = lambda _: 204
+
+    assert len(await finish(node)) == (status != 403)
+    assert "keeps refusing" not in (await node.status("t")).get("failing", "")
 
 
 async def test_a_response_about_the_event_needs_no_proof(node, sink):

@@ -33,11 +33,12 @@ pub enum Cause {
 
 impl Cause {
     /// The cause that an HTTP status implies. A broken sink may respond with 400 or 404 to all events, so those are ambiguous.
+    /// So are 502 and 504, which a proxy also sends when one event crashes or hangs its handler.
     #[must_use]
     pub fn of_status(status: u16) -> Self {
         match status {
             429 | 503 => Self::Throttled,
-            300..=399 | 401..=403 | 405 | 407 | 408 | 410 | 421 | 502 | 504 | 511 => Self::Unavailable,
+            300..=399 | 401..=403 | 405 | 407 | 408 | 410 | 421 | 511 => Self::Unavailable,
             413 | 422 | 431 => Self::Invalid,
             _ => Self::Ambiguous,
         }

@@ -31,6 +31,8 @@ const FREE_RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The probes after which a hold is reported, and after which events are shelved.
 const HOLDING_AFTER: u32 = 3;
 const SHELVING_AFTER: u32 = 4;
+/// The retries without an attempt, about 5 s of them, after which an event is reported.
+const STUCK_AFTER: u32 = 8;
 /// The events that each line keeps for probes while the others are shelved.
 const KEPT: usize = 32;
 /// When a shelved event comes back without a recall.
@@ -125,6 +127,8 @@ pub struct Queue<T> {
     held: VecDeque<(u64, T)>,
     shelved: BTreeSet<u64>,
     recalled: BTreeSet<u64>,
+    /// The events that are refused again and again without using up attempts.
+    stuck: BTreeSet<u64>,
     /// The attempts in flight, and the retries and the probes among them.
     in_flight: usize,
     retrying: usize,
@@ -148,6 +152,7 @@ impl<T> Queue<T> {
             held: VecDeque::new(),
             shelved: BTreeSet::new(),
             recalled: BTreeSet::new(),
+            stuck: BTreeSet::new(),
             in_flight: 0,
             retrying: 0,
             probing: 0,
@@ -166,6 +171,7 @@ impl<T> Queue<T> {
     /// Forgets which events the sink has refused, and ends a hold.
     pub fn forget_failures(&mut self) {
         self.evidence.forget_events();
+        self.stuck.clear();
         self.release();
     }
 
@@ -278,7 +284,11 @@ impl<T> Queue<T> {
         // A sink that accepts others may keep saying this about one event, which would be sent again after each of them.
         let is_singled_out = refusal.cause == Cause::Unavailable && is_up && turn.standing.has_witness;
         if refusal.cause == Cause::Throttled || is_singled_out {
-            let delay = doubled(FREE_RETRY_DELAY_MIN, self.evidence.count_free_retry(turn.seq));
+            let retries = self.evidence.count_free_retry(turn.seq);
+            if retries >= STUCK_AFTER {
+                self.stuck.insert(turn.seq);
+            }
+            let delay = doubled(FREE_RETRY_DELAY_MIN, retries);
             let delay = jittered(delay.min(FREE_RETRY_DELAY_MAX), turn.seq, now);
             // Others go first after a pause, in case this event causes the next.
             return Retry::Free(delay + refusal.retry_after.unwrap_or_default().min(BACKOFF_MAX));
@@ -312,6 +322,12 @@ impl<T> Queue<T> {
         self.probes >= HOLDING_AFTER || (self.is_stalled() && !self.is_empty())
     }
 
+    /// The oldest event that the sink keeps refusing with a response that never makes it a dead letter.
+    #[must_use]
+    pub fn stuck(&self) -> Option<u64> {
+        self.stuck.first().copied()
+    }
+
     /// Removes an event, whether it may start or not.
     pub fn pop_any(&mut self) -> Option<(u64, T)> {
         self.retries.pop_front().or_else(|| self.held.pop_front()).or_else(|| self.untried.pop_front())
@@ -328,6 +344,7 @@ impl<T> Queue<T> {
     /// Notes that an event is done.
     pub fn forget(&mut self, seq: u64) {
         self.evidence.forget(seq);
+        self.stuck.remove(&seq);
         self.shelved.remove(&seq);
     }
 

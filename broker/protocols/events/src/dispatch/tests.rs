@@ -297,7 +297,7 @@ fn the_speed_returns_when_the_throttling_ends() {
 
 #[test]
 fn an_outage_gets_few_requests_and_makes_no_dead_letter() {
-    for status in [UNREACHABLE, 400, 401, 404, 429, 500, 503] {
+    for status in [UNREACHABLE, 400, 401, 404, 429, 500, 502, 503] {
         let run = Run::backlog(HOLD_STRICTLY, 20_000).until(secs(3600), |_, _| reply(status));
         assert!(run.queue.is_holding() && run.queue.seqs().count() <= 3 * KEPT, "{status}");
         assert!(run.requests < 2000, "{status}: {} requests", run.requests);
@@ -310,7 +310,7 @@ fn an_outage_gets_few_requests_and_makes_no_dead_letter() {
 
 #[test]
 fn a_sink_that_flaps_makes_no_dead_letter() {
-    for status in [UNREACHABLE, 400, 401, 500, 503] {
+    for status in [UNREACHABLE, 400, 401, 500, 503, 504] {
         for (up, down) in [(50, 950), (300, 300), (1000, 7000), (11_000, 600_000)] {
             let publishes = (0..3000).map(|n| ms(n * 10));
 
@@ -357,7 +357,7 @@ fn one_broken_replica_does_not_stop_a_backlog() {
 #[test]
 fn exactly_the_events_that_are_always_refused_become_dead_letters() {
     let is_invalid = |seq: u64| seq < 1000 && seq % 7 == 3;
-    for status in [400, 404, 422, 500] {
+    for status in [400, 404, 422, 500, 502, 504] {
         for flaky_percent in [0, 20] {
             let (mut draw, publishes) = (dice(1), (0..10_000).map(|n| ms(n * 100)));
 
@@ -373,6 +373,20 @@ fn exactly_the_events_that_are_always_refused_become_dead_letters() {
             );
             assert!(run.unacked.is_empty());
         }
+    }
+}
+
+#[test]
+fn an_event_that_is_singled_out_is_reported_until_it_is_accepted() {
+    for status in [UNREACHABLE, 403, 503] {
+        let run = Run::new(HOLD, (0..600).map(|n| ms(n * 100)))
+            .until(secs(50), |seq, _| reply(if seq == 3 { status } else { 204 }));
+        assert_eq!(run.queue.stuck(), Some(3), "{status}");
+
+        let run = run.until(secs(3600), |_, _| reply(204));
+
+        run.assert_all_delivered(secs(90), status);
+        assert_eq!(run.queue.stuck(), None, "{status}");
     }
 }
 

@@ -406,6 +406,7 @@ impl Dispatcher {
         }
         self.wake_at = self.waiting.wake_at(now);
         self.progress.is_holding.store(self.waiting.is_holding(), Ordering::Relaxed);
+        self.progress.stuck.store(self.waiting.stuck().unwrap_or(0), Ordering::Relaxed);
         self.progress.set_in_flight(self.in_flight.len());
     }
 
@@ -544,6 +545,7 @@ impl Dispatcher {
                 }
             }
             self.progress.is_holding.store(false, Ordering::Relaxed);
+            self.progress.stuck.store(0, Ordering::Relaxed);
             self.progress.metrics.lag.set(0);
             self.progress.is_parked.store(true, Ordering::Relaxed);
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.

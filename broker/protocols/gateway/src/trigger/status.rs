@@ -48,8 +48,8 @@ pub(crate) struct Status {
     /// What needs attention besides, such as events that its stream's limits have removed or are about to.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
-    /// How it fails, if it makes no progress, or an event has become a dead letter or several attempts have failed since the last
-    /// successful one.
+    /// How it fails, if it makes no progress, its sink keeps refusing a held event, or an event has become a dead letter or several
+    /// attempts have failed since the last successful one.
     #[serde(skip_serializing_if = "Option::is_none")]
     failing: Option<String>,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
@@ -83,6 +83,8 @@ pub(super) struct Progress {
     pub(super) is_parked: AtomicBool,
     /// Whether it holds events until its sink accepts one.
     pub(super) is_holding: AtomicBool,
+    /// The sequence of a held event that its sink keeps refusing, or 0.
+    pub(super) stuck: AtomicU64,
     last_error: Mutex<Option<LastError>>,
     /// The attempts that have failed since one succeeded, or since the trigger changed.
     failures: AtomicU64,
@@ -110,6 +112,7 @@ impl Progress {
             in_flight: AtomicU64::new(0),
             is_parked: AtomicBool::new(false),
             is_holding: AtomicBool::new(false),
+            stuck: AtomicU64::new(0),
             last_error: Mutex::default(),
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
@@ -206,8 +209,11 @@ impl Progress {
     /// How the trigger is failing, if it is.
     pub(super) fn failing(&self, route: &Route) -> Option<String> {
         let stalled = clock::since(self.advanced_at.load(Ordering::Relaxed));
+        let stuck = self.stuck.load(Ordering::Relaxed);
         let how = if self.is_holding.load(Ordering::Relaxed) {
             "holds its events until its sink accepts one"
+        } else if stuck > 0 {
+            &format!("its sink keeps refusing the event with sequence {stuck}")
         } else if self.has_dead_letter.load(Ordering::Relaxed) {
             "its events become dead letters"
         } else if self.failures.load(Ordering::Relaxed) >= FAILING_AFTER {
