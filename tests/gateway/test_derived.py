@@ -120,3 +120,20 @@ async def test_a_redriven_event_is_delivered_or_stays_a_dead_letter(node, sink):
     assert "1 redriven, 0 already redriven, 2 skipped" in output
     left = {letter["subject"] for letter in await node.messages("DEAD_orders")}
     assert left == {"dead.orders.deleted", "dead.orders.narrowed"}
+
+
+async def test_an_event_that_a_changed_transform_drops_is_neither_redriven_nor_resent(node, sink):
+    sink.respond = lambda _: 400
+    await node.create(TRIGGERS + "t", {"sink": sink.url})
+    await node.send([event(1, "kept"), event(2)])
+    await node.messages("DEAD_orders", 2)
+    changed = {"sink": sink.url + "/new", "transform": 'select(.type == "kept")'}
+    await node.request("PUT", TRIGGERS + "t", changed, expect=200)
+    sink.respond = lambda _: 204
+
+    output = await node.levee("redrive", "DEAD_orders")
+
+    assert "transform drops" in output and "1 redriven, 0 already redriven, 1 skipped" in output
+    assert [delivery.id for delivery in await sink.wait(1, "/new")] == ["1"]
+    assert [letter["headers"]["ce-id"] for letter in await node.messages("DEAD_orders")] == ["2"]
+    assert "transform drops" in await node.levee("trace", "orders", "2", "--resend", "t", expect=1)

@@ -25,6 +25,7 @@ use crate::catalog::{self, Entry};
 use crate::gateway::Gateway;
 use crate::manage::{level, read_spec, triggers};
 use crate::problem::Problem;
+use crate::programs::Failure;
 use crate::read::messages::reserve_page;
 use crate::trigger::consumer;
 
@@ -58,7 +59,8 @@ pub(crate) async fn post(
     let Some((event, subject)) = search.event_at(position).await? else {
         return Err(Problem::new(StatusCode::NOT_FOUND, "the bus has no event at this position"));
     };
-    if let Some(reason) = skip_reason(&search, trigger, &event, &subject).await {
+    let is_match = report::matches(&search, trigger, &event, &subject).await;
+    if let Some(reason) = skip_reason(&search, trigger, is_match, &event, &subject).await? {
         return Err(Problem::new(StatusCode::CONFLICT, reason));
     }
     let (stream, consumer) = (stream_of(search.bus, position.partition), consumer::name(search.bus, &name));
@@ -88,24 +90,33 @@ pub(crate) async fn check_letter(
     let Some((node, trigger, mut event, subject)) = find() else { return Ok(None) };
     let search = Search { gateway, client, bus: &node.bus.value };
     // The original may have had attributes with the names of those that a dead letter adds.
-    if skip_reason(&search, trigger, &event, &subject).await.is_none() {
-        return Ok(None);
-    }
+    let is_match = report::matches(&search, trigger, &event, &subject).await;
     ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| event.remove(name));
-    Ok(skip_reason(&search, trigger, &event, &subject).await)
+    let is_match = is_match || report::matches(&search, trigger, &event, &subject).await;
+    skip_reason(&search, trigger, is_match, &event, &subject).await
 }
 
 async fn skip_reason(
     search: &Search<'_>,
     trigger: &Arc<Entry<Trigger>>,
+    is_match: bool,
     event: &Event,
     subject: &str,
-) -> Option<&'static str> {
-    if !report::matches(search, trigger, event, subject).await {
-        return Some("the trigger's filters do not match the event");
+) -> Result<Option<&'static str>, Problem> {
+    if !is_match {
+        return Ok(Some("the trigger's filters do not match the event"));
     }
     // A suspended trigger keeps the event.
-    let author = search.gateway.settings().access.author(search.client.account(), trigger).await.ok()?;
-    let is_withheld = author.client.as_ref()?.is_denied(subject.as_bytes());
-    is_withheld.then_some("the trigger's author may not read the event")
+    let author = search.gateway.settings().access.author(search.client.account(), trigger).await.ok();
+    let client = author.as_ref().and_then(|author| author.client.as_ref());
+    if client.is_some_and(|client| client.is_denied(subject.as_bytes())) {
+        return Ok(Some("the trigger's author may not read the event"));
+    }
+    let Some(transform) = &trigger.program else { return Ok(None) };
+    match transform.apply(event).await {
+        Ok(None) => Ok(Some("the trigger's transform drops the event")),
+        // An event on which it fails becomes a dead letter again.
+        Ok(Some(_)) | Err(Failure::Program(_)) => Ok(None),
+        Err(failure @ Failure::Unavailable(_)) => Err(failure.of_event("the trigger's transform")),
+    }
 }
