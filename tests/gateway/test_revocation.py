@@ -146,6 +146,26 @@ async def test_a_schedule_fires_only_while_its_author_has_access(start, permissi
     assert "status" not in await node.get(path, ADMIN)
 
 
+async def test_a_schedule_that_is_written_through_an_import_has_no_author_and_fires(start):
+    top = """accounts {
+      A { jetstream: enabled, users: [{user: a, password: pw}], exports: [{service: '$LEVEE.API.GATEWAY'}] }
+      O { users: [{user: o, password: pw}], imports: [{service: {account: A, subject: '$LEVEE.API.GATEWAY'}, to: gw}] }
+    }"""
+    node, path = await start(top=top), BUS + "/schedules/s"
+    await node.create(BUS, headers=basic("a"))
+    schedule = {"schedule": "@every 1s", "type": "tick", "source": "/cron"}
+    request = json.dumps({"method": "PUT", "path": path, "body": schedule}).encode()
+
+    response = await (await node.nats(user="o", password="pw")).request("gw", request, 60)
+
+    async def has_fired():
+        return (await node.get("/v1/streams/BUS_orders/messages", basic("a")))["messages"]
+
+    assert json.loads(response.data)["status"] == 201
+    await until(has_fired)
+    assert "status" not in await node.get(path, basic("a"))
+
+
 async def test_an_event_that_the_author_may_not_read_is_neither_resent_nor_redriven(start, sink):
     node, login = await start(top=accounts()), ["--user", "admin", "--password", "pw"]
     sink.respond = lambda _: 400

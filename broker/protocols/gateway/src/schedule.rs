@@ -3,7 +3,7 @@
 //! A schedule's next occurrence is in the metadata of a consumer that matches no message. So it follows the stream into other
 //! sites and backups, and no reader or limit of the stream meets it (broker/design/event-gateway.md).
 //!
-//! A schedule fires only while its author could write it again.
+//! A schedule fires only while its author could write it again. One that was written through an import has no author.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -193,6 +193,9 @@ pub(crate) async fn suspension(
     name: &str,
     schedule: &Entry<Schedule>,
 ) -> Option<String> {
+    if schedule.document.user.is_empty() && schedule.document.login.is_unrecorded() {
+        return None;
+    }
     let cause = match gateway.settings().access.author(account, schedule).await {
         Ok(author) => require(author.client.as_deref()?, bus, name).err()?.detail,
         Err(rejection) => rejection.to_string(),

@@ -82,7 +82,10 @@ pub(crate) async fn put(
     let (live, subject) = (&node.bus.value, Schedule::subject(&bus, &name));
     schedule::require(&client, live, &name)?;
     let (path, existing) = ([BUSES, &bus, SCHEDULES, &name], node.schedules.get(&name));
-    let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
+    let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    // A request through an import has no user that could be checked later.
+    let is_imported = client.identity.user.is_empty() && gateway.settings().access.record(&client).is_err();
+    let change = if is_imported { change } else { change.with_author()? };
     change.check_writable(&live.rules.stream).await?;
     if let Some(same) = change.same_of_other_author(&json!(spec)).filter(|_| query.keep_author) {
         return Ok(same);
