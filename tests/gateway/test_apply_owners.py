@@ -94,15 +94,46 @@ async def test_an_apply_that_prints_unchanged_changes_nothing(start, sink):
     async def is_suspended():
         return (await node.get("/v1/buses/orders/triggers/t", ops))["status"]["state"] == "suspended"
 
+    assert await revisions() == before
+    assert "becomes its author" in await apply(exported, "--take-over", "--dry-run")
+
     await node.reload(top=users(None))
     await until(is_suspended)
-    assert (await apply(exported)).count("it stays suspended") == 3
-    assert await revisions() == before
+    assert (await apply(exported, "--dry-run")).count(": would be updated") == 3
+    output = await apply(exported)
+    assert output.count(": updated") == output.count('its author was "partner"') == 3
+    await node.send(event(3), headers=ops)
+    assert (await sink.wait(2))[1].id == "3"
 
-    assert "becomes its author" in await apply(exported, "--take-over", "--dry-run")
-    output = await apply(exported, "--take-over")
-    assert output.count(": updated") == 3
-    assert output.count('its author was "partner", and it now works with the permissions of "ops"') == 2
+
+async def test_a_lost_consumer_is_restored_under_its_author_until_that_is_taken_over(start, sink):
+    node = await start(top="authorization { users: [{user: ops, password: pw}, {user: team, password: pw}] }")
+    streams = (await node.nats(user="ops", password="pw")).jetstream(timeout=TIMEOUT)
+
+    async def apply(user, *flags):
+        arguments = files(node, {"triggers": {"t": {"sink": sink.url}}})
+        return await node.levee(*arguments, "--user", user, "--password", "pw", *flags)
+
+    await apply("team")
+    await streams.delete_consumer("BUS_orders", "trigger:orders:t")
+
+    assert "trigger orders/t: updated\n  ! its consumer is missing" in await apply("ops")
+
+    await node.send(event(1), headers=basic("ops"))
+    await sink.wait(1)
+    assert "trigger orders/t: unchanged" in await apply("ops")
+    assert 'its author was "team"' in await apply("ops", "--take-over")
+
+
+async def test_attempts_go_with_the_entry_that_had_them(node):
+    await node.levee(*files(node, BUS | {"attempts": {}}))
+    assert "this removes attempts" in await node.levee(*files(node, BUS))
+    assert await node.get("/v1/buses/orders") == BUS
+
+    await node.levee(*files(node, BUS | {"attempts": {}}))
+    for outcome in ("updated", "unchanged"):
+        assert f"bus orders: {outcome}" in await node.levee(*files(node, {"attempts": {}}))
+    assert "it keeps attempts" in await node.levee(*files(node, BUS))
 
 
 async def test_a_bus_that_undoes_an_edit_of_its_streams_is_updated(node):

@@ -7,6 +7,7 @@ use super::plan::Step;
 /// Notes what a real run would do.
 pub(super) fn predict(step: &mut Step, takes_over: bool) {
     if let Some(reason) = suspension(&step.status) {
+        step.is_changed = true;
         step.notes.push(format!("it is suspended: {reason}"));
     }
     if let Some(author) = step.status["author"].as_str().filter(|author| !author.is_empty())
@@ -27,12 +28,14 @@ pub(super) fn compare(step: &mut Step, status: &Value) {
     }
     let Some(reason) = suspension(&step.status) else { return };
     step.is_changed |= suspension(status).is_none();
-    step.notes.push(match step.is_changed {
-        true => format!("it was suspended: {reason}"),
-        false => format!("it stays suspended, unless you use --take-over: {reason}"),
-    });
+    // A schedule shows its author only while it is suspended.
+    if let Some(before) = step.status["author"].as_str().filter(|_| status.is_null()) {
+        step.notes.push(format!("its author was {before:?}, and it now works with your permissions"));
+    }
+    let verb = if step.is_changed { "was" } else { "stays" };
+    step.notes.push(format!("it {verb} suspended: {reason}"));
 }
 
-fn suspension(status: &Value) -> Option<&str> {
+pub(super) fn suspension(status: &Value) -> Option<&str> {
     status["reason"].as_str().filter(|_| status["state"] == "suspended")
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use levee_client::{Client, Error};
 use levee_events::Invalid;
 use levee_events::resource::Bus;
-use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SUBJECT};
+use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SEPARATE_ATTEMPTS, SUBJECT};
 use levee_protocol::api::code;
 use serde_json::Value;
 
@@ -53,6 +53,14 @@ pub(super) async fn check_sinks(client: &Client, trigger: &Value) -> anyhow::Res
         Ok(true)
     } else {
         Err(Invalid { pointer: text("pointer"), detail: text("detail") }.into())
+    }
+}
+
+/// Whether the `attempts` of a bus were written apart from its other settings. `None` if the server's release does not record that.
+pub(super) async fn has_separate_attempts(client: &Client, bus: &str) -> anyhow::Result<Option<bool>> {
+    match send(client, "GET", SEPARATE_ATTEMPTS, &serde_json::json!({ "bus": bus })).await? {
+        Some(Response { status: 404, .. }) => Ok(None),
+        response => Ok(accepted(response)?.as_bool()),
     }
 }
 

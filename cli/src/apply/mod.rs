@@ -50,7 +50,8 @@ pub(crate) struct Apply {
     /// Replace the schemas of event types even if they reject events that were valid.
     #[arg(long)]
     force: bool,
-    /// Become the author of the triggers, hooks and schedules that do not change, too. They then work with your permissions.
+    /// Become the author of the triggers, hooks and schedules that neither change nor are suspended, too. They then work with
+    /// your permissions.
     #[arg(long)]
     take_over: bool,
     /// Do not ask at a terminal before a transform or a schema is removed, or `options` adds partitions.
@@ -253,7 +254,7 @@ impl Apply {
 
     /// Only the server can compare secrets and users, and merge a bus with one that was written since the plan.
     fn query(&self, target: &Target, entry: &Value, step: &Step) -> String {
-        let keep_author = !self.take_over;
+        let keep_author = !self.take_over && author::suspension(&step.status).is_none();
         match target {
             Target::Bus(_) => KeptParts::of_entry(entry).query(),
             Target::Type { .. } if self.force => "?force=true".to_owned(),

@@ -47,6 +47,9 @@ pub(crate) struct Document {
     /// It is a bus that has marked all streams that it created.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) marks_streams: bool,
+    /// It is a bus whose `attempts` were written apart from its other settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_separate_attempts: bool,
     /// It was copied from another site, and has not been changed here since.
     #[serde(default, skip_serializing)]
     pub(crate) copy: bool,

@@ -62,6 +62,22 @@ impl Plan<'_> {
         Ok(Some(Value::Object(settings)))
     }
 
+    /// Notes if writing a trigger creates its consumer again.
+    pub(super) async fn missing_consumer(&mut self, (bus, name): (&str, &str), status: &Value) {
+        if !status["lag"].is_null() || status["state"] == "standby" {
+            return;
+        }
+        // A stream without a leader shows no lag either.
+        if let Some(known) = self.buses.get(bus) {
+            let consumer = format!("{TRIGGER_PREFIX}{bus}:{name}");
+            if !matches!(self.client.consumer_config(&known.stream, &consumer).await, Ok(None)) {
+                return;
+            }
+        }
+        self.has_side_effect = true;
+        self.notes.push("its consumer is missing, and is created again".to_owned());
+    }
+
     /// Notes what happens to the pause and the position of a trigger that exists.
     pub(super) fn existing_trigger(
         &mut self,

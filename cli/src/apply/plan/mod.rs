@@ -45,8 +45,8 @@ pub(super) struct Plan<'a> {
     request: Option<Value>,
     /// Its [`Step::status`].
     status: Value,
-    /// Whether it changes a stream, which its own settings do not show.
-    changes_stream: bool,
+    /// Whether it changes something that its own settings do not show, such as a stream.
+    has_side_effect: bool,
 }
 
 /// What applying one target does.
@@ -77,7 +77,7 @@ impl<'a> Plan<'a> {
             notes: Vec::new(),
             request: None,
             status: Value::Null,
-            changes_stream: false,
+            has_side_effect: false,
         }
     }
 
@@ -100,7 +100,7 @@ impl<'a> Plan<'a> {
             }
         };
         self.declarations.target += 1;
-        let is_changed = std::mem::take(&mut self.changes_stream) || before.as_ref() != Some(&after);
+        let is_changed = std::mem::take(&mut self.has_side_effect) || before.as_ref() != Some(&after);
         // Resources with an author are written in any case, because their secrets or the author's JWT may be new.
         let is_needless = !is_changed && matches!(target, Target::Bus(_) | Target::Type { .. });
         let request = self.request.take().filter(|_| !is_needless);

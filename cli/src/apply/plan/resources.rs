@@ -31,10 +31,11 @@ impl Plan<'_> {
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
         if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
             self.existing_trigger((bus, name), (before, spec), status);
+            self.missing_consumer((bus, name), status).await;
         }
         self.status = status.unwrap_or_default();
         let spec = &match (target, &before) {
-            (Target::Bus(_), Some(before)) => self.merged_bus(before, spec),
+            (Target::Bus(name), Some(before)) => self.merged_bus(name, before, spec).await?,
             _ => spec.clone(),
         };
         secrets::restore(&mut spec.clone(), before.as_ref()).map_err(|mut error| {
@@ -53,16 +54,23 @@ impl Plan<'_> {
         Ok((before, secrets::redacted(spec)))
     }
 
-    /// A bus keeps its `attempts` if its entry has none, and its other settings if the entry has nothing else.
-    fn merged_bus(&mut self, before: &Value, entry: &Value) -> Value {
-        let merged = KeptParts::of_entry(entry).merge(entry, before);
+    /// An entry with only `attempts` keeps the bus's other settings, and entries without `attempts` then keep those.
+    async fn merged_bus(&mut self, name: &str, before: &Value, entry: &Value) -> anyhow::Result<Value> {
+        let (parts, were_separate) =
+            (KeptParts::of_entry(entry), gateway::has_separate_attempts(self.client, name).await?);
+        let merged = parts.merge(entry, before, were_separate == Some(true));
+        if were_separate == Some(false) && parts.has_separate_attempts(false) && merged == *before {
+            self.has_side_effect = true;
+            self.notes
+                .push("its attempts now stay when an entry with its other settings omits them".to_owned());
+        }
         let keys = merged.as_object().into_iter().flat_map(Map::keys);
         let kept: Vec<&str> = keys.map(String::as_str).filter(|key| entry.get(key).is_none()).collect();
         if !kept.is_empty() {
             self.notes.push(format!("it keeps {}", kept.join(", ")));
         }
         self.request = Some(merged.clone());
-        merged
+        Ok(merged)
     }
 
     /// Notes if writing a bus creates its stream of attempts again, or undoes an operator's edit of that.
@@ -73,7 +81,7 @@ impl Plan<'_> {
             |found: StreamConfig| (found.max_age, found.max_bytes) == (wanted.max_age, wanted.max_bytes);
         // The user may lack the permission to read it.
         if self.config_of(&wanted.name).await.is_ok_and(|found| !found.is_some_and(is_same)) {
-            self.changes_stream = true;
+            self.has_side_effect = true;
             self.notes
                 .push(format!("its stream {} is missing or has other limits, and is restored", wanted.name));
         }
@@ -128,7 +136,7 @@ impl Plan<'_> {
         let replicas = bus_streams::default_replicas(self.survey.servers.unwrap_or(1));
         let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
         bus_streams::adjust(&mut config, bus, old);
-        self.changes_stream = existing.as_ref() != Some(&config);
+        self.has_side_effect |= existing.as_ref() != Some(&config);
         // An operator may have edited the stream. The difference of the bus does not show that this is undone.
         if let Some((existing, old)) = existing.zip(old)
             && existing.max_age != config.max_age

@@ -83,8 +83,9 @@ pub(crate) async fn put(
     let mut spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);
+    let were_separate = existing.is_some_and(|node| node.bus.document.has_separate_attempts);
     if let Some(node) = existing {
-        spec = kept.merge(&spec, &node.bus.document.spec);
+        spec = kept.merge(&spec, &node.bus.document.spec, were_separate);
     }
     let (settings, options) = BusOptions::split(&spec)?;
     let bus = Bus::deferred(&name, settings)?;
@@ -122,7 +123,7 @@ pub(crate) async fn put(
     if let Some(limits) = &options.attempts {
         trace::provide_stream(&own, &name, &bus.stream, limits).await?;
     }
-    change.write(spec).await
+    Change { has_separate_attempts: kept.has_separate_attempts(were_separate), ..change }.write(spec).await
 }
 
 /// Delete a bus with its triggers and event types, and the streams that it created for its events, dead letters and attempts.

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The one setting of a bus that is written apart from the others.
+/// The one setting of a bus that may be written apart from the others. It then stays until it is written again.
 const ATTEMPTS: &str = "attempts";
 
 /// The query of a bus's `PUT`.
@@ -13,7 +13,7 @@ pub struct KeptParts {
     /// A bus that exists keeps all settings but `attempts`.
     #[serde(default)]
     keep_settings: bool,
-    /// A bus that exists keeps its `attempts`.
+    /// A bus that exists keeps its `attempts`, unless they were written with the settings that this replaces.
     #[serde(default)]
     keep_attempts: bool,
 }
@@ -32,12 +32,18 @@ impl KeptParts {
         format!("?keep_settings={}&keep_attempts={}", self.keep_settings, self.keep_attempts)
     }
 
-    /// The bus that results if `written` replaces `stored`.
+    /// Whether the bus has `attempts` that were written apart from its other settings, after this write.
     #[must_use]
-    pub fn merge(self, written: &Value, stored: &Value) -> Value {
+    pub fn has_separate_attempts(self, were_separate: bool) -> bool {
+        if self.keep_attempts { were_separate } else { self.keep_settings }
+    }
+
+    /// The bus that results if `written` replaces `stored`, whose `attempts` may have been written separately.
+    #[must_use]
+    pub fn merge(self, written: &Value, stored: &Value, were_separate: bool) -> Value {
         let source = |is_kept| if is_kept { stored } else { written };
         let mut members = source(self.keep_settings).as_object().cloned().unwrap_or_default();
-        match source(self.keep_attempts).get(ATTEMPTS) {
+        match source(self.keep_attempts && (were_separate || self.keep_settings)).get(ATTEMPTS) {
             Some(attempts) => members.insert(ATTEMPTS.to_owned(), attempts.clone()),
             None => members.shift_remove(ATTEMPTS),
         };
@@ -62,11 +68,15 @@ mod tests {
 
     #[test]
     fn settings_and_attempts_give_the_same_bus_in_any_order() {
-        let write = |stored: Value, entry: &Value| KeptParts::of_entry(entry).merge(entry, &stored);
+        let write = |(stored, were_separate): (Value, bool), entry: &Value| {
+            let kept = KeptParts::of_entry(entry);
+            (kept.merge(entry, &stored, were_separate), kept.has_separate_attempts(were_separate))
+        };
         let entries = [json!({"max_age": "7d"}), json!({"attempts": {}}), json!({})];
 
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let bus = order.map(|at| &entries[at]).into_iter().fold(json!({"replicas": 1}), write);
+            let (bus, _) =
+                order.map(|at| &entries[at]).into_iter().fold((json!({"replicas": 1}), false), write);
 
             assert_eq!(bus, json!({"max_age": "7d", "attempts": {}}), "{order:?}");
         }

@@ -37,6 +37,7 @@ struct Change<'a, T> {
     path: &'a [&'a str],
     existing: Option<&'a Entry<T>>,
     login: LoginRecord,
+    has_separate_attempts: bool,
 }
 
 impl<'a, T> Change<'a, T> {
@@ -71,6 +72,7 @@ impl<'a, T> Change<'a, T> {
             path,
             existing: existing.map(|entry| &**entry),
             login: LoginRecord::Unrecorded,
+            has_separate_attempts: false,
         })
     }
 
@@ -99,12 +101,14 @@ impl<'a, T> Change<'a, T> {
             user: self.client.identity.user.clone(),
             login: self.login.clone(),
             marks_streams: self.existing.map_or(is_bus, |old| old.document.marks_streams),
+            has_separate_attempts: self.has_separate_attempts,
             copy: false,
         };
         let is_unchanged = |old: &&Entry<T>| {
             let old = &old.document;
             let has_author = !document.login.is_unrecorded();
             old.spec == document.spec
+                && (old.has_separate_attempts || !document.has_separate_attempts)
                 && (!has_author || (&old.user, &old.login) == (&document.user, &document.login))
         };
         if let Some(unchanged) = self.existing.filter(is_unchanged) {

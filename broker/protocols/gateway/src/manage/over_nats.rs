@@ -8,6 +8,7 @@ use axum::body::Body;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{Method, StatusCode};
 use levee_auth::users::Identity;
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_router::{ClientInfo, Inbound, Resolved, Services, Sink};
 use levee_runtime::tasks;
@@ -30,6 +31,9 @@ pub const CHECK_SINKS: &str = "/v1/sinks/check";
 /// event. The response is `null`, or the reason why it would not.
 #[doc(hidden)]
 pub const CHECK_LETTER: &str = "/v1/letters/check";
+/// The path that says whether the `attempts` of the `bus` in the body were written apart from its other settings.
+#[doc(hidden)]
+pub const SEPARATE_ATTEMPTS: &str = "/v1/attempts/check";
 
 /// A request to a route that manages resources.
 #[derive(Debug, Deserialize, Serialize)]
@@ -155,6 +159,13 @@ impl Bridge {
             let stream = StreamName::parse(stream).map_err(Problem::bad_request)?;
             let reason = resend::check_letter(&self.gateway, client, stream.as_str(), seq).await?;
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(reason) });
+        }
+        if method == Method::GET.as_str() && path == SEPARATE_ATTEMPTS {
+            let catalog = crate::catalog::current(&self.gateway).await?;
+            let node = catalog.bus(client.account(), body["bus"].as_str().unwrap_or_default())?;
+            super::buses::require(client, Endpoint::StreamInfo, node)?;
+            let body = json!(node.bus.document.has_separate_attempts);
+            return Ok(Response { status: StatusCode::OK.as_u16(), body });
         }
         self.call(client, &method, &path, Body::from(body.to_string())).await
     }

@@ -37,7 +37,7 @@ pub(crate) struct PutQuery {
     /// Do not resume a paused trigger.
     #[serde(default)]
     keep_paused: bool,
-    /// Change nothing if another user has written the same.
+    /// If another user has written the same, keep that author, and only restore the consumer.
     #[serde(default)]
     keep_author: bool,
 }
@@ -101,7 +101,11 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&node.bus.value.rules.stream).await?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-    if let Some(same) = change.same_of_other_author(&spec).filter(|_| query.keep_author) {
+    let own = gateway.settings().access.own_client(client.account());
+    if let Some((same, kept)) = change.same_of_other_author(&spec).filter(|_| query.keep_author).zip(existing)
+        && let Ok(author) = gateway.settings().access.on_behalf_of(client.account(), kept).await
+    {
+        consumer::provide(&gateway, &own, &node.bus.value, &name, &kept.value, &author).await?;
         return Ok(same);
     }
     let (trigger, options) = parse(&gateway, &client, &spec).await?;
@@ -120,7 +124,6 @@ pub(crate) async fn put(
     if trigger.dead_letter_sink.is_none() {
         owned_streams::check_dead_letters(&gateway, node, &name, &client)?;
     }
-    let own = gateway.settings().access.own_client(client.account());
     let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger, &client).await?;
     let response = change.write(spec).await?;
     // Events that follow the response, and those that a pause held back, must not go by the old filter to the old sink.
