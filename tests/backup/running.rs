@@ -144,3 +144,34 @@ async fn the_workers_on_every_server_are_told_to_pull_again_and_not_that_their_c
     }
     api_ok(&clients[1], "CONSUMER.INFO.S.durable", &Value::Null).await.map(drop)
 }
+
+#[tokio::test]
+async fn watchers_get_no_update_that_would_overfill_the_restored_bucket() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    for (name, limit) in
+        [("a", json!({ "max_msgs": 6 })), ("b", json!({ "max_bytes": 300, "discard": "new" }))]
+    {
+        let (js, full_name, mut config) = (jetstream::new(client.clone()), format!("KV_{name}"), limit);
+        config["name"] = json!(full_name);
+        config["subjects"] = json!([format!("$KV.{name}.>")]);
+        config["max_msgs_per_subject"] = json!(1);
+        stream(&client, "CREATE", &full_name, config).await?;
+        let bucket = js.get_key_value(name).await?;
+        for key in ["k1", "k2", "k3"] {
+            bucket.put(key, "good".into()).await?;
+        }
+        backups.create().await?;
+        stream(&client, "PURGE", &full_name, json!({})).await?;
+        for key in ["n1", "n2", "n3", "n4"] {
+            bucket.put(key, "bad".into()).await?;
+        }
+
+        backups
+            .fails(&format!("restore --overwrite --stream {full_name}"), 0, "restart its watchers")
+            .await?;
+
+        bucket.put("new", "next".into()).await?;
+        assert_eq!(bodies(&client, &full_name).await?, ["good", "good", "good", "next"]);
+    }
+    Ok(())
+}

@@ -52,9 +52,8 @@ impl Run<'_> {
         }
         let readers = if plan.deletes_first { self.delete_first(&mut work).await? } else { BTreeMap::new() };
         let filled = self.fill_all(&mut work, &readers).await?;
-        if !plan.deletes_first {
-            self.replace_all(&mut work).await?;
-        }
+        let not_updated =
+            if plan.deletes_first { BTreeMap::new() } else { self.replace_all(&mut work).await? };
         work.each(|_| true, async |name, step| self.complete(account, step, &filled[name]).await).await?;
         let counts = work.promote().await?;
         work.delete_unfinishable().await?;
@@ -72,6 +71,13 @@ impl Run<'_> {
                 report.notices.push(Omission::new(&account.name, name, text));
             }
             outcomes.insert(name.to_owned(), Ok(Outcome::Restored { messages, expired }));
+            if let Some(why) = not_updated.get(name) {
+                report.notices.push(Omission::new(
+                    &account.name,
+                    name,
+                    format!("restart its watchers, because {why}"),
+                ));
+            }
             if let Some(left_out) =
                 filled.get(name).map(|one| &one.left_out).filter(|names| !names.is_empty())
             {
@@ -161,8 +167,9 @@ impl Run<'_> {
         work.each(|_| true, fill).await
     }
 
-    /// Puts the staged streams in place if all streams are whole, and otherwise deletes them.
-    async fn replace_all(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    /// Puts the staged streams in place if all streams are whole, and otherwise deletes them. Returns the buckets whose watchers
+    /// are not updated, with the reasons.
+    async fn replace_all<'a>(&self, work: &mut Work<'a>) -> Result<BTreeMap<&'a str, String>, Error> {
         let Account { api, plan, .. } = work.account;
         let prepare = async |_: &str, step: &Step| {
             let group = Self::check_staged(api, step).await?;
@@ -171,15 +178,15 @@ impl Run<'_> {
                 let mut import = Import::new(self, api, &step.saved, &step.standby);
                 import.change(Changes { consumers, ..Changes::default() }).await?;
             }
-            if step.updates_watchers() {
-                Box::pin(self.update_watchers(api, step)).await?;
-            }
+            let obstacle =
+                if step.updates_watchers() { Box::pin(self.update_watchers(api, step)).await? } else { None };
             self.check_role_again(api, step).await?;
-            Ok(group)
+            Ok((group, obstacle))
         };
-        let mut requests = BTreeMap::<&str, ReplaceRequest>::new();
+        let (mut requests, mut not_updated) = (BTreeMap::<&str, ReplaceRequest>::new(), BTreeMap::new());
         if work.failed.is_empty() {
-            for (name, group) in work.each(Step::is_staged, prepare).await? {
+            for (name, (group, obstacle)) in work.each(Step::is_staged, prepare).await? {
+                not_updated.extend(obstacle.map(|why| (name, why)));
                 requests.entry(plan.steps[name].saved.unit()).or_default().staged.insert(group);
             }
         }
@@ -202,7 +209,7 @@ impl Run<'_> {
         for step in work.failed.keys().map(|name| &plan.steps[*name]).filter(|step| step.is_staged()) {
             drop(keep(&step.standby, api.find(call::stream_delete(&step.standby)).await)?);
         }
-        Ok(())
+        Ok(not_updated)
     }
 }
 

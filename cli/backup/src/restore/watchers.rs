@@ -1,10 +1,12 @@
 //! Brings the running watchers of a replaced key-value bucket to its restored values.
 //!
 //! A watcher resumes after the last revision that it has seen, which is in the gap. So each key that differs from the old bucket is
-//! written again behind the gap: with its restored value, or as deleted if it has none.
+//! written again behind the gap: with its restored value, or as deleted if it has none. That must not cost a restored value, so nothing
+//! is written if it does not all fit within the bucket's limits.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{Base, BaseRange};
 use levee_protocol::feed::{Changes, Removals, Runs};
 use levee_protocol::record::{Block, RecordRef};
@@ -34,8 +36,10 @@ struct Keys {
 
 #[derive(Default)]
 struct Key {
-    /// Its sequences in the restored bucket.
-    revisions: VecDeque<u64>,
+    /// The sequences and sizes of its messages in the restored bucket.
+    revisions: VecDeque<(u64, u64)>,
+    /// The size of its last restored message.
+    value_bytes: u64,
     /// The sequence and the time of its restored value. `None` if it is absent, deleted or expired.
     value: Option<(u64, Timestamp)>,
     /// Whether the old bucket has something else.
@@ -43,8 +47,9 @@ struct Key {
 }
 
 impl Run<'_> {
-    /// Updates the staged replacement of a bucket, as late as possible before it takes the old one's place.
-    pub(super) async fn update_watchers(&self, api: &Api, step: &Step) -> Result<(), Error> {
+    /// Updates the staged replacement of a bucket, as late as possible before it takes the old one's place. Returns the reason if
+    /// that is not possible.
+    pub(super) async fn update_watchers(&self, api: &Api, step: &Step) -> Result<Option<String>, Error> {
         let (saved, repository) = (&step.saved, self.repository);
         let (mut keys, mut base) = (Keys::restored(saved, repository).await?, None);
         let mut import = Import::new(self, api, saved, &step.standby);
@@ -59,18 +64,16 @@ impl Run<'_> {
                 };
                 match retries.pause(error).await {
                     Err(error) if error.ends_command() => return Err(error),
-                    Err(error) => {
-                        let name = &saved.config.name;
-                        self.progress
-                            .note(&format!("{name}: it cannot be read, so restart its watchers: {error}"));
-                        return Ok(());
-                    }
+                    Err(error) => return Ok(Some(format!("the old bucket could not be read: {error}"))),
                     Ok(()) => {}
                 }
             };
+            if !keys.fit(&saved.config) {
+                return Ok(Some("its limits leave no room to tell them of the changed keys".to_owned()));
+            }
             keys.write(saved, repository, &mut import).await?;
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -81,7 +84,9 @@ impl Keys {
             let (batches, live) = piece.read(repository).await?;
             for (seq, record) in records(&batches, &live) {
                 let key = keys.of(record);
-                key.revisions.push_back(seq);
+                let bytes = record.stored_bytes(saved.config.storage);
+                key.revisions.push_back((seq, bytes));
+                key.value_bytes = bytes;
                 key.value = (!is_deletion(record) && !saved.is_expired(record, now))
                     .then_some((seq, record.timestamp));
                 key.differs = key.value.is_some();
@@ -128,6 +133,22 @@ impl Keys {
         Ok(())
     }
 
+    /// Whether the bucket stays within `max_msgs` and `max_bytes` if the keys that differ are written.
+    fn fit(&self, config: &StreamConfig) -> bool {
+        let (mut messages, mut bytes, limit) = (0, 0, history_limit(config));
+        for (subject, key) in &self.all {
+            let update = key.differs.then(|| match key.value {
+                Some(_) => key.value_bytes,
+                None => deletion(subject, Timestamp(0)).stored_bytes(config.storage),
+            });
+            for size in key.revisions.iter().map(|(_, size)| *size).chain(update).rev().take(limit) {
+                (messages, bytes) = (messages + 1, bytes + size);
+            }
+        }
+        let is_within = |size: u64, max: i64| max <= 0 || size <= max.unsigned_abs();
+        is_within(messages, config.max_msgs) && is_within(bytes, config.max_bytes)
+    }
+
     /// Writes the keys that differ, and removes the revisions beyond their limit, so that the promotion has none left to remove.
     async fn write(
         &mut self,
@@ -136,22 +157,20 @@ impl Keys {
         import: &mut Import<'_>,
     ) -> Result<(), Error> {
         let (timestamp, mut values) = (Timestamp(self.newest), BTreeMap::new());
-        let limit = usize::try_from(saved.config.max_msgs_per_subject).ok().filter(|limit| *limit > 0);
-        let mut evicted = Vec::new();
-        let mut add = |key: &mut Key, seq| {
-            key.revisions.push_back(seq);
-            if limit.is_some_and(|limit| key.revisions.len() > limit) {
-                evicted.extend(key.revisions.pop_front().map(|seq| (seq, seq)));
+        let (limit, mut evicted) = (history_limit(&saved.config), Vec::new());
+        let mut add = |key: &mut Key, seq, record: RecordRef<'_>| {
+            key.revisions.push_back((seq, record.stored_bytes(saved.config.storage)));
+            if key.revisions.len() > limit {
+                evicted.extend(key.revisions.pop_front().map(|(seq, _)| (seq, seq)));
             }
         };
         for (subject, key) in self.all.iter_mut().filter(|(_, key)| key.differs) {
             key.differs = false;
-            match key.value {
-                Some((seq, _)) => drop(values.insert(seq, key)),
-                None => add(
-                    key,
-                    import.append(RecordRef { timestamp, subject, header: DELETED, payload: b"" }).await?,
-                ),
+            if let Some((seq, _)) = key.value {
+                values.insert(seq, key);
+            } else {
+                let record = deletion(subject, timestamp);
+                add(key, import.append(record).await?, record);
             }
         }
         for piece in &saved.pieces {
@@ -161,7 +180,7 @@ impl Keys {
             let (batches, live) = piece.read(repository).await?;
             for (seq, record) in records(&batches, &live) {
                 if let Some(key) = values.remove(&seq) {
-                    add(key, import.append(RecordRef { timestamp, ..record }).await?);
+                    add(key, import.append(RecordRef { timestamp, ..record }).await?, record);
                 }
             }
         }
@@ -172,6 +191,14 @@ impl Keys {
         }
         Ok(())
     }
+}
+
+fn history_limit(config: &StreamConfig) -> usize {
+    usize::try_from(config.max_msgs_per_subject).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+const fn deletion(subject: &[u8], timestamp: Timestamp) -> RecordRef<'_> {
+    RecordRef { timestamp, subject, header: DELETED, payload: b"" }
 }
 
 fn is_deletion(record: RecordRef<'_>) -> bool {
