@@ -266,14 +266,43 @@ impl Backlog {
         let stable = reading.stream.stable_seq();
         self.has_unstable = stable < reading.stream.last_seq();
         self.has_skipped |= reading.stream.has_hidden();
-        while self.ahead.is_empty() && self.read_to < stable {
-            let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX.get());
-            match &marks.selection {
-                Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks)?,
-                _ => self.read(appetite, reading, marks)?,
+        // The last message must not report that more are pending. While the count is too high, only a successor disproves that.
+        let needed = 1 + usize::from(self.has_skipped);
+        let appetite =
+            usize::try_from(appetite).unwrap_or(usize::MAX).min(READ_RECORDS_MAX.get()).max(needed);
+        let mut dropped = 0;
+        loop {
+            dropped += self.drop_purged_successors(reading.stream);
+            if self.ahead.len() >= needed || self.read_to >= stable {
+                break;
+            }
+            if dropped >= SKIPPED_MAX.get() {
+                self.is_interrupted = true;
+                return Err(ReadFailed::Other("the search past purged messages yields".into()));
+            }
+            let read = match &marks.selection {
+                Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks),
+                _ => self.read(appetite, reading, marks),
+            };
+            match read {
+                // The message before a corrupt one is delivered, and the next call reports that.
+                Err(ReadFailed::Repairing(..) | ReadFailed::Lost(..)) if !self.ahead.is_empty() => break,
+                read => read?,
             }
         }
         Ok(self.ahead.front())
+    }
+
+    /// Drops the purged messages that directly follow the next one in the read-ahead buffer, and returns their number.
+    #[inline]
+    fn drop_purged_successors(&mut self, stream: &StreamMachine) -> usize {
+        let before = self.ahead.len();
+        while self.has_skipped
+            && self.ahead.get(1).is_some_and(|next| stream.is_purged(next.seq, &next.subject))
+        {
+            self.ahead.remove(1);
+        }
+        before - self.ahead.len()
     }
 
     /// Whether messages may be waiting for the end of a transaction, as of the last `peek`.
