@@ -120,3 +120,23 @@ async fn the_plan_counts_the_acknowledged_messages_that_a_queue_gets_back() -> R
     ensure!(notices.contains("must create them again: c"), "{notices}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_purge_is_repeated_although_no_backup_has_the_messages_that_it_kept() -> Result<()> {
+    for filter in ["", "S.a"] {
+        let (_cluster, client, backups) = single().await?;
+        create(&client, "S", json!({})).await?;
+        store(&client, "a1 a2 a3").await?;
+        backups.create().await?;
+        store(&client, "a4 a5").await?;
+        purge(&client, json!({ "filter": filter, "keep": 3 })).await?;
+        let time = now(&client, "S").await?;
+        purge(&client, json!({})).await?;
+        backups.create().await?;
+
+        backups.ok(&format!("restore --overwrite --yes --until {time}")).await?;
+
+        assert_eq!(words(&client).await?, "a3");
+    }
+    Ok(())
+}

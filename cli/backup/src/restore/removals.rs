@@ -43,12 +43,8 @@ pub(super) struct Removed {
 /// Visits the messages from the newest to the oldest, and finds those in doubt that later messages or purges have removed.
 #[derive(Default)]
 struct Replay {
-    /// By filter, positions in `purges`.
-    filters: Trie<usize>,
-    /// Oldest first, each with its last sequence and the matches that it has yet to spare.
-    purges: Vec<(u64, u64)>,
-    /// The purges that match the present message.
-    matching: Vec<usize>,
+    /// The last sequences of the purges, by their filters.
+    purges: Trie<u64>,
     rolls_up: bool,
     per_subject: Option<usize>,
     max_bytes: Option<u64>,
@@ -177,19 +173,14 @@ impl Replay {
             ..Self::default()
         };
         for purge in evidence.removals.iter().filter(|removal| !is_range(removal)) {
-            let filter = if purge.filter.is_empty() { ">" } else { &purge.filter };
-            replay.filters.insert(filter.as_bytes(), replay.purges.len());
-            replay.purges.push((purge.last, purge.keep));
+            replay.purges.insert(purge.filter.as_bytes(), purge.last);
         }
         replay
     }
 
     /// Whether the messages that are not in doubt matter too.
-    fn needs_all(&self) -> bool {
-        self.rolls_up
-            || self.per_subject.is_some()
-            || self.max_bytes.is_some()
-            || self.purges.iter().any(|(_, keep)| *keep > 0)
+    const fn needs_all(&self) -> bool {
+        self.rolls_up || self.per_subject.is_some() || self.max_bytes.is_some()
     }
 
     /// Takes ascending messages that precede all earlier ones.
@@ -237,20 +228,8 @@ impl Replay {
         }
     }
 
-    /// Also counts the message for the purges that spare it.
-    fn is_purged(&mut self, seq: u64, subject: &[u8]) -> bool {
-        let Self { filters, purges, matching, .. } = self;
-        matching.clear();
-        filters.for_each_match(subject, |at| matching.extend((seq <= purges[*at].0).then_some(*at)));
-        matching.sort_unstable();
-        for at in matching {
-            let keep = &mut purges[*at].1;
-            if *keep == 0 {
-                return true;
-            }
-            *keep -= 1;
-        }
-        false
+    fn is_purged(&self, seq: u64, subject: &[u8]) -> bool {
+        self.purges.find_match(subject, |last| seq <= *last).is_some()
     }
 
     /// The lowest sequence from which on the messages in `staying` fit within `max_bytes`, beside those that were live.
@@ -287,7 +266,7 @@ async fn in_doubt_of(piece: &Piece, repository: &Repository, evidence: &Evidence
 
 /// Whether a removal takes all sequences in its range.
 const fn is_range(removal: &Removal) -> bool {
-    removal.filter.is_empty() && removal.keep == 0
+    removal.filter.is_empty()
 }
 
 /// The sequences that were gone after these removals, whatever their messages.
@@ -317,10 +296,9 @@ mod tests {
     use super::*;
 
     /// Each word is a message: its subject, `?` if it is in doubt, and `!` or `*` for a rollup of its subject or the stream.
-    fn replay(mut replay: Replay, purges: &[(&str, u64, u64)], messages: &str) -> (Vec<u64>, Replay) {
-        for (filter, last, keep) in purges {
-            replay.filters.insert(filter.as_bytes(), replay.purges.len());
-            replay.purges.push((*last, *keep));
+    fn replay(mut replay: Replay, purges: &[(&str, u64)], messages: &str) -> (Vec<u64>, Replay) {
+        for (filter, last) in purges {
+            replay.purges.insert(filter.as_bytes(), *last);
         }
         let words: Vec<(u64, &str)> = (1..).zip(messages.split(' ')).collect();
         let records = words.iter().map(|(seq, word)| {
@@ -356,12 +334,11 @@ mod tests {
     }
 
     #[test]
-    fn a_purge_removes_its_matches_up_to_its_end_and_spares_the_newest_that_were_left() {
+    fn a_purge_removes_its_matches_up_to_its_end() {
         let messages = "a? b? a? b? a a?";
 
-        assert_eq!(replay(Replay::default(), &[("a", 5, 0)], messages).0, [1, 3]);
-        assert_eq!(replay(Replay::default(), &[("a", 5, 2)], messages).0, [1]);
-        assert_eq!(replay(Replay::default(), &[("b", 5, 0), (">", 5, 2)], messages).0, [1, 2, 4]);
+        assert_eq!(replay(Replay::default(), &[("a", 5)], messages).0, [1, 3]);
+        assert_eq!(replay(Replay::default(), &[("b", 5), (">", 1)], messages).0, [1, 2, 4]);
     }
 
     #[test]

@@ -219,9 +219,8 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let (last, history) = (self.messages.last, self.site().history_id());
-        let (first, stable) = (self.messages.first, self.stable_seq());
+        let stable = self.stable_seq();
         let mut outcome = self.apply_rules(log_index, command, view)?;
-        self.log_removal(command, &outcome.reply, (first, last));
         if self.site().history_id() != history {
             self.site_mut().on_new_history(log_index, &mut outcome);
         }
@@ -555,8 +554,10 @@ impl StreamMachine {
         };
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
+        let bounds = (self.messages.first, self.messages.last);
         purge.resolved(self, settings, &reads)?.run(&mut self.messages, &reads, &mut removals)?;
         self.messages.resolve_bounds(&reads)?;
+        self.log_purge(request, &removals, bounds);
         let count = removals.count - removals.purged_earlier;
         Ok(Outcome::removed(removals, Reply::Purged(count)))
     }
@@ -575,9 +576,10 @@ impl StreamMachine {
         if let Err(error) = purge::check_delete(&settings.config, messages, seq.0, is_purged) {
             return Ok(Outcome::reply(Reply::Rejected(error)));
         }
-        let mut removals = Removals::default();
+        let (first, mut removals) = (messages.first, Removals::default());
         self.messages.remove(seq.0, &reads, &mut removals)?;
         self.messages.resolve_bounds(&reads)?;
+        self.log_deletion(seq.0, first);
         Ok(Outcome::removed(removals, Reply::Deleted))
     }
 

@@ -1,19 +1,21 @@
 //! Records when clients purged the stream or deleted a message, so that a restore to a time can repeat that
 //! (broker/design/backups.md). Feature level 7.
 //!
-//! No rule reads the log. It holds the requests and not their results, so it does not depend on how they are carried out.
+//! No rule reads the log. Its sequences follow from replicated state, of which the progress of sweeps is a part, so all replicas
+//! have the same log.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use levee_protocol::api::PurgeRequest;
 use levee_protocol::api::removal_log::{Removal, RemovalLog};
 use levee_protocol::command::Undecodable;
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 use prost::Message as _;
 
-use super::{Reply, StreamMachine};
+use super::StreamMachine;
+use super::messages::Removals;
 use crate::invariants::{Checked, require};
 use crate::rows::{RowKind, StateRow, number_of_key};
 
@@ -37,25 +39,40 @@ pub(super) struct RecentRemovals {
 }
 
 impl StreamMachine {
-    /// Records a command that has removed messages at a client's request. `first` and `last` are the stream's bounds before it.
-    pub(super) fn log_removal(&mut self, command: &StreamCommand, reply: &Reply, (first, last): (u64, u64)) {
-        let removal = match (command, reply) {
-            _ if self.level < FeatureLevel::V7 => return,
-            (StreamCommand::Purge { request, .. }, Reply::Purged(_)) if may_match(&request.filter) => {
-                Removal {
-                    last: request.seq.checked_sub(1).map_or(last, |end| end.min(last)),
-                    filter: request.filter.clone(),
-                    keep: request.keep,
-                    ..Removal::default()
-                }
-            }
-            (
-                StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. },
-                Reply::Deleted,
-            ) => Removal { first: seq.0, last: seq.0, ..Removal::default() },
-            _ => return,
+    /// Records a purge that has just run. `first` and `last` are the stream's bounds before it.
+    pub(super) fn log_purge(
+        &mut self,
+        request: &PurgeRequest,
+        removals: &Removals,
+        (first, last): (u64, u64),
+    ) {
+        if !may_match(&request.filter) {
+            return;
+        }
+        let last = if request.keep == 0 {
+            request.seq.checked_sub(1).map_or(last, |end| end.min(last))
+        } else {
+            // A restore could not count the kept messages, because some of them may be in no backup.
+            let removed = removals.runs.iter().map(|(_, last)| *last);
+            removed.chain(self.messages.sweeps.end_of_current()).max().unwrap_or(0)
         };
-        self.recent_removals.push(Removal { at: self.clock.0, stream_first: first, ..removal });
+        self.log_removal(Removal {
+            last,
+            filter: request.filter.clone(),
+            stream_first: first,
+            ..Removal::default()
+        });
+    }
+
+    /// Records the deletion of a message. `first` is the stream's first sequence before it.
+    pub(super) fn log_deletion(&mut self, seq: u64, first: u64) {
+        self.log_removal(Removal { first: seq, last: seq, stream_first: first, ..Removal::default() });
+    }
+
+    fn log_removal(&mut self, removal: Removal) {
+        if self.level >= FeatureLevel::V7 {
+            self.recent_removals.push(Removal { at: self.clock.0, ..removal });
+        }
     }
 }
 
@@ -128,7 +145,8 @@ fn row((number, removal): (&u64, &Removal)) -> StateRow {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::{PurgeRequest, StreamConfig};
+    use levee_protocol::api::StreamConfig;
+    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
@@ -173,6 +191,25 @@ mod tests {
         let purged = Removal { at: 3, last: 3, filter: "a".into(), stream_first: 2, ..Removal::default() };
         assert_eq!(in_backup(&present), Some(RemovalLog { start: 0, entries: vec![deleted, purged] }));
         assert_eq!((in_backup(&earlier), earlier.machine.recent_removals.bytes), (None, 0));
+    }
+
+    #[test]
+    fn a_purge_that_keeps_messages_is_recorded_with_its_end_whatever_the_step() {
+        for (filter, keep, last) in [("", 20, 25), ("a", 20, 25), ("*", 1, 44), ("a", 45, 0), ("b", 1, 0)] {
+            for step in [1, 1000] {
+                let (mut bench, mut block) = (stream(FeatureLevel::V7), BlockBuilder::default());
+                bench.machine.set_sweep_step(step);
+                (0..40).for_each(|_| block.push(b"a", b"", b"x"));
+                bench.apply(&StreamCommand::Publish(block.finish(Timestamp(2))));
+
+                let request = PurgeRequest { filter: filter.into(), seq: 0, keep };
+                bench.apply(&StreamCommand::Purge { now: Timestamp(3), request });
+
+                let purged =
+                    Removal { at: 3, last, filter: filter.into(), stream_first: 1, ..Removal::default() };
+                assert_eq!(bench.machine.recent_removals.to_log().entries, [purged], "step {step}");
+            }
+        }
     }
 
     #[test]

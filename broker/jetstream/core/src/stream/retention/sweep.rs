@@ -116,6 +116,11 @@ impl Sweeps {
         true
     }
 
+    /// The last sequence of the purge that the current command has left to a sweep.
+    pub(crate) fn end_of_current(&self) -> Option<u64> {
+        self.queue.iter().rfind(|sweep| sweep.entry == self.entry && sweep.is_purge()).map(|sweep| sweep.last)
+    }
+
     /// Whether subjects may still exceed their limit, or lack a part of their list.
     pub(crate) fn has_subject_limit(&self) -> bool {
         self.queue.back().is_some_and(|sweep| matches!(sweep.rule, Rule::SubjectLimit))
