@@ -140,3 +140,25 @@ async fn a_purge_is_repeated_although_no_backup_has_the_messages_that_it_kept() 
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_queue_that_refuses_new_messages_gets_back_only_what_fits() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "retention": "workqueue", "discard": "new", "max_msgs": 3 })).await?;
+    store(&client, "a1 a2 a3").await?;
+    backups.create().await?;
+    for _ in 0..2 {
+        take(&client, "S", true).await?;
+    }
+    holds(&client, "S", 1).await?;
+    store(&client, "a4").await?;
+    let restore = format!("restore --overwrite --until {}", now(&client, "S").await?);
+    backups.create().await?;
+
+    backups.fails(&restore, PROBLEMS, "no room for 1 of the messages").await?;
+    backups.ok(&format!("{restore} --yes")).await?;
+
+    let state = stream(&client, "INFO", "S", Value::Null).await?["state"].take();
+    assert_eq!([&state["messages"], &state["first_seq"]], [3, 2]);
+    Ok(())
+}

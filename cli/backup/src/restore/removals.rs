@@ -131,14 +131,15 @@ impl Saved {
         };
         let oldest_live = oldest_live.iter().next().map_or(0, |(first, _)| first);
         let is_prefix = unexplained.iter().all(|(first, _)| first <= oldest_live);
+        let were_oldest_gone = match self.config.discard {
+            DiscardPolicy::Old => evidence.is_complete || evidence.after.is_none() || is_prefix,
+            // Nothing is evicted, so any of them may have made the room.
+            DiscardPolicy::New => is_exact && evidence.after.is_some(),
+        };
         self.removed = Removed {
             count: messages - self.messages,
             unknown: if is_exact { 0 } else { revived.count() },
-            displaced: if evidence.is_complete || evidence.after.is_none() || is_prefix {
-                0
-            } else {
-                unexplained.count() - revived.count()
-            },
+            displaced: if were_oldest_gone { 0 } else { unexplained.count() - revived.count() },
         };
         Ok(())
     }
@@ -146,7 +147,8 @@ impl Saved {
     /// Whether every message in doubt that stays is known to have been live. Without a cut after the time, no removal is known.
     fn shows_all_removals(&self, evidence: &Evidence<'_>) -> bool {
         let config = &self.config;
-        let evicts = has_keys(config) || self.size_limit(config.max_msgs.max(config.max_bytes)).is_some();
+        let is_limited = self.size_limit(config.max_msgs.max(config.max_bytes)).is_some();
+        let evicts = has_keys(config) || (is_limited && config.discard == DiscardPolicy::Old);
         evidence.after.is_none()
             || (evidence.is_complete
                 && config.retention == RetentionPolicy::Limits
@@ -154,11 +156,9 @@ impl Saved {
                 && !(evicts && self.sequences_after_base().1 > 0))
     }
 
-    /// The limit, if it evicts messages. One that a transaction has made the stream exceed is raised instead.
+    /// The limit, if there is one. One that a transaction has made the stream exceed is raised instead.
     fn size_limit(&self, limit: i64) -> Option<u64> {
-        let evicts =
-            self.config.discard == DiscardPolicy::Old && self.needed.unmet_by(&self.config).is_none();
-        u64::try_from(limit).ok().filter(|limit| evicts && *limit > 0)
+        u64::try_from(limit).ok().filter(|limit| *limit > 0 && self.needed.unmet_by(&self.config).is_none())
     }
 }
 
