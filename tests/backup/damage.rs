@@ -12,7 +12,7 @@ use levee_tests::skip;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::fixture::{Backups, PROBLEMS, Ran, create, fill, holds, publish, single, stream};
+use crate::fixture::{Backups, PROBLEMS, Ran, create, fill, holds, now, publish, single, stream};
 
 const SERVICE: &str = include_str!("../../deploy/debian/levee-backup.service");
 
@@ -161,4 +161,42 @@ async fn a_prune_makes_room_on_a_full_disk() -> Result<()> {
 
     ensure!(pruned == planned && pruned["removed_bytes"].as_u64() > Some(2 << 20), "{pruned}, {planned}");
     backups.ok(&format!("create --verify-every 1d --to {url}")).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_restore_to_a_time_takes_damaged_messages_from_a_later_backup() -> Result<()> {
+    for is_inherited in [false, true] {
+        let (_cluster, client, backups) = single().await?;
+        create(&client, "S", json!({})).await?;
+        backups.flip(&add_segment(&client, &backups, "S.a").await?)?;
+        publish(&client, "S.a", "good", "good").await?;
+        let restore = format!("restore --overwrite --until {}", now(&client, "S").await?);
+        publish(&client, "S.a", "bad", "bad").await?;
+        if is_inherited {
+            backups.create().await?;
+        }
+        backups.fails("verify", PROBLEMS, "damaged").await?;
+        backups.create().await?;
+
+        backups.ok(&restore).await?;
+
+        holds(&client, "S", 17).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_later_backup_that_lacks_some_damaged_messages_is_used_only_on_request() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    backups.flip(&add_segment(&client, &backups, "S.a").await?)?;
+    let restore = format!("restore --overwrite --yes --until {}", now(&client, "S").await?);
+    stream(&client, "PURGE", "S", json!({ "seq": 4 })).await?;
+    backups.ok("create --full").await?;
+
+    backups.fails(&restore, PROBLEMS, "--skip-damaged restores the rest").await?;
+    let lost = "3 damaged messages, with the sequences 1 to 3";
+    backups.fails(&format!("{restore} --skip-damaged"), PROBLEMS, lost).await?;
+
+    holds(&client, "S", 13).await
 }

@@ -14,6 +14,7 @@ use crate::repository::{CONCURRENT_REQUESTS, is_revoked};
 use crate::{Error, Repository};
 
 /// The findings that are in force, by the paths of their parts.
+#[derive(Default)]
 pub(crate) struct Findings(BTreeMap<String, Listed>);
 
 impl Findings {

@@ -15,6 +15,8 @@ use tokio::sync::OnceCell;
 use super::removals::Evidence;
 use super::saved::{Backups, Piece, Saved};
 use super::{Options, histories};
+use crate::damage::Findings;
+use crate::error::readable;
 use crate::format::{self, Manifest, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
 
@@ -26,8 +28,10 @@ pub(super) struct Point {
     skips_damaged: bool,
     /// The ids of the backups before those, oldest first. They are read only for a stream that has gone back beyond the first.
     earlier: Vec<(String, OnceCell<Manifest>)>,
-    /// Likewise the backups after them. They are read only for a stream that the last one lacks.
+    /// Likewise the backups after them. They are read only for a stream that the last one lacks, or that is damaged.
     pub(super) later: Vec<(String, OnceCell<Manifest>)>,
+    /// Only for a point in time.
+    findings: Findings,
 }
 
 /// A stream's entry in one backup.
@@ -58,7 +62,14 @@ impl Point {
         let latest = repository.choose(options.backup.as_deref()).await?;
         let Some(until) = until else {
             let manifests = vec![repository.manifest(&latest).await?];
-            return Ok(Self { manifests, until, skips_damaged, earlier: Vec::new(), later: Vec::new() });
+            return Ok(Self {
+                manifests,
+                until,
+                skips_damaged,
+                earlier: Vec::new(),
+                later: Vec::new(),
+                findings: Findings::default(),
+            });
         };
         let mut ids = repository.ids().await?;
         ids.retain(|id| *id <= latest);
@@ -79,7 +90,15 @@ impl Point {
             )));
         }
         let unread = |ids: Vec<String>| ids.into_iter().map(|id| (id, OnceCell::new())).collect();
-        Ok(Self { manifests, until: Some(until), skips_damaged, earlier: unread(ids), later: unread(later) })
+        let findings = Findings::read(repository).await?;
+        Ok(Self {
+            manifests,
+            until: Some(until),
+            skips_damaged,
+            earlier: unread(ids),
+            later: unread(later),
+            findings,
+        })
     }
 
     /// The backup that gives the state, unless a stream has gone back beyond it.
@@ -151,8 +170,13 @@ impl Point {
             replacing,
         };
         let uncommitted = uncommitted(repository, &cuts, &lineage).await?;
+        let intact = self.intact_after(repository, account, &lineage, &cuts).await?;
+        let sources = cuts.iter().chain(&intact).map(|cut| &cut.index);
+        let sources: Vec<_> =
+            sources.map(|index| (index, histories::shared_seq(&index.head, &lineage))).collect();
         let starting_at = async |start: usize| {
             let mut saved = combine(&cuts[state], &cuts[start..], (&lineage, &uncommitted), &backups)?;
+            saved.replace_damaged(repository, &sources, self.skips_damaged).await?;
             if self.skips_damaged {
                 saved.skip_damaged(repository).await?;
             }
@@ -187,6 +211,36 @@ impl Point {
             }
         }
         Ok(Some(saved))
+    }
+
+    /// If the last of `cuts` has known damage: the first cut of this history without any in the later backups.
+    async fn intact_after(
+        &self,
+        repository: &Repository,
+        account: &str,
+        lineage: &Lineage,
+        cuts: &[Cut],
+    ) -> Result<Option<Cut>, Error> {
+        let is_intact = |cut: &Cut| self.findings.check(cut.index.parts()).is_ok();
+        let Some(last) = cuts.last().filter(|last| !is_intact(last)) else { return Ok(None) };
+        for (id, manifest) in &self.later {
+            let Some(manifest) = readable(manifest.get_or_try_init(|| repository.manifest(id)).await)? else {
+                continue;
+            };
+            let Some(entry) = manifest.account(account).and_then(|streams| streams.stream(&last.name)) else {
+                continue;
+            };
+            let Some(cut) = readable(Cut::read(repository, entry, last.backup, manifest).await)? else {
+                continue;
+            };
+            if is_intact(&cut) {
+                let is_same = histories::is_of(&cut.index.head, lineage)
+                    && cut.index.head.lineage.history().id() == lineage.history().id()
+                    && cuts.iter().all(|earlier| earlier.replaced_at(&cut, lineage).is_none());
+                return Ok(is_same.then_some(cut));
+            }
+        }
+        Ok(None)
     }
 
     /// Puts the cuts of the earlier backups in front, from the base on. False if they have no base.
