@@ -243,7 +243,7 @@ impl Prune {
         let Self { keep_last, keep_within, remove, dry_run, source: Source { from, store } } = self;
         let options = prune::Options { keep_last, keep_within, remove, dry_run };
         let pruned = prune::run(&store.open(&from).await?, &options).await?;
-        conclude(&store, &pruned, &report::pruned(&pruned, dry_run), true)
+        conclude(&store, &pruned, &report::pruned(&pruned, dry_run), pruned.damage.is_none())
     }
 }
 

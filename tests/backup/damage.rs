@@ -200,3 +200,22 @@ async fn a_later_backup_that_lacks_some_damaged_messages_is_used_only_on_request
 
     holds(&client, "S", 13).await
 }
+
+#[tokio::test]
+async fn a_damaged_index_keeps_all_parts_and_the_last_intact_backup_but_no_other_expired_one() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    for _ in 0..2 {
+        add_segment(&client, &backups, "S.a").await?;
+    }
+    let before = backups.below("parts/")?;
+    add_segment(&client, &backups, "S.a").await?;
+    let (all, parts) = (ids(&backups).await?, backups.below("parts/")?);
+    parts.keys().filter(|name| !before.contains_key(*name)).try_for_each(|name| backups.flip(name))?;
+
+    let pruned = backups.fails("prune --keep-last 1", PROBLEMS, "no part was deleted").await?;
+
+    assert_eq!((&pruned["removed"], ids(&backups).await?), (&json!(all[..1]), all[1..].to_vec()));
+    assert_eq!(backups.below("parts/")?, parts);
+    Ok(())
+}

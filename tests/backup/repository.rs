@@ -81,7 +81,7 @@ async fn a_prune_keeps_what_kept_and_unfinished_backups_need_and_no_two_commands
     check(&client, "S", &expected).await?;
 
     backups.flip(&format!("backups/{kept}"))?;
-    backups.fails("prune --keep-last 2", 1, "nothing was deleted").await?;
+    backups.fails("prune --keep-last 2", PROBLEMS, "no part was deleted").await?;
     backups.ok(&format!("prune --remove {kept}")).await?;
     backups.ok("verify --all").await.map(drop)
 }

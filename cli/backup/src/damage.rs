@@ -37,11 +37,12 @@ impl Findings {
         damaged.map_or(Ok(()), |path| Err(Error::damaged(&path, "has failed a verification")))
     }
 
-    /// Whether a backup needs a part that was found damaged.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether a backup needs a part that was found damaged, or has a damaged index.
     pub(crate) async fn affect(&self, repository: &Repository, manifest: &Manifest) -> Result<bool, Error> {
-        if self.0.is_empty() {
-            return Ok(false);
-        }
         let checked = async {
             self.check(manifest.accounts.iter().flat_map(|account| &account.resources))?;
             for stream in manifest.streams() {

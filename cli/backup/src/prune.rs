@@ -18,6 +18,8 @@ use crate::{Error, Repository, loss};
 
 /// Objects that are deleted between two confirmations of the lock.
 const DELETIONS_PER_STEP: usize = 256;
+/// Why a damaged manifest or index of a kept backup keeps all parts.
+const UNKNOWN_NEEDS: &str = "because it is unknown what that backup needs. Find it with `levee backup verify --all`, and delete it with --remove";
 
 /// Which backups stay. Without a rule, all do.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +45,9 @@ pub struct Pruned {
     pub removed_parts: usize,
     /// Their size.
     pub removed_bytes: u64,
+    /// The damage because of which no part is deleted, with advice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
 }
 
 /// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
@@ -64,6 +69,7 @@ pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, E
                 removed: [first.removed, rest.removed].concat(),
                 removed_parts: first.removed_parts + rest.removed_parts,
                 removed_bytes: first.removed_bytes + rest.removed_bytes,
+                damage: rest.damage,
             })
         }
         pruned => pruned,
@@ -73,24 +79,36 @@ pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, E
 /// Only a dry run may be without the lock.
 async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_>>) -> Result<Pruned, Error> {
     let findings = Findings::read(repository).await?;
-    let (kept, removed) = select(repository, options, &findings).await?;
-    let needed = needed_parts(repository, &kept).await.map_err(of_unknown_needs)?;
+    let (kept, removed) = select(repository, options, Some(&findings).filter(|all| !all.is_empty())).await?;
+    let needed = match needed_parts(repository, &kept).await {
+        Err(error @ Error::Damaged { .. }) => {
+            // The damaged backup may have been taken for the last intact one.
+            let (kept, removed) = select(repository, options, Some(&findings)).await?;
+            if !options.dry_run {
+                delete(repository, lock, manifests(&removed)).await?;
+            }
+            let damage = Some(format!("{error}; no part was deleted, {UNKNOWN_NEEDS}"));
+            return Ok(Pruned { kept, removed, removed_parts: 0, removed_bytes: 0, damage });
+        }
+        needed => needed?,
+    };
     let mut garbage = repository.objects(PARTS).await?;
     garbage.retain(|found| !needed.contains(&found.name));
     let garbage = repository.written_by_levee(garbage).await?;
     if !options.dry_run {
-        delete(repository, lock, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
+        delete(repository, lock, manifests(&removed)).await?;
         delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
         findings.revoke(repository, |path| !needed.contains(path)).await?;
     }
     let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
-    Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes })
+    Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes, damage: None })
 }
 
 /// Frees space on a disk that has none for the lock. It deletes only what no running backup can come to use: that builds on the
 /// latest backup or a checkpoint, and shares no other segment, because segments have random names.
 async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
-    let (mut kept, mut removed) = select(repository, options, &Findings::read(repository).await?).await?;
+    let (mut kept, mut removed) =
+        select(repository, options, Some(&Findings::read(repository).await?)).await?;
     if removed.last() > kept.last() {
         kept.extend(removed.pop());
     }
@@ -105,26 +123,28 @@ async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned,
         segments.extend(index.segments.into_iter().map(|segment| segment.data));
     }
     segments.retain(|part| !needed.contains(&part.path()));
-    delete(repository, None, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
+    delete(repository, None, manifests(&removed)).await?;
     delete(repository, None, segments.iter().map(Part::path).collect()).await?;
     let removed_bytes = segments.iter().map(|part| part.bytes).sum();
-    Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes })
+    Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes, damage: None })
+}
+
+fn manifests(ids: &[String]) -> Vec<String> {
+    ids.iter().map(|id| format!("{BACKUPS}/{id}")).collect()
 }
 
 fn of_unknown_needs(error: Error) -> Error {
     match error {
-        Error::Damaged { .. } => Error::Refused(format!(
-            "{error}; nothing was deleted, because it is unknown what that backup needs. Find it with `levee backup verify --all`, and delete it with --remove"
-        )),
+        Error::Damaged { .. } => Error::Refused(format!("{error}; nothing was deleted, {UNKNOWN_NEEDS}")),
         other => other,
     }
 }
 
-/// The ids to keep, and those to remove.
+/// The ids to keep, and those to remove. Without `findings`, every backup counts as intact, and no index is read.
 async fn select(
     repository: &Repository,
     options: &Options,
-    findings: &Findings,
+    findings: Option<&Findings>,
 ) -> Result<(Vec<String>, Vec<String>), Error> {
     let mut ids = repository.ids().await?;
     // Every part would count as garbage.
@@ -142,7 +162,11 @@ async fn select(
             let manifest = repository.manifest(id).await?;
             if manifest.left_out.is_empty() {
                 complete.get_or_insert_with(|| id.clone());
-                if !findings.affect(repository, &manifest).await? {
+                let is_damaged = match findings {
+                    Some(findings) => findings.affect(repository, &manifest).await?,
+                    None => false,
+                };
+                if !is_damaged {
                     intact = Some(id.clone());
                     break;
                 }

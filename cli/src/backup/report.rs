@@ -97,7 +97,8 @@ pub(super) fn pruned(pruned: &Pruned, dry_run: bool) -> String {
     let removed = pruned.removed.iter().fold(String::new(), |text, id| text + verb + " backup " + id + ".\n");
     let (parts, kept) =
         (count(pruned.removed_parts as u64, "part"), count(pruned.kept.len() as u64, "backup"));
-    format!("{removed}{verb} {parts} of {}. Kept: {kept}.\n", HumanBytes(pruned.removed_bytes))
+    let damage = pruned.damage.as_ref().map_or_else(String::new, |damage| format!("Damaged: {damage}\n"));
+    format!("{removed}{verb} {parts} of {}. Kept: {kept}.\n{damage}", HumanBytes(pruned.removed_bytes))
 }
 
 pub(super) fn planned(report: &Report) -> String {
