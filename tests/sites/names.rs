@@ -70,7 +70,11 @@ async fn an_old_origin_is_fenced_whatever_has_become_of_its_successor() -> Resul
 
     tokio::try_join!(is_fenced(&restored.0), is_fenced(&recreated.0), is_fenced(&deleted.0))?;
     run(&sites.east, "site rejoin --from west --stream R --stream C --yes").await?;
-    assert_eq!(restored.0.equals(&restored.1).await?, [1, 2, 3]);
+    let rejoined = restored.0.equals(&restored.1).await?;
+    assert!(
+        matches!(rejoined[..], [1, 2, new] if new > 10_u64.pow(12)),
+        "a restore leaves a gap: {rejoined:?}"
+    );
     assert_eq!(recreated.0.equals(&recreated.1).await?, [1]);
     assert_eq!(sequences(&Stream::named(&restored.0.client, "R_DIVERGED_1").holds(1).await?), [3]);
     Stream::named(&restored.0.client, "C_DIVERGED_1").holds(2).await?;
