@@ -193,8 +193,8 @@ def test_a_lost_site_turns_clients_away_until_it_has_the_account_back(two_sites)
     assert "clients were moved" in update["error"]["description"]
     assert login(east, name="levee connect orders (sink)") == moved_to("west")
 
-    assert "east admits the clients" in site(east, "switchover", *FROM_WEST)
-    assert (login(east), login(west)) == ("PONG", moved_to("east"))
+    assert "east admits clients again" in site(east, "switchover", *FROM_WEST)
+    assert (login(east), login(west)) == ("PONG", "PONG")
 
 
 def test_a_move_lasts_through_a_restart_and_can_be_undone_without_the_other_site(two_sites):

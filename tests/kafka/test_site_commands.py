@@ -1,5 +1,6 @@
 """`levee site` without flags, and what the commands claim. The clients' protocols are in test_moved_clients.py."""
 
+import asyncio
 import json
 import shutil
 
@@ -224,8 +225,17 @@ def test_the_suggested_fail_back_and_a_released_one_bring_the_clients_along(two_
     east.create("audit")
     site(west, "protect", "--yes")
     assert "will not reach these streams" in site(west, "switchover", "--stream", "orders", expect=1)
-    site(west, "switchover", *FROM_EAST)
-    assert (login(east), login(west)) == (moved_to("west"), "PONG")
+    east.with_nats(lambda _: asyncio.to_thread(site, west, "switchover", *FROM_EAST))
+    assert (login(east), login(west)) == (moved_to("west"), "PONG"), "a client was connected to east"
+
+
+def test_a_promotion_with_a_selection_admits_the_clients_and_leaves_no_gap(two_sites):
+    east, west = two_sites
+    east.kill()
+
+    assert "west admits clients again, and so does east" in site(west, "promote", *FROM_EAST)
+
+    assert west.publish("orders.new")["seq"] == 1
 
 
 @pytest.mark.parametrize("command", ["switchover", "promote"])

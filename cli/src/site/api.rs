@@ -55,13 +55,7 @@ impl Snapshot {
     /// Reads the state of a linked site, through this one.
     pub(super) async fn of_remote(&self, site: &str) -> Result<Self> {
         self.check_remote(site)?;
-        let mut api = self.api.clone();
-        if api.account.is_empty() {
-            api.client = api.client.with_prefix(call::domain_prefix(site));
-        } else {
-            site.clone_into(&mut api.remote);
-        }
-        Self::read(api).await
+        Self::read(self.api.at(site)).await
     }
 
     pub(super) async fn read(api: Api) -> Result<Self> {
@@ -155,6 +149,17 @@ impl Api {
     /// How long a stream may make no progress before a command stops waiting for it.
     pub(super) fn stall_timeout(&self) -> Duration {
         self.timeout.saturating_mul(3)
+    }
+
+    /// The same account in a linked site.
+    pub(super) fn at(&self, site: &str) -> Self {
+        let mut api = self.clone();
+        if api.account.is_empty() {
+            api.client = api.client.with_prefix(call::domain_prefix(site));
+        } else {
+            site.clone_into(&mut api.remote);
+        }
+        api
     }
 
     pub(super) async fn info(&self, stream: &str) -> Result<Replication> {

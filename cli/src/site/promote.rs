@@ -130,12 +130,12 @@ impl Promote {
         let has = |loss| standbys.iter().any(|standby| standby.loss == loss);
         let is_zero_loss =
             has(AcknowledgedLoss::NoneInZeroLossMode) && !has(AcknowledgedLoss::PossibleInZeroLossMode);
+        // Clients that follow keep their sequences.
+        let leaves_gap = self.leave_gap || self.move_clients || options.is_bare;
         let (mut promoted, mut set_aside) = (Vec::new(), Vec::new());
         let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
-                // Clients that follow keep their sequences.
-                let leaves_gap = self.leave_gap || clients.contains(standby.here.account());
                 let outcome = promote(&standby, options, leaves_gap).await;
                 (standby, outcome)
             });
@@ -183,10 +183,11 @@ impl Promote {
             let takes_over = !standbys.is_empty() || report.has(Outcome::Unchanged);
             if takes_over || options.selects_all() {
                 let is_asked = options.is_bare || (self.move_clients && takes_over);
-                candidates.push(Candidate { here, is_asked, left_behind: left_behind.clone() });
+                candidates.push(Candidate { here, is_asked, takes_over, left_behind: left_behind.clone() });
             }
         }
-        let candidate = |here| Candidate { here, is_asked: options.is_bare, left_behind: None };
+        let candidate =
+            |here| Candidate { here, is_asked: options.is_bare, takes_over: false, left_behind: None };
         candidates.extend(without_jetstream.iter().map(candidate));
         Moves::new(candidates, options).await
     }

@@ -140,11 +140,12 @@ impl Switchover {
                     clients::require_level(there)?;
                 }
                 let left_behind = moves::left_behind(there, (from, here.name()), |name| plan.moves(name));
-                candidates.push(Candidate { here, is_asked, left_behind });
+                candidates.push(Candidate { here, is_asked, takes_over: plan.takes_over(), left_behind });
             }
         }
         if plans.iter().all(|plan| plan.there.status.feature_level >= Some(FeatureLevel::V7)) {
-            let candidate = |here| Candidate { here, is_asked: options.is_bare, left_behind: None };
+            let candidate =
+                |here| Candidate { here, is_asked: options.is_bare, takes_over: false, left_behind: None };
             candidates.extend(without_jetstream.iter().map(candidate));
         } else if let Some(names) = moves::listed(without_jetstream.iter().map(Snapshot::account)) {
             staying.push(format!("The clients of {names} stay, because {from} is below feature level 7."));

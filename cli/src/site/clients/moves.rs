@@ -1,10 +1,12 @@
 //! The clients' part in a failover. No site admits them while the streams change their roles, so they meet no fence.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use levee_failover::promote::follows;
+use levee_protocol::api::call;
 use levee_protocol::api::site::clients::{Detail, Home, HomeState, MoveRequest};
 
 use super::{read, request, require_level, send};
@@ -15,12 +17,16 @@ use crate::table;
 
 /// Streams that a warning names.
 const NAMED_MAX: usize = 50;
+/// How long the other site may take to count its clients. It may have died a moment ago.
+const CENSUS_WAIT: Duration = Duration::from_secs(2);
 
 /// An account whose clients a failover may bring to this site.
 pub(in crate::site) struct Candidate<'a> {
     pub(in crate::site) here: &'a Snapshot,
-    /// Otherwise they move only if this site turns them away, which would strand them.
+    /// Otherwise they move only if this site turns them away, and they would be stranded.
     pub(in crate::site) is_asked: bool,
+    /// Whether this site gets streams of the account, or has got them.
+    pub(in crate::site) takes_over: bool,
     /// See [`left_behind`].
     pub(in crate::site) left_behind: Option<String>,
 }
@@ -30,33 +36,49 @@ pub(in crate::site) struct Moves<'a> {
     from: &'a str,
     /// Each with its home before the command.
     accounts: Vec<(&'a Snapshot, Option<Home>)>,
+    /// The accounts whose clients do not move. This site only stops turning them away.
+    readmitted: Vec<&'a Snapshot>,
     /// About clients that will not reach all their streams.
     pub(in crate::site) warnings: Vec<String>,
 }
 
 impl<'a> Moves<'a> {
     pub(in crate::site) async fn new(candidates: Vec<Candidate<'a>>, options: &'a Options) -> Result<Self> {
-        let homes = futures::stream::iter(&candidates).map(|one| read(one.here, Detail::Home));
+        let from = options.from.as_str();
+        let survey = async |one: &Candidate<'a>| {
+            let home = read(one.here, Detail::Home).await.map(|status| status.home);
+            let is_refused = matches!(&home, Ok(Some(home)) if home.refusal(one.here.name()).is_some());
+            // An account without streams here would stay with the site that is given up.
+            let is_stranded =
+                !one.is_asked && is_refused && (!one.takes_over || are_connected_to(from, one.here).await);
+            (home, is_stranded)
+        };
+        let homes = futures::stream::iter(&candidates).map(survey);
         let homes: Vec<_> = homes.buffered(accounts::CONCURRENCY).collect().await;
-        let mut moves = Self { from: &options.from, accounts: Vec::new(), warnings: Vec::new() };
-        for (Candidate { here, is_asked, left_behind }, status) in candidates.into_iter().zip(homes) {
+        let mut moves = Self { from, accounts: Vec::new(), readmitted: Vec::new(), warnings: Vec::new() };
+        for (Candidate { here, is_asked, takes_over, left_behind }, (home, is_stranded)) in
+            candidates.into_iter().zip(homes)
+        {
             let site = here.name();
-            let warning = match status.map(|status| status.home) {
+            let warning = match home {
                 home if is_asked => {
                     require_level(here)?;
                     moves.accounts.push((here, home?));
                     left_behind
                 }
                 Err(error) => Some(format!("Warning: {site} may turn the clients away: {error:#}")),
-                Ok(Some(home)) if home.names(moves.from) && home.refusal(site).is_some() => {
-                    if options.selects_all() || left_behind.is_none() {
+                Ok(Some(home)) if home.refusal(site).is_some() => {
+                    if !options.selects_all() && left_behind.is_some() {
+                        Some(format!(
+                            "Warning: {site} turns the clients away, so they will not reach these streams. Without --stream, \
+                             the command moves all streams, and {site} admits the clients."
+                        ))
+                    } else if is_stranded && home.names(from) {
                         moves.accounts.push((here, Some(home)));
                         left_behind
                     } else {
-                        Some(format!(
-                            "Warning: {site} turns the clients away, so they will not reach these streams. Without --stream, \
-                             the command moves all streams and the clients."
-                        ))
+                        moves.readmitted.extend(takes_over.then_some(here));
+                        None
                     }
                 }
                 Ok(_) => None,
@@ -64,10 +86,6 @@ impl<'a> Moves<'a> {
             moves.warnings.extend(warning.map(|warning| accounts::note(here.account(), &warning)));
         }
         Ok(moves)
-    }
-
-    pub(in crate::site) fn contains(&self, account: &str) -> bool {
-        self.accounts.iter().any(|(here, _)| here.account() == account)
     }
 
     /// Whether this site turns any of them away now.
@@ -80,6 +98,7 @@ impl<'a> Moves<'a> {
     /// Drops the other accounts, whose clients then stay as they are.
     pub(in crate::site) fn limit_to(&mut self, accounts: &BTreeSet<&str>) {
         self.accounts.retain(|(here, _)| accounts.contains(here.account()));
+        self.readmitted.retain(|here| accounts.contains(here.account()));
     }
 
     /// Whether an interrupted command has begun to bring the account's clients to this site.
@@ -98,7 +117,12 @@ impl<'a> Moves<'a> {
 
     /// The plan's sentences on the clients.
     pub(in crate::site) fn describe(&self) -> String {
-        let warnings: String = self.warnings.iter().map(|line| table::printable(line) + "\n").collect();
+        let readmitted = self.readmitted.first().map(|here| {
+            let (from, site, whose) = (self.from, here.name(), of_accounts(self.readmitted.iter().copied()));
+            format!("Both sites will admit the clients{whose}. With --move-clients, only {site} will, and {from} sends them away.")
+        });
+        let warnings: String =
+            self.warnings.iter().chain(&readmitted).map(|line| table::printable(line) + "\n").collect();
         let Some((here, _)) = self.accounts.first() else { return warnings };
         let (from, site) = (self.from, here.name());
         let whose = of_accounts(self.accounts.iter().map(|(here, _)| *here));
@@ -130,6 +154,14 @@ impl<'a> Moves<'a> {
         report: &mut Report,
     ) -> Result<()> {
         let (from, mut requests) = (self.from, Vec::new());
+        for &here in self.readmitted.iter().filter(|here| has_arrived(here)) {
+            let site = here.name();
+            let note = match send(vec![(here, request(HomeState::Anywhere, (from, site), false))]).await {
+                Ok(_) => format!("{site} admits clients again, and so does {from}."),
+                Err(error) => format!("{site} may still turn the clients away: {error:#}"),
+            };
+            report.note(here.account(), [note]);
+        }
         for (here, before) in &self.accounts {
             let site = here.name();
             let (state, is_here) = match before {
@@ -164,12 +196,21 @@ impl<'a> Moves<'a> {
         report: &mut Report,
         options: &Options,
     ) -> Result<()> {
-        if self.is_empty() {
-            return Ok(());
+        if !self.is_empty() {
+            options.confirm(&self.describe(), "Move the clients?")?;
         }
-        options.confirm(&self.describe(), "Move the clients?")?;
         if options.dry_run { Ok(()) } else { self.end(|_| true, report).await }
     }
+}
+
+/// Whether clients of the account are known to be connected to the linked site `other`.
+async fn are_connected_to(other: &str, here: &Snapshot) -> bool {
+    if !here.is_connected_to(other) {
+        return false;
+    }
+    let api = here.api.at(other);
+    let status = tokio::time::timeout(CENSUS_WAIT, api.call(call::site_clients(Detail::Census))).await;
+    matches!(status, Ok(Ok(status)) if status.census.connections > 0)
 }
 
 /// What to say when a command ends between [`Moves::begin`] and [`Moves::end`].
