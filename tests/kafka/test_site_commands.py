@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 
 import nats
@@ -190,6 +191,23 @@ def test_a_rejoin_republishes_what_diverged_and_names_what_it_keeps(two_sites):
     assert [west.count(name) for name in ("orders", "split", "totals")] == [2, 3, 0]
     assert "Warning" not in site(east, "switchover", "--yes")
     assert [name for name in east.names() if "DIVERGED" in name] == ["totals_DIVERGED_1"]
+
+
+def test_a_rejoin_reads_no_message_from_before_the_promotion_over_the_link(two_sites):
+    east, west = two_sites
+    size = 500_000
+    for _ in range(4):
+        east.publish("orders.old", os.urandom(size))
+    until(lambda: operate(west, "STREAM.INFO.orders")["state"]["messages"] == 4)
+    retried = ("orders.new", b"retried", {"Nats-Msg-Id": "1"})
+    lose_with(east, west, retried, ("orders.new", b"lost", None))
+    site(west, "promote", "--yes")
+    west.publish(*retried)
+    come_back(east)
+
+    assert "orders: 1 published, 1 already there, 0 kept" in site(east, "rejoin", "--yes")
+
+    assert 0 < json.loads(east.levee("site", "status", "--json"))["links"][0]["received_bytes"] < size
 
 
 def test_zero_loss_mode_returns_although_the_first_rejoin_did_not_get_that_far(two_sites):

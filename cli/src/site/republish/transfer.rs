@@ -100,7 +100,7 @@ impl<'a> Transfer<'a> {
         format!("{} {verb}, {} already there, {} kept", self.published, self.present, self.kept)
     }
 
-    /// Reads the whole stream, because its duplicate window has long forgotten the retries.
+    /// Reads the stream, because its duplicate window has long forgotten the retries.
     async fn find_ids(&mut self) -> Result<()> {
         for source in &self.plan.sources {
             let mut pages = Pages::new(source.side, &source.info);
@@ -118,12 +118,18 @@ impl<'a> Transfer<'a> {
         } else {
             vec![target]
         };
-        let total = parts.iter().map(|part| part.state.messages).sum();
+        let unread = |part: &StreamInfo| {
+            part.state
+                .messages
+                .min(part.state.last_seq.0.saturating_sub(self.shared_through(&part.config.name)))
+        };
+        let total = parts.iter().map(unread).sum();
         let progress = self.command.options.progress("Looking for ids", "messages", total);
         for part in &parts {
             let is_blocked = part.stable_seq.is_some_and(|stable| stable < part.state.last_seq);
             ensure!(!is_blocked, "an open transaction hides messages of {}", part.config.name);
-            let mut pages = Pages::new(self.side, part);
+            let mut pages =
+                Pages { through: self.shared_through(&part.config.name), ..Pages::new(self.side, part) };
             while let Some(page) = pages.read().await? {
                 for message in &page {
                     self.note_stored(&rules::id(&part.config.name, message), message);
@@ -133,6 +139,19 @@ impl<'a> Transfer<'a> {
         }
         progress.finish();
         Ok(())
+    }
+
+    /// The sequence of a stream or partition up to which no id is read over a link. The rejoined site had those messages when it
+    /// accepted the diverged ones, so these are no retries of them. 0 unless all diverged messages are known to follow the fork.
+    fn shared_through(&self, part: &str) -> u64 {
+        let epoch_of = |name: &str| self.here.streams.get(name).map(|stream| stream.epoch);
+        let shared = |source: &Diverged<'_>| {
+            // A retry may be in another partition, whose epochs may have other numbers.
+            let is_known = source.info.state.first_seq.0 > self.fork(source)
+                && epoch_of(source.former) == epoch_of(part);
+            if is_known && self.route == Route::Link { self.fork_of(part, source.epoch) } else { 0 }
+        };
+        self.plan.sources.iter().map(shared).min().unwrap_or(0)
     }
 
     fn note_stored(&mut self, id: &[u8], message: &Record) {
@@ -276,9 +295,13 @@ impl<'a> Transfer<'a> {
 
     /// The last sequence that the stream has inherited from the epoch of these messages. 0 if that is unknown.
     fn fork(&self, source: &Diverged<'_>) -> u64 {
-        let lineage = self.here.streams.get(source.former).and_then(|stream| stream.lineage.as_ref());
+        self.fork_of(source.former, source.epoch)
+    }
+
+    fn fork_of(&self, stream: &str, epoch: u64) -> u64 {
+        let lineage = self.here.streams.get(stream).and_then(|stream| stream.lineage.as_ref());
         let forks = lineage.into_iter().flat_map(|lineage| &lineage.promotions);
-        forks.filter(|fork| fork.epoch > source.epoch).map(|fork| fork.after_seq).min().unwrap_or(0)
+        forks.filter(|fork| fork.epoch > epoch).map(|fork| fork.after_seq).min().unwrap_or(0)
     }
 }
 
