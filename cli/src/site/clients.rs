@@ -158,6 +158,11 @@ fn describe(home: &Home, here: &Snapshot) -> Option<String> {
             );
             Some(match unreachable {
                 None => format!("No {state}"),
+                // Only that site knows whether it has promoted a stream, and promoting it here too would give it two origins.
+                Some(other) if other == to => format!(
+                    "As far as this site knows, no {state} But {to} is not reachable. If it is lost, or its status says that \
+                     the clients belong to {site}, run `levee site promote` here. Otherwise go on in {to}."
+                ),
                 Some(other) => format!(
                     "As far as this site knows, no {state} But {other} is not reachable. If it is lost, or its status does not \
                      say that it admits them, run `levee site promote` here."

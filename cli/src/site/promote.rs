@@ -226,7 +226,14 @@ impl Promote {
         if selected.needs_other_site()
             && let Ok(there) = here.of_remote(from).await
         {
+            let count = selected.streams.len();
             selected.refuse_taken_over(&there);
+            // The clients would follow the other fenced streams, away from those that have moved.
+            if options.is_bare && selected.streams.len() < count {
+                let reason =
+                    format!("{from} has taken over other streams; finish with `levee site switchover` there");
+                selected.refuse(|stream| (stream.role == Role::Fenced).then(|| reason.clone()));
+            }
         }
         let names = Vec::from_iter(selected.names());
         // The check of resources waits for a site that has just died, until its link times out.

@@ -90,9 +90,9 @@ impl Switchover {
         }
         report.append(checked);
         let remedy = if clients.is_empty() {
-            if_fenced(from, options)
+            if_fenced(options, true)
         } else {
-            format!("{}.\n{}", moves::UNFINISHED, if_fenced(from, options))
+            format!("{}.\n{}", moves::UNFINISHED, if_fenced(options, true))
         };
         let moved = tokio::select! {
             moved = phases::run(&plans, &clients, &mut report, options) => moved,
@@ -213,6 +213,8 @@ impl Switchover {
     /// Ends the command before the first fence.
     fn refuse(&self, plans: &[Plan<'_>], mut report: Report, checked: Report) -> Result<()> {
         let from = self.options.from.as_str();
+        let have_moved =
+            report.has(Outcome::Unchanged) || plans.iter().any(|plan| !plan.streams.promoted.is_empty());
         let failed: BTreeSet<(String, String)> = checked.streams.iter().map(Row::key).collect();
         report.streams.extend(rows(plans, Outcome::Skipped, "not moved, because the streams move together"));
         report.streams.retain(|row| !failed.contains(&row.key()));
@@ -226,7 +228,7 @@ impl Switchover {
         report.notes.push(if plans.iter().any(fenced) {
             format!(
                 "Nothing was changed, but an earlier run has fenced streams. {}",
-                if_fenced(from, &self.options)
+                if_fenced(&self.options, have_moved)
             )
         } else {
             format!("Nothing was changed, and nothing was fenced in {from}.")
@@ -301,10 +303,15 @@ fn describe(plans: &[Plan<'_>], warnings: &[String], from: &str) -> String {
     )
 }
 
-fn if_fenced(from: &str, options: &Options) -> String {
+/// `may_have_moved` says whether any stream may have been promoted. A promotion in the other site would then give it two origins.
+fn if_fenced(options: &Options, may_have_moved: bool) -> String {
+    let (from, promote) = (&options.from, options.suggest("promote"));
+    let other_way = if may_have_moved {
+        format!("or, if {from} is not reachable, run here: {promote}")
+    } else {
+        format!("or cancel the switchover in {from} with: {promote}")
+    };
     format!(
-        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or cancel the switchover \
-         in {from} with: {}",
-        options.suggest("promote")
+        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, {other_way}"
     )
 }

@@ -52,7 +52,8 @@ pub(super) async fn run(
         }
     }
     if progress.members().iter().any(Member::is_stuck) {
-        report.notes.push(if_fenced(&options.from, options));
+        let may_have_moved = progress.is_irrevocable() || report.has(Outcome::Unchanged);
+        report.notes.push(if_fenced(options, may_have_moved));
     } else if !progress.is_irrevocable() {
         report
             .notes
