@@ -299,6 +299,33 @@ def test_an_origin_that_returns_empty_has_not_deleted_its_streams(two_sites, is_
     assert operate(east, "STREAM.INFO.orders")["state"]["messages"] == 2
 
 
+def test_a_rejoin_sets_aside_what_was_declared_in_a_site_that_returned_empty(two_sites):
+    east, west = two_sites
+    split = {"metadata": {"levee.partitions": "2", "levee.key": "token:2"}}
+    east.create("split", **split)
+    east.publish("orders.new", b"old")
+    site(west, "protect", "--yes")
+    east.kill()
+    shutil.rmtree(east.store)
+    come_back(east)
+    east.create("orders")
+    east.create("split", **split)
+    for subject in ("orders.first", "orders.second", "split.a"):
+        east.publish(subject, b"new")
+    site(west, "promote", "--yes")
+    site(east, "clients", "--anywhere", "--yes")
+    assert "different stream of that name; save" in site(east, "rejoin", "--yes", expect=1)
+    site(east, "clients", "--from", "east", "--to", "west", "--yes")
+    assert "is set aside with 2 messages" in site(east, "rejoin", "--dry-run")
+    assert operate(east, "LEVEE.SITE.INFO.orders")["role"] == "origin"
+
+    assert "east keeps diverged messages in orders_DIVERGED_1." in site(east, "rejoin", "--yes")
+
+    site(west, "republish", "--force", "--yes")
+    site(east, "switchover", "--yes")
+    assert [east.count(name) for name in ("orders", "split")] == [3, 1]
+
+
 def test_the_status_has_the_drills_verdict_which_stops_nobody_when_the_origin_is_lost(two_sites):
     east, west = two_sites
     assert site(west, "status").endswith("is ready to take over from east: 1 of 1 stream can be promoted.\n")
@@ -331,6 +358,26 @@ def test_both_statuses_name_the_way_out_of_an_interrupted_switchover(two_sites):
     site(east, "promote", "--yes")
 
     assert east.publish("orders.new")["seq"] == 1
+
+
+def test_nothing_leads_back_from_a_switchover_that_has_promoted_a_stream(two_sites):
+    east, west = two_sites
+    east.create("audit")
+    site(west, "protect", "--yes")
+    assert "error" not in operate(west, "STREAM.CREATE.overlapping", name="overlapping", subjects=["audit.>"])
+    for name in ("audit", "orders"):
+        identity = operate(west, f"LEVEE.SITE.INFO.{name}")["lineage"]["identity"]
+        operate(east, f"LEVEE.SITE.FENCE.{name}", site="west", identity=identity, epoch=1, planned=True)
+    assert "cancel the switchover in east" in site(west, "switchover", "--yes", expect=1)
+    assert "error" not in operate(west, "LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
+
+    assert "not reachable, run here: levee site promote" in site(west, "switchover", "--yes", expect=1)
+    assert "finish with `levee site switchover` there" in site(east, "promote", "--yes", expect=1)
+    assert "run `levee site switchover` in west first" in site(east, "rejoin", "--yes", expect=1)
+
+    assert "error" not in operate(west, "STREAM.DELETE.overlapping")
+    site(west, "switchover", "--yes")
+    assert west.publish("audit.new")["seq"] == 1
 
 
 def test_writablez_fails_where_the_clients_belong_if_nothing_can_be_stored(two_sites):

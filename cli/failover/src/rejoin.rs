@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use levee_protocol::api::site::{Replication, Role};
 
-use crate::copies::{NAME_CLASH, is_name_clash, is_same_stream, outranks};
+use crate::copies::{NAME_CLASH, has_moved, is_name_clash, is_same_stream, is_standby_of, outranks};
+use crate::promote::follows;
 use crate::view::expand;
 use crate::{LeftOut, LeftOutKind, Selection, SiteView};
 
@@ -39,13 +40,35 @@ impl<'a> Plan<'a> {
     /// Plans to make the selected streams of `here` follow their origins in `there`.
     #[must_use]
     pub fn new(here: &'a SiteView, there: &'a SiteView, selection: Selection<'a>) -> Self {
+        Self::replacing(here, there, selection, &BTreeSet::new())
+    }
+
+    /// The same, but the [`namesakes`] rejoin too. The caller fences each of them first, or the server refuses it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replacing(
+        here: &'a SiteView,
+        there: &'a SiteView,
+        selection: Selection<'a>,
+        namesakes: &BTreeSet<&str>,
+    ) -> Self {
         let from = there.name();
+        let has_taken_over = there.streams.values().any(|remote| {
+            let local = here.streams.get(&remote.stream);
+            remote.role == Role::Origin
+                && local.is_some_and(|local| follows(local, from) && is_same_stream(local, remote))
+        });
         let fenced =
             here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
         let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
         let selected = selection.among(fenced.chain(origins), &[here, there]);
         let work_of = |name: &str| match partitioning_clash(name, here, there) {
             Some(reason) => Work::Impossible(reason),
+            None if namesakes.contains(name) => Work::Do(Step::Rejoin),
+            // Promoting it here would part it from the streams that have moved.
+            None if has_taken_over && awaits_promotion(name, here, there) => Work::Impossible(format!(
+                "neither site accepts writes; run `levee site switchover` in {from} first"
+            )),
             None => work(here.streams.get(name), there.streams.get(name), (here.name(), from)),
         };
         // If one partition rejoins, the server decides about all, including those that only one site has.
@@ -73,6 +96,30 @@ impl<'a> Plan<'a> {
         }
         Self { selected, steps, left_out }
     }
+}
+
+/// The origins of `here` that only have the name of a stream which `there` has taken over. Applications declare those in a site
+/// that returns empty.
+#[doc(hidden)]
+#[must_use]
+pub fn namesakes<'a>(here: &'a SiteView, there: &SiteView) -> BTreeSet<&'a str> {
+    let is_namesake = |local: &&Replication| {
+        let remote = there.streams.get(&local.stream);
+        local.role == Role::Origin
+            && !has_moved(local)
+            && remote.is_some_and(|remote| has_moved(remote) && is_name_clash(local, remote))
+    };
+    here.streams.values().filter(is_namesake).map(|local| local.stream.as_str()).collect()
+}
+
+/// Whether a switchover has fenced the stream in `here`, and has yet to promote it in `there`.
+fn awaits_promotion(name: &str, here: &SiteView, there: &SiteView) -> bool {
+    here.streams.get(name).zip(there.streams.get(name)).is_some_and(|(local, remote)| {
+        local.role == Role::Fenced
+            && local.site == there.name()
+            && is_standby_of(remote, here.name())
+            && is_same_stream(local, remote)
+    })
 }
 
 /// Why a stream cannot rejoin, if it has partitions in only one of the sites.

@@ -178,6 +178,13 @@ pub(super) async fn are_tied(here: &Snapshot, other: &str) -> bool {
     home.is_some_and(|home| home.state != HomeState::Anywhere && home.names(other))
 }
 
+/// Whether only the site `other` admits the clients.
+pub(super) async fn belong_to(other: &str, here: &Snapshot) -> Result<bool> {
+    let home = read(here, Detail::Home).await?.home;
+    Ok(home
+        .is_some_and(|home| home.state == HomeState::Moved && home.site == other && home.names(here.name())))
+}
+
 pub(super) fn require_level(site: &Snapshot) -> Result<()> {
     ensure!(
         site.status.feature_level >= Some(FeatureLevel::V6),

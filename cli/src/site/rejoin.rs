@@ -1,11 +1,11 @@
 //! `levee site rejoin`: turns the former origins here into standbys of the site that took over.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use levee_failover::loss::missed_commits;
-use levee_failover::rejoin::{Plan, Step};
+use levee_failover::rejoin::{Plan, Step, namesakes};
 use levee_protocol::api::call;
-use levee_protocol::api::site::{RejoinRequest, Rejoined};
+use levee_protocol::api::site::{FenceRequest, RejoinRequest, Rejoined, Replication, diverged_name};
 
 use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
@@ -13,7 +13,9 @@ use crate::site::check::resource_blockers;
 use crate::site::clients::moves::listed;
 use crate::site::protect::{create_standby, has_rule, reverse_rule};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, exclusions, partitions, republish, resources, zero_loss};
+use crate::site::{
+    Options, accounts, catch_up, clients, exclusions, partitions, republish, resources, zero_loss,
+};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -66,8 +68,12 @@ impl Rejoin {
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
         let (options, from) = (&self.options, self.options.from.as_str());
         let there = here.of_remote(from).await?;
+        let mut namesakes = namesakes(here, &there);
+        if !namesakes.is_empty() && !clients::belong_to(from, here).await? {
+            namesakes.clear();
+        }
         let Plan { selected: mut names, steps: mut work, mut left_out } =
-            Plan::new(here, &there, options.selected());
+            Plan::replacing(here, &there, options.selected(), &namesakes);
         if options.selects_all() {
             let patterns = exclusions::of_failover(here, &there)?;
             let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
@@ -100,7 +106,11 @@ impl Rejoin {
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {
             Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
-            Step::Rejoin => rejoin(here, &there, name, dry_run).await,
+            Step::Rejoin => {
+                let parts = namesakes.iter().filter(|part| **part == name || here.whole_name(part) == name);
+                let parts: Vec<_> = parts.map(|part| &here.streams[*part]).collect();
+                replace((here, &there), name, &parts, dry_run).await
+            }
         };
         let mut planned =
             options.for_each("Comparing", work.clone(), async |stream| apply(stream, true).await).await;
@@ -175,6 +185,46 @@ fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
             format!("An earlier promotion or rejoin set messages of {name} aside in the stream {other}.")
         })
         .collect()
+}
+
+/// Has a stream rejoin, of which `namesakes` are no copies of those in the other site. The server sets those aside once they are fenced.
+async fn replace(
+    (here, there): (&Snapshot, &Snapshot),
+    name: &str,
+    namesakes: &[&Replication],
+    dry_run: bool,
+) -> Row {
+    let from = there.name();
+    if dry_run && !namesakes.is_empty() {
+        let planned = |local: &Replication| {
+            let diverged_stream =
+                if local.messages > 0 { diverged_name(&local.stream, local.epoch) } else { String::new() };
+            let rejoined = Rejoined {
+                changed: true,
+                diverged_messages: local.messages,
+                diverged_stream,
+                ..Rejoined::default()
+            };
+            let messages = table::count(local.messages, "message");
+            let detail =
+                format!("standby of {from}; the different stream of that name is set aside with {messages}");
+            Row::new(&local.stream, Outcome::Planned, detail).with_divergence(&rejoined)
+        };
+        return match here.streams.get(name) {
+            Some(local) => planned(local),
+            None => Row::of_partitions(name, here.partitions(name).map(planned).collect()),
+        };
+    }
+    for local in namesakes {
+        let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
+        let epoch = there.streams[&local.stream].epoch;
+        let request = FenceRequest { site: from.to_owned(), identity, epoch, planned: true };
+        if let Err(error) = here.api.call(call::site_fence(&local.stream, &request)).await.context("fence it")
+        {
+            return Row::failed(name, &error);
+        }
+    }
+    rejoin(here, there, name, dry_run).await
 }
 
 async fn rejoin(here: &Snapshot, there: &Snapshot, name: &str, dry_run: bool) -> Row {
