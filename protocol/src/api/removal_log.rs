@@ -34,11 +34,8 @@ pub struct Removal {
     /// It removes only the messages that match. Empty matches all.
     #[prost(string, tag = "4")]
     pub filter: String,
-    /// It spares this many of the newest matches.
-    #[prost(uint64, tag = "5")]
-    pub keep: u64,
     /// The stream's first sequence before it. That shows what the limits had evicted while the removed messages took room.
-    #[prost(uint64, tag = "6")]
+    #[prost(uint64, tag = "5")]
     pub stream_first: u64,
 }
 
