@@ -129,10 +129,7 @@ impl Status {
             )
             .await
         };
-        futures::future::join_all(
-            others.into_iter().filter(|site| *site != IMPORT_SITE).map(|from| drill(from)),
-        )
-        .await
+        futures::future::join_all(others.into_iter().filter(|site| *site != IMPORT_SITE).map(drill)).await
     }
 
     async fn of_account(&self, here: &Snapshot) -> Summary {
