@@ -342,6 +342,7 @@ fn evidence<'a>(
             .collect(),
         is_complete,
         rolls_up,
+        until: Timestamp(until),
     })
 }
 

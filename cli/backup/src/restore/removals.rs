@@ -5,11 +5,13 @@
 
 use std::collections::HashMap;
 
+use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::removal_log::Removal;
 use levee_protocol::api::{DiscardPolicy, PublishIntent, RetentionPolicy, Rollup, StorageType};
 use levee_protocol::feed::{Runs, gap};
 use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Trie;
+use levee_protocol::time::Timestamp;
 
 use super::saved::{Piece, Saved, records};
 use crate::error::readable;
@@ -27,6 +29,8 @@ pub(super) struct Evidence<'a> {
     pub(super) is_complete: bool,
     /// Whether the stream has carried out rollups.
     pub(super) rolls_up: bool,
+    /// The time.
+    pub(super) until: Timestamp,
 }
 
 /// Counts of the messages in doubt.
@@ -49,6 +53,12 @@ struct Replay {
     per_subject: Option<usize>,
     max_bytes: Option<u64>,
     storage: StorageType,
+    /// The time, if a message whose TTL had ended by then could take the room of an older one.
+    expired_by: Option<Timestamp>,
+    /// Whether such a message is left out. It may have evicted older ones first.
+    has_expired: bool,
+    /// How many are left out only because others in doubt fill their subject.
+    crowded_out: u64,
     has_stream_rollup: bool,
     /// With a limit per subject all that were visited, and otherwise those with a rollup.
     subjects: HashMap<Box<[u8]>, Subject>,
@@ -111,7 +121,8 @@ impl Saved {
             .max(room.map_or(0, |room| first_of_newest(&unexplained, room)));
         let revived = format::within(&unexplained, first, u64::MAX);
 
-        let (messages, is_exact) = (self.messages, self.shows_all_removals(evidence));
+        let may_be_evicted = replay.has_expired && self.config.discard == DiscardPolicy::Old;
+        let (messages, is_exact) = (self.messages, self.shows_all_removals(evidence) && !may_be_evicted);
         let gone: Vec<(u64, u64)> = all.without(&revived).iter().collect();
         for piece in &mut self.pieces {
             let later = &gone[gone.partition_point(|(_, last)| *last < piece.segment.first)..];
@@ -131,7 +142,12 @@ impl Saved {
         };
         let oldest_live = oldest_live.iter().next().map_or(0, |(first, _)| first);
         let is_prefix = unexplained.iter().all(|(first, _)| first <= oldest_live);
+        // Acks and compaction are in no log, and take newer messages before older ones.
+        let has_unlogged = evidence.after.is_some()
+            && (self.config.retention != RetentionPolicy::Limits || self.config.is_compacted());
+        let crowded_out = if has_unlogged { replay.crowded_out } else { 0 };
         let were_oldest_gone = match self.config.discard {
+            _ if has_unlogged => false,
             DiscardPolicy::Old => evidence.is_complete || evidence.after.is_none() || is_prefix,
             // Nothing is evicted, so any of them may have made the room.
             DiscardPolicy::New => is_exact && evidence.after.is_some(),
@@ -139,7 +155,7 @@ impl Saved {
         self.removed = Removed {
             count: messages - self.messages,
             unknown: if is_exact { 0 } else { revived.count() },
-            displaced: if were_oldest_gone { 0 } else { unexplained.count() - revived.count() },
+            displaced: crowded_out + if were_oldest_gone { 0 } else { unexplained.count() - revived.count() },
         };
         Ok(())
     }
@@ -165,7 +181,9 @@ impl Saved {
 impl Replay {
     fn new(saved: &Saved, evidence: &Evidence<'_>) -> Self {
         let config = &saved.config;
+        let is_limited = config.max_msgs > 0 || config.max_bytes > 0 || config.max_msgs_per_subject > 1;
         let mut replay = Self {
+            expired_by: (config.allow_msg_ttl && is_limited).then_some(evidence.until),
             rolls_up: evidence.rolls_up,
             per_subject: usize::try_from(config.max_msgs_per_subject).ok().filter(|limit| *limit > 0),
             max_bytes: saved.size_limit(config.max_bytes),
@@ -180,7 +198,7 @@ impl Replay {
 
     /// Whether the messages that are not in doubt matter too.
     const fn needs_all(&self) -> bool {
-        self.rolls_up || self.per_subject.is_some() || self.max_bytes.is_some()
+        self.rolls_up || self.per_subject.is_some() || self.max_bytes.is_some() || self.expired_by.is_some()
     }
 
     /// Takes ascending messages that precede all earlier ones.
@@ -194,10 +212,18 @@ impl Replay {
     fn visit(&mut self, seq: u64, record: RecordRef<'_>, is_in_doubt: bool) {
         let limit = self.per_subject.unwrap_or(usize::MAX);
         let newer = self.subjects.get(record.subject);
+        // With a limit of one, any newer message proves that this one was gone.
+        let is_evicted = |newer: &Subject| {
+            newer.count >= limit && (limit == 1 || newer.count - newer.doubtful.len() >= limit)
+        };
         let is_replaced =
-            self.has_stream_rollup || newer.is_some_and(|newer| newer.has_rollup || newer.count >= limit);
-        let is_covered = is_replaced || self.is_purged(seq, record.subject);
-        let stays = !(is_covered && is_in_doubt);
+            self.has_stream_rollup || newer.is_some_and(|newer| newer.has_rollup || is_evicted(newer));
+        let is_full = newer.is_some_and(|newer| newer.count >= limit);
+        let is_expired = is_in_doubt && self.was_expired(record);
+        let is_covered = is_replaced || is_expired || self.is_purged(seq, record.subject);
+        let stays = !((is_covered || is_full) && is_in_doubt);
+        self.has_expired |= is_expired;
+        self.crowded_out += u64::from(!stays && !is_covered);
 
         let intent = self.rolls_up.then(|| PublishIntent::parse(record.header).ok()).flatten();
         let rollup = intent.and_then(|intent| intent.rollup);
@@ -226,6 +252,13 @@ impl Replay {
             self.sizes.push((seq, bytes));
             self.sizes_sum += bytes;
         }
+    }
+
+    fn was_expired(&self, record: RecordRef<'_>) -> bool {
+        self.expired_by.is_some_and(|time| {
+            let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
+            matches!(ttl, Some(Ttl::After(span)) if record.timestamp.plus(span) <= time)
+        })
     }
 
     fn is_purged(&self, seq: u64, subject: &[u8]) -> bool {
@@ -291,8 +324,6 @@ fn first_of_newest(runs: &Runs, count: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::time::Timestamp;
-
     use super::*;
 
     /// Each word is a message: its subject, `?` if it is in doubt, and `!` or `*` for a rollup of its subject or the stream.
