@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::group::{Group, GroupCore};
 use crate::replication::codec::LeaderView;
-use crate::types::{AppendRequest, LeaderId, LogId, VoteRequest, VoteResponse};
+use crate::types::{AppendRequest, LeaderId, LogId, Vote, VoteRequest, VoteResponse};
 
 /// Changes whether a log is suspect.
 pub(crate) struct Suspicion {
@@ -51,12 +51,19 @@ pub(crate) fn is_cleared_by(request: &VoteRequest, response: &VoteResponse) -> b
 }
 
 impl GroupCore {
+    /// Takes on the suspicion of a leader, unless that is replaced.
+    pub(crate) fn follow_suspect(&self, vote: &Vote) {
+        if self.is_newest(vote) {
+            self.instance.network.suspicion.follow(*vote.leader_id());
+        }
+    }
+
     /// Handles the leader's suspicion before its request changes the log. Returns whether the request ends this replica's, if it
     /// succeeds.
     pub(crate) fn judge_suspicion(&self, request: &AppendRequest, view: &LeaderView) -> bool {
         let (suspicion, leader) = (&self.instance.network.suspicion, *request.vote.leader_id());
-        if view.is_suspect && self.is_newest(&request.vote) {
-            suspicion.follow(leader);
+        if view.is_suspect {
+            self.follow_suspect(&request.vote);
         }
         if view.is_suspect || !suspicion.is_suspect() {
             return false;
@@ -101,7 +108,6 @@ mod tests {
     use levee_protocol::ids::NodeId;
 
     use super::*;
-    use crate::types::Vote;
 
     #[test]
     fn only_a_vote_for_a_log_that_ends_in_the_same_term_clears_the_candidate() {

@@ -60,6 +60,9 @@ pub(crate) fn begin(
         }
         group.initialize_log(&vote, meta.last_log_id);
     }
+    if frame.payloads.len() > 1 {
+        group.follow_suspect(&vote);
+    }
     if group.detect_divergence(&vote, meta.last_log_id.iter()) {
         return Err(Refused::Diverged);
     }

@@ -131,7 +131,10 @@ impl Link {
         head.put_vote(vote);
         head.put_number(size.total());
         head.extend_from_slice(&codec::encode_meta(meta));
-        let begun = self.call(Lane::Bulk, Kind::SnapshotBegin, head.freeze(), vec![size.encode()]);
+        let mut payloads = vec![size.encode()];
+        // A second payload says that this leader is suspect.
+        payloads.extend(self.network.suspicion.is_suspect().then(|| Bytes::from_static(&[1])));
+        let begun = self.call(Lane::Bulk, Kind::SnapshotBegin, head.freeze(), payloads);
         let response = self.await_snapshot_response(begun).await?;
         let mut fields = Reader::new(&response.head);
         let number = fields.number().map_err(malformed)?;
