@@ -27,7 +27,7 @@ use crate::error::Error;
 use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
 use crate::log::early::Admission;
-use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id};
+use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id, read_hard_row};
 use crate::metrics;
 use crate::options::Options;
 use crate::snapshot::install;
@@ -315,7 +315,15 @@ impl Writer {
                 batch.sync = true;
             }
             (Work::Reset { vote, generation, mark }, Some(group)) => {
+                // A damaged log may not have been opened.
+                if let Ok(Some(row)) = read_hard_row(self.engine.as_ref(), group.id, HardItem::Early) {
+                    group.early.load(&row, &self.boot, &self.queue.syncs, now());
+                }
                 delete_all(set, group.id);
+                // Its vote floor does not cover the entries that a power cut has taken.
+                if group.early.is_suspect() {
+                    put_early_row(set, group.id, group.early.row(&self.boot));
+                }
                 erasure::on_removal(self.engine.as_ref(), set, group);
                 let generation = generation.to_le_bytes().to_vec();
                 set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
