@@ -135,20 +135,15 @@ impl Saved {
             all.count() - revived.count(),
             "only messages in doubt are left out"
         );
-        // Limits evict the oldest messages. If a newer one is gone too, it may have made room for them.
-        let oldest_live = match evidence.after.and_then(|(after, _)| after.segments.first()) {
-            Some(segment) => readable(repository.live(segment).await)?.unwrap_or_default(),
-            None => Runs::default(),
-        };
-        let oldest_live = oldest_live.iter().next().map_or(0, |(first, _)| first);
-        let is_prefix = unexplained.iter().all(|(first, _)| first <= oldest_live);
-        // Acks and compaction are in no log, and take newer messages before older ones.
+        // A removal that is in no log, such as an ack, may have made room for older messages.
         let has_unlogged = evidence.after.is_some()
-            && (self.config.retention != RetentionPolicy::Limits || self.config.is_compacted());
+            && (!evidence.is_complete
+                || self.config.retention != RetentionPolicy::Limits
+                || self.config.is_compacted());
         let crowded_out = if has_unlogged { replay.crowded_out } else { 0 };
         let were_oldest_gone = match self.config.discard {
             _ if has_unlogged => false,
-            DiscardPolicy::Old => evidence.is_complete || evidence.after.is_none() || is_prefix,
+            DiscardPolicy::Old => true,
             // Nothing is evicted, so any of them may have made the room.
             DiscardPolicy::New => is_exact && evidence.after.is_some(),
         };
