@@ -130,12 +130,13 @@ impl Promote {
         let has = |loss| standbys.iter().any(|standby| standby.loss == loss);
         let is_zero_loss =
             has(AcknowledgedLoss::NoneInZeroLossMode) && !has(AcknowledgedLoss::PossibleInZeroLossMode);
-        // Clients that follow keep their sequences.
         let leaves_gap = self.leave_gap || self.move_clients || options.is_bare;
         let (mut promoted, mut set_aside) = (Vec::new(), Vec::new());
         let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
+                // Clients that follow keep their sequences.
+                let leaves_gap = leaves_gap || clients.contains(standby.here.account());
                 let outcome = promote(&standby, options, leaves_gap).await;
                 (standby, outcome)
             });

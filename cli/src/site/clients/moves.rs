@@ -88,6 +88,10 @@ impl<'a> Moves<'a> {
         Ok(moves)
     }
 
+    pub(in crate::site) fn contains(&self, account: &str) -> bool {
+        self.accounts.iter().any(|(here, _)| here.account() == account)
+    }
+
     /// Whether this site turns any of them away now.
     pub(in crate::site) fn are_turned_away(&self) -> bool {
         self.accounts
