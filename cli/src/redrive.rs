@@ -92,6 +92,8 @@ struct Run<'a> {
     may_return: BTreeMap<String, bool>,
     /// Whether the event gateway says which events their triggers would skip. It is false after the first request that it ignores.
     checks_triggers: bool,
+    /// Whether the server has responded to a check, so that the user has the permission for it.
+    may_check: bool,
     /// Dead letters of triggers that were published, because their originals could not be returned.
     published_to_bus: u64,
     /// When a trigger first had the event of its dead letter still open.
@@ -146,6 +148,7 @@ impl Redrive {
             is_unchecked: false,
             may_return: BTreeMap::new(),
             checks_triggers: true,
+            may_check: false,
             published_to_bus: 0,
             first_ahead: None,
             published: 0,
@@ -286,8 +289,18 @@ impl Run<'_> {
             return Ok(None);
         }
         let letter = json!({"stream": self.stream.config.name, "seq": seq});
+        // A denied request gets no response. An empty one runs no transform, and so tells that from a slow check.
+        let mut response = Ok(None);
+        if !self.may_check {
+            response = gateway::send(&self.client, "GET", CHECK_LETTER, &json!({})).await;
+            self.may_check = response.is_ok();
+        }
+        if self.may_check {
+            let checked = gateway::send(&self.client, "GET", CHECK_LETTER, &letter).await;
+            response = Ok(checked.context("check its trigger")?);
+        }
         // A redrive does not need the gateway, a recent server, or the permission for this request.
-        let cause = match gateway::send(&self.client, "GET", CHECK_LETTER, &letter).await {
+        let cause = match response {
             Ok(None) => "this server has no event gateway".to_owned(),
             Ok(Some(Response { status: 404, .. })) => "the server is of an earlier release".to_owned(),
             Ok(response) => {
