@@ -279,6 +279,10 @@ impl<'a> Transfer<'a> {
             Ok(Some(_)) if is_id_taken => {
                 Ok(Fate::Kept("another message has its id until the duplicate window ends"))
             }
+            // That message was not read, and a site that returned empty never had it.
+            Ok(Some((part, seq))) if seq <= self.shared_through(&part) => {
+                Ok(Fate::Kept("a message from before the promotion has its id"))
+            }
             Ok(Some(_)) => Ok(Fate::Present),
             Err(error) => match api_error::of(&error).map(|error| error.err_code) {
                 Some(code::WRONG_LAST_SEQUENCE | code::WRONG_LAST_SEQUENCE_CONSTANT) => {
