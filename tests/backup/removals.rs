@@ -162,3 +162,39 @@ async fn a_queue_that_refuses_new_messages_gets_back_only_what_fits() -> Result<
     assert_eq!([&state["messages"], &state["first_seq"]], [3, 2]);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_message_that_had_expired_takes_no_room_from_a_live_one() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "allow_msg_ttl": true, "max_msgs": 2 })).await?;
+    store(&client, "a1").await?;
+    let mut headers = HeaderMap::new();
+    headers.insert("Nats-TTL", "3s");
+    client.request_with_headers("S.t", headers, "t1".into()).await?;
+    backups.create().await?;
+    holds(&client, "S", 1).await?;
+    store(&client, "a2").await?;
+    let time = now(&client, "S").await?;
+    store(&client, "a3").await?;
+    backups.create().await?;
+
+    backups.ok(&format!("restore --overwrite --yes --until {time}")).await?;
+
+    assert_eq!(words(&client).await?, "a1 a2");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_plan_asks_if_acknowledged_messages_may_take_the_room_of_older_ones() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "retention": "workqueue", "max_msgs": 2 })).await?;
+    store(&client, "a1 a2").await?;
+    backups.create().await?;
+    take(&client, "S", true).await?;
+    holds(&client, "S", 1).await?;
+    store(&client, "a3").await?;
+    let restore = format!("restore --overwrite --until {}", now(&client, "S").await?);
+    backups.create().await?;
+
+    backups.fails(&restore, PROBLEMS, "no room for 1 of the messages").await.map(drop)
+}
