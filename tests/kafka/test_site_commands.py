@@ -256,6 +256,14 @@ def test_a_promotion_with_a_selection_admits_the_clients_and_leaves_no_gap(two_s
     assert west.publish("orders.new")["seq"] == 1
 
 
+def test_a_promotion_with_a_selection_leaves_a_gap_if_it_moves_the_clients(two_sites):
+    east, west = two_sites
+
+    east.with_nats(lambda _: asyncio.to_thread(site, west, "promote", *FROM_EAST))
+
+    assert west.publish("orders.new")["seq"] > 10**12
+
+
 @pytest.mark.parametrize("command", ["switchover", "promote"])
 def test_a_deleted_stream_is_skipped_and_later_ones_stay_protected(two_sites, command):
     east, west = two_sites
