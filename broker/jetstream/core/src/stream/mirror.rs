@@ -483,8 +483,9 @@ impl StreamMachine {
             return Ok(Outcome::reply(Reply::Publish(outdated)));
         };
         let (before, open_batch) = (self.messages.last, self.site().open_batch(&self.producers));
-        if settings.config.mirror.is_some() {
+        if settings.config.mirror.is_some() && claim.skipped_to > before {
             self.messages.skip_to(claim.skipped_to);
+            self.messages.derive_last_used();
         }
         let first_seq = self.messages.last + 1;
         let (mut reads, mut removals) = self.begin_block(settings, block, view)?;

@@ -15,8 +15,8 @@ impl StreamMachine {
 }
 
 impl Messages {
-    /// Sets [`last_used`](Self::last_used) where it is not stored: below feature level 7, and in an archive. A gap is then known
-    /// by its width, and a narrower run at the end counts as removed messages.
+    /// Sets [`last_used`](Self::last_used) where it is not stored: below feature level 7, in an archive and in a copy. A gap
+    /// is then known by its width, and a narrower run at the end counts as removed messages.
     pub(in crate::stream) fn derive_last_used(&mut self) {
         let before = self.last_live().unwrap_or_else(|| self.log_start.exact.saturating_sub(1));
         self.last_used = if gap::is_wide(before + 1, self.last) { before } else { self.last };
