@@ -35,6 +35,6 @@ async fn a_restore_takes_and_shows_the_name_in_an_accounts_jwt() -> Result<()> {
     let printed = backup("restore --account shop --overwrite").await?;
 
     ensure!(printed.contains("shop") && !printed.contains(&account.public_key()), "{printed}");
-    assert_eq!(api(&mut client, "S", &json!("new")).await?["seq"], 2);
+    assert_eq!(api(&mut client, "S", &json!("new")).await?["seq"], 1_000_000_000_001_u64);
     Ok(())
 }
