@@ -286,7 +286,7 @@ impl Messages {
     /// Assigns the next sequence to an unwanted message and removes it immediately.
     pub(crate) fn skip(&mut self, now: Timestamp, removals: &mut Removals) -> u64 {
         let seq = self.last + 1;
-        self.last = seq;
+        (self.last, self.last_used) = (seq, seq);
         self.last_time = now;
         if self.count == 0 {
             self.first = seq + 1;

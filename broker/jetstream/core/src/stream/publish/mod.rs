@@ -403,7 +403,6 @@ impl StreamMachine {
             Seq(appended.seq)
         } else {
             let seq = self.messages.skip(self.clock, removals);
-            self.messages.last_used = seq;
             // A subject rollup has nothing to replace: a consumer interested in earlier messages of the
             // subject would be interested in this one too.
             if rollup == Some(Scope::Stream) {
