@@ -9,12 +9,16 @@ from support.harness import TIMEOUT, event, free_port, until
 UNREAD = "unread_messages_removed"
 
 
+async def listed(node, kind):
+    """The stream and the cause of each problem."""
+    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+        problems = (await response.json())["problems"]
+    return {(one["stream"], one["cause"]) for one in problems if one["kind"] == kind}
+
+
 async def causes(node, kind):
     """By stream."""
-    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
-        return {
-            one["stream"]: one["cause"] for one in (await response.json())["problems"] if one["kind"] == kind
-        }
+    return dict(await listed(node, kind))
 
 
 async def counts(node, family):
@@ -137,10 +141,17 @@ async def test_triggers_and_kafka_groups_are_named_if_they_are_behind(start, nat
 
     await expect_counts(node, "consumer_unread_removed", {"trigger:orders:gone": 3})
     await expect_counts(node, "kafka_group_unread_removed", {"capped": 4})
-    assert await causes(node, UNREAD) == {
-        "capped": "its limits have removed unread messages: 4 for Kafka group late",
-        stream: "its limits have removed unread messages: 3 for trigger gone of bus orders",
+    # The trigger itself reports the event that it had read before it paused.
+    expected = {
+        ("capped", "its limits have removed unread messages: 4 for Kafka group late"),
+        (stream, "its limits have removed unread messages: 3 for trigger gone of bus orders"),
+        (stream, "its stream's limits have removed 1 of its events before their delivery"),
     }
+
+    async def are_listed():
+        return await listed(node, UNREAD) == expected
+
+    await until(are_listed)
 
 
 async def test_refusals_count_in_every_protocol_unless_the_publisher_set_the_condition(start, nats):

@@ -49,7 +49,7 @@ async def test_commands_act_in_a_granted_account_and_their_changes_are_logged(st
 
     assert (await ann.jetstream("STREAM.INFO.JOBS"))["state"]["messages"] == 1
     await until(lambda: 'SHOP: publish "$JS.API.STREAM.MSG.DELETE.FAILED"' in changes(node))
-    assert set(changes(node)) >= {
+    assert {re.sub(r'\?[^"]*', "", change) for change in changes(node)} >= {
         'SHOP: publish "$JS.API.STREAM.CREATE.JOBS"',
         'SHOP: publish "$JS.API.STREAM.UPDATE.JOBS"',
         'SHOP: gateway "PUT /v1/buses/orders/triggers/billing"',

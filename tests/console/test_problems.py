@@ -509,7 +509,7 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     await node.api.create_stream("M", "m", storage="memory")
     await fill(node, "m", 1, size=950_000)
     await until(lambda: succeeds(node, "LEVEE.BACKUP.REPORT", {"is_complete": True}))
-    await node.api.jetstream("LEVEE.BACKUP.REPORT", {"verified": {"damaged": 2}})
+    await until(lambda: succeeds(node, "LEVEE.BACKUP.REPORT", {"verified": {"damaged": 2}}))
     await watcher.sees(
         backup_damaged="corrupt objects: 2",
         certificate_expiring="soon.pem expires",
