@@ -554,6 +554,7 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     await node.api.jetstream("STREAM.DELETE.M")
     await watcher.sees_end("corruption", "storage_limit_near", "storage_limit_reached", healthy=False)
     await node.restart()
+    await until(lambda: succeeds(node, "LEVEE.BACKUP.REPORT", {"verified": {"damaged": 0}}))
     await watcher.sees_end(*watcher.alerts)
 
 
