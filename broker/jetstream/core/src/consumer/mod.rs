@@ -79,7 +79,6 @@ pub use dead_letter::DeadLetter;
 pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
 };
-#[doc(hidden)]
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice, Unfilled};
 pub use pending_scan::PendingScan;
