@@ -270,6 +270,9 @@ impl StreamMachine {
     }
 
     /// Decides whether a delete marker is stored, which requires that it is still pending.
+    ///
+    /// From feature level 7 on it may exceed the limits of a stream that discards new messages. It is often larger than the
+    /// expired message, and watchers have no other way to learn of that.
     fn admit_marker<'a>(
         &mut self,
         settings: &Settings,
@@ -283,7 +286,8 @@ impl StreamMachine {
         };
         let bytes = record.stored_bytes(settings.config.storage);
         let wanted = CapacityRequest { record, bytes, rolls_up: true, batch_effects: None };
-        if self.check_capacity(settings, &wanted, reads, removals)?.is_some() {
+        if self.level < FeatureLevel::V7 && self.check_capacity(settings, &wanted, reads, removals)?.is_some()
+        {
             return Ok(Err(PublishReply::Outdated));
         }
         let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);

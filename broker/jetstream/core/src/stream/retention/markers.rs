@@ -107,3 +107,40 @@ fn marker_header(ttl: Nanos) -> Vec<u8> {
         .push("Nats-Rollup", "sub");
     header.finish()
 }
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::{DiscardPolicy, StreamConfig};
+    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
+
+    use super::*;
+    use crate::testing::Bench;
+
+    #[test]
+    fn markers_exceed_the_limit_of_a_full_stream_from_level_7_on() {
+        for (level, markers) in [(FeatureLevel::V6, 1), (FeatureLevel::V7, 4)] {
+            let (mut bench, now) = (Bench::default(), Timestamp(1));
+            let config = Box::new(StreamConfig {
+                subjects: vec!["s.*".into()],
+                discard: DiscardPolicy::New,
+                max_bytes: 150,
+                max_age: Nanos::from_secs(1),
+                allow_msg_ttl: true,
+                subject_delete_marker_ttl: Nanos::from_secs(5),
+                ..StreamConfig::default()
+            });
+            bench.apply(&StreamCommand::RaiseLevel { level });
+            bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+            let mut block = BlockBuilder::default();
+            (0..4).for_each(|key| block.push(format!("s.{key}").as_bytes(), b"", b"up"));
+            bench.apply(&StreamCommand::Publish(block.finish(now)));
+
+            let now = now.plus(Nanos::from_secs(2));
+            bench.apply(&StreamCommand::Tick { now });
+            bench.apply(&StreamCommand::Publish(bench.machine.pending_markers(now).unwrap()));
+
+            assert_eq!(bench.machine.state().messages, markers, "{level:?}");
+        }
+    }
+}
