@@ -339,7 +339,8 @@ impl Bound {
     }
 
     fn record(&self, used: u64) {
-        let is_reached = !self.is_off() && self.max().is_some_and(|max| used >= max);
+        // A stream whose `max_bytes` is the whole bound can hold exactly that much, and must continue.
+        let is_reached = !self.is_off() && self.max().is_some_and(|max| used > max);
         if self.reached.swap(is_reached, Ordering::Relaxed) == is_reached {
             return;
         }
@@ -669,9 +670,9 @@ mod tests {
             Some(10047)
         );
         assert!(quota.check_reserved(StorageType::Memory, u64::MAX).is_ok());
-        quota.record_node_usage(Used { file: 99, memory: u64::MAX });
+        quota.record_node_usage(Used { file: 100, memory: u64::MAX });
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (None, None));
-        quota.record_node_usage(Used { file: 100, memory: 0 });
+        quota.record_node_usage(Used { file: 101, memory: 0 });
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (Some(10023), None));
         quota.record_node_usage(Used { file: 50, memory: 0 });
         assert_eq!(admits(StorageType::File), None);
@@ -686,7 +687,7 @@ mod tests {
         quota.record_node_usage(Used::default());
         let before = quota.full();
         assert_eq!(before, Full::default());
-        quota.record_node_usage(Used { file: 100, memory: 0 });
+        quota.record_node_usage(Used { file: 101, memory: 0 });
         assert!(quota.full().is_newly_full(before));
         assert!(!quota.full().is_newly_full(quota.full()));
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (Some(10023), Some(10023)));
