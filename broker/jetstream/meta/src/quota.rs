@@ -6,6 +6,8 @@
 //! its quota only by what other nodes admit meanwhile. A node can exceed its own limits by what arrives
 //! between samples.
 //!
+//! The charge is the block's [`Growth`], so a stream that only replaces messages continues in a full account.
+//!
 //! A stream's last reported usage counts until a later leader reports, so it counts once across leader
 //! changes, and also while all its nodes are down.
 
@@ -17,6 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use levee_broker_core::meta::MetaMachine;
+use levee_broker_core::stream::Growth;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
 use levee_config::account::QuotaScope;
@@ -50,7 +53,7 @@ pub struct Quota {
     visited: AtomicUsize,
     /// Whether a stream has got its leader here since the last sample.
     is_outdated: AtomicBool,
-    /// Cluster-wide usage of these accounts' streams.
+    /// The usage of all streams in the cluster. Reports also show that of accounts without bounds.
     usage: Mutex<UsageByStream>,
     /// Nodes that need a full report instead of a delta.
     needs_full_report: Mutex<BTreeSet<NodeId>>,
@@ -102,6 +105,8 @@ struct Share {
 /// sample plus what was taken and had not landed when that sample began.
 #[derive(Debug, Default)]
 struct Count {
+    /// The last sample. It changes under the lock of [`Quota::usage`], whose sum it is.
+    sampled: AtomicI64,
     /// The last sample, minus all that had landed when it began.
     found: AtomicI64,
     /// Cumulative bytes.
@@ -123,7 +128,7 @@ struct Landed {
     bytes: Vec<(i64, i64)>,
 }
 
-/// Usage of the streams of accounts with quotas.
+/// Usage of streams.
 type UsageByStream = BTreeMap<GroupId, StreamUsage>;
 
 /// One stream's usage.
@@ -217,6 +222,27 @@ impl Quota {
         }
     }
 
+    /// Charges a block beyond the count, if the account has room for the stream at its ceiling. The count includes every block
+    /// in flight and since the last sample, although together they cannot take the stream further than that.
+    fn admit_below_ceiling(&self, stream: &StreamAssignment, growth: Growth) -> Option<Charge> {
+        let (storage, accounts) = (stream.config.storage, self.accounts.load());
+        let ceiling = growth.ceiling.filter(|_| self.has_room(storage))?;
+        let Share { max, count } = allowance_of(&accounts, stream)?.1.share(storage);
+        let replicas = stream.config.replica_count() as u64;
+        let on_all_replicas = |bytes: u64| i64::try_from(bytes.saturating_mul(replicas)).ok();
+        let holdings = self.usage.lock();
+        let own = holdings.get(&stream.group).map_or(0, |holding| holding.bytes);
+        let room = max.saturating_sub(count.sampled.load(Ordering::Relaxed));
+        drop(holdings);
+        if on_all_replicas(ceiling)? - on_all_replicas(own)? > room {
+            return None;
+        }
+        let bytes = on_all_replicas(growth.bytes)?;
+        count.taken.fetch_add(bytes, Ordering::AcqRel);
+        count.refused.store(0, Ordering::Relaxed);
+        Some(Charge(Some((Arc::clone(count), bytes))))
+    }
+
     /// Whether streams of this kind may be given so many bytes of this node in all.
     pub fn check_reserved(&self, storage: StorageType, reserved: u64) -> Result<(), ApiError> {
         if self.max(storage).is_some_and(|max| reserved > max) { Err(storage.exceeded()) } else { Ok(()) }
@@ -240,6 +266,12 @@ impl Quota {
             .iter()
             .filter(|(_, allowance)| allowance.share(storage).count.refused.load(Ordering::Relaxed) > 0);
         full.map(|((account, _), _)| account.clone()).collect()
+    }
+
+    /// The bytes per replica that the leader of each stream has last reported.
+    #[doc(hidden)]
+    pub fn reported_bytes(&self) -> BTreeMap<GroupId, u64> {
+        self.usage.lock().iter().map(|(group, holding)| (*group, holding.bytes)).collect()
     }
 
     /// The storage types that have reached the node's limits.
@@ -309,7 +341,6 @@ impl Quota {
             }
             true
         });
-        drop(holdings);
         for ((account, allowance), landed) in landed.accounts.iter().zip(&landed.bytes) {
             let used = used.get(account).copied().unwrap_or_default();
             allowance.file.record(used.file, landed.0);
@@ -379,7 +410,7 @@ impl Allowance {
 
 impl Share {
     fn take(&self, bytes: usize) -> Result<Charge, ApiError> {
-        if self.max < 0 {
+        if self.max < 0 || bytes == 0 {
             return Ok(Charge::default());
         }
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -402,6 +433,7 @@ impl Share {
 
     fn record(&self, used: u64, landed: i64) {
         let used = i64::try_from(used).unwrap_or(i64::MAX);
+        self.count.sampled.store(used, Ordering::Relaxed);
         self.count.found.store(used.saturating_sub(landed), Ordering::Release);
         if self.max < 0 || used.saturating_add(self.count.refused.load(Ordering::Relaxed)) <= self.max {
             self.count.refused.store(0, Ordering::Relaxed);
@@ -452,6 +484,19 @@ impl Quota {
         })
     }
 
+    /// Like [`Self::admit_or_resample`], for a block that may replace or evict messages.
+    #[doc(hidden)]
+    pub fn admit_growth(
+        &self,
+        stream: &StreamAssignment,
+        growth: Growth,
+        meta: &Meta,
+        replicas: &impl LocalReplicas,
+    ) -> Result<Charge, ApiError> {
+        self.admit_or_resample(stream, usize::try_from(growth.bytes).unwrap_or(usize::MAX), meta, replicas)
+            .or_else(|refused| self.admit_below_ceiling(stream, growth).ok_or(refused))
+    }
+
     /// Samples usage, unless this round's budget for that is spent. Returns whether it did.
     fn resample(&self, meta: &Meta, replicas: &impl LocalReplicas) -> bool {
         if self.visited.load(Ordering::Relaxed) >= RESAMPLED_REPLICAS_MAX {
@@ -492,16 +537,12 @@ impl Quota {
         self.visited.fetch_add(sizes.len().max(self.usage.lock().len()), Ordering::Relaxed);
         for ReplicaSize { assignment, local_bytes, total_bytes, led_in } in sizes {
             here.add(assignment.config.storage, local_bytes);
-            if let Some(raft_term) = led_in
-                && allowance_of(&landed.accounts, &assignment).is_some()
-            {
+            if let Some(raft_term) = led_in {
                 led.insert(assignment.group, StreamUsage { raft_term, bytes: total_bytes });
             }
         }
         self.record_node_usage(here);
-        if !landed.accounts.is_empty() {
-            meta.read(|meta| self.record_account_usage(&led, &landed, meta));
-        }
+        meta.read(|meta| self.record_account_usage(&led, &landed, meta));
         led
     }
 
@@ -770,6 +811,22 @@ mod tests {
         drop(admit(400).unwrap());
         look(&quota, &holds(ONE, 1, 600), &meta);
         assert_eq!(code(admit(400)), None);
+    }
+
+    #[test]
+    fn blocks_in_flight_are_admitted_while_the_ceiling_of_their_stream_fits() {
+        let (quota, meta) = (bounded(), meta(&[3, 1]));
+        let stream = meta.stream_of_group(ONE).unwrap();
+        let admit = |ceiling| quota.admit_below_ceiling(stream, Growth { bytes: 100, ceiling });
+        quota.take_report(report(&holds(TWO, 1, 100)));
+        look(&quota, &holds(ONE, 1, 200), &meta);
+
+        let in_flight = [admit(Some(300)), admit(Some(300))];
+
+        assert!(in_flight.iter().all(Option::is_some));
+        assert!(admit(Some(301)).is_none() && admit(None).is_none());
+        assert_eq!(code(quota.admit(stream, 1)), Some(10002), "they are charged");
+        assert_eq!(code(quota.admit(stream, 0)), None);
     }
 
     #[test]

@@ -106,6 +106,8 @@ pub use publish::compose::{Composition, Republished};
 pub use read_error::ReadError;
 #[doc(hidden)]
 pub use reads::tallied::WantedTally;
+#[doc(hidden)]
+pub use retention::growth::Growth;
 pub(crate) use retention::purge::SEQ_MAX;
 pub use site::LateArrivals;
 #[doc(hidden)]

@@ -1,19 +1,21 @@
 //! Holds the streams on this node to their [quotas](levee_meta::quota).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use levee_broker_core::stream::{Growth, StreamMachine};
 use levee_config::account::QuotaScope;
 use levee_meta::quota::{Charge, LocalReplicas, ReplicaSize};
-use levee_protocol::api::{AccountLimits, ApiError};
+use levee_protocol::api::{AccountLimits, ApiError, StorageType};
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::AccountName;
+use levee_protocol::record::RecordRef;
+use levee_protocol::time::Timestamp;
 use levee_router::Inbound;
 
 use crate::stream::replicas::Replicas;
 use crate::stream::{Replica, StreamHost};
-
-/// Per-message overhead in nats-server's byte accounting.
-const MESSAGE_BYTES: usize = 30;
 
 /// Admits `bytes` to a locally led stream if the node is below its limit and the account has capacity, and
 /// charges the account.
@@ -27,14 +29,71 @@ pub fn admit_messages<'a>(
     stream: &StreamAssignment,
     batches: impl IntoIterator<Item = &'a Inbound>,
 ) -> Result<Charge, ApiError> {
-    let sizes = batches.into_iter().flat_map(|batch| {
-        batch.items.iter().map(|item| {
-            let parts = [batch.subject(item), batch.header(item), batch.payload(item)];
-            MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()
-        })
-    });
+    let bytes: u64 = records(batches).map(|record| record.stored_bytes(stream.config.storage)).sum();
+    admit(host, stream, usize::try_from(bytes).unwrap_or(usize::MAX))
+}
+
+/// Like [`admit`], but charges only what a block adds after its evictions. The caller must not hold the replica's lock.
+pub(super) fn admit_growth(
+    host: &StreamHost,
+    replica: &Replica,
+    growth: impl FnOnce(&StreamMachine) -> Growth,
+) -> Result<Charge, ApiError> {
+    let stream = replica.assignment();
     // Most accounts have no bounds, and their messages need not be counted.
-    admit(host, stream, if host.quota().is_bounded(stream) { sizes.sum() } else { 0 })
+    if !host.quota().is_bounded(&stream) {
+        return admit(host, &stream, 0);
+    }
+    let growth = replica.read(|machine, _| growth(machine));
+    host.quota().admit_growth(&stream, growth, host.nodes.meta(), host.replicas())
+}
+
+/// The messages of batches of publishes.
+pub(super) fn records<'a>(
+    batches: impl IntoIterator<Item = &'a Inbound>,
+) -> impl Iterator<Item = RecordRef<'a>> {
+    batches.into_iter().flat_map(|batch| {
+        batch.items.iter().map(|item| RecordRef {
+            timestamp: Timestamp::ZERO,
+            subject: batch.subject(item),
+            header: batch.header(item),
+            payload: batch.payload(item),
+        })
+    })
+}
+
+/// The bytes that an account's streams hold in the whole cluster, with every replica. Its limits apply to these.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AccountUsage {
+    /// In memory streams.
+    pub memory: u64,
+    /// In file streams.
+    pub storage: u64,
+}
+
+/// The usage of each account that has streams. It asks no other node, and waits for no stream.
+#[doc(hidden)]
+pub fn by_account(host: &StreamHost) -> BTreeMap<AccountName, AccountUsage> {
+    let mut bytes = host.quota().reported_bytes();
+    for ReplicaSize { assignment, total_bytes, led_in, .. } in host.replicas().sizes() {
+        if led_in.is_some() || !bytes.contains_key(&assignment.group) {
+            bytes.insert(assignment.group, total_bytes);
+        }
+    }
+    let mut accounts = BTreeMap::<AccountName, AccountUsage>::new();
+    host.nodes.meta().read(|meta| {
+        for stream in meta.all_streams() {
+            let held =
+                bytes.get(&stream.group).map_or(0, |bytes| bytes * stream.config.replica_count() as u64);
+            let usage = accounts.entry(stream.account.clone()).or_default();
+            match stream.config.storage {
+                StorageType::File => usage.storage += held,
+                StorageType::Memory => usage.memory += held,
+            }
+        }
+    });
+    accounts
 }
 
 /// Replaces the account limits and samples usage immediately.

@@ -13,6 +13,7 @@
 //! | a drain refuses or awaits its copies | in the composer | it has none in streams | yes | yes | |
 //! | republished | by the composer | yes | yes | yes | |
 //! | waits for the zero-loss standby | in the ingest | in the appender | yes | | |
+//! | charged only for what it adds after evictions | yes | yes | yes | yes | |
 //! | counted in the server's bytes in flight | yes | yes | yes | yes | |
 //! | may commit before its sync, if the stream asks for that | yes | yes | | | |
 //! | publish and commit spans | yes | yes | | | |
@@ -99,11 +100,7 @@ impl<'a> Writer<'a> {
             Self::Leader(_) | Self::Replay => {}
         }
         let uses_reserve = matches!((self, &cost), (Self::Runs(_), Cost::Free));
-        let charge = match cost {
-            Cost::Free => Charge::default(),
-            Cost::Bytes(bytes) => usage::admit(host, &stream, bytes)?,
-            Cost::Messages(batches) => usage::admit_messages(host, &stream, batches)?,
-        };
+        let charge = self.charge(host, replica, cost)?;
         Ok(Admitted {
             writer: self,
             host,
@@ -112,6 +109,24 @@ impl<'a> Writer<'a> {
             arrivals: Vec::new(),
             uses_reserve,
         })
+    }
+
+    fn charge(self, host: &StreamHost, replica: &Replica, cost: Cost<'_>) -> Result<Charge, ApiError> {
+        let evicts = match self {
+            Self::Publishes(_) | Self::Runs(_) | Self::Internal(..) | Self::Leader(_) => true,
+            Self::Replay => false,
+        };
+        match cost {
+            Cost::Free => Ok(Charge::default()),
+            Cost::Bytes(bytes) if evicts => {
+                usage::admit_growth(host, replica, |machine| machine.growth_by_bytes(bytes as u64))
+            }
+            Cost::Messages(batches) if evicts => usage::admit_growth(host, replica, |machine| {
+                machine.growth_by_messages(usage::records(batches))
+            }),
+            Cost::Bytes(bytes) => usage::admit(host, &replica.assignment(), bytes),
+            Cost::Messages(batches) => usage::admit_messages(host, &replica.assignment(), batches),
+        }
     }
 }
 
@@ -130,7 +145,7 @@ pub struct Admitted<'a> {
 impl Admitted<'_> {
     /// Also charges the bytes by which the finished block exceeds its cost.
     pub(super) fn with_excess(mut self, bytes: usize) -> Result<Self, ApiError> {
-        self.charges.1 = usage::admit(self.host, &self.replica.assignment(), bytes)?;
+        self.charges.1 = self.writer.charge(self.host, self.replica, Cost::Bytes(bytes))?;
         Ok(self)
     }
 

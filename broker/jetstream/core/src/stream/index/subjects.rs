@@ -104,6 +104,14 @@ impl SubjectEntry {
         }
     }
 
+    /// The size of the smallest message, when that is known without reading.
+    pub(crate) fn smallest_bytes(&self) -> Option<u32> {
+        match self.history.as_ref().filter(|history| history.len() as u64 == self.count) {
+            Some(history) => history.iter().map(|held| held.bytes).min(),
+            None => self.only().map(|held| held.bytes),
+        }
+    }
+
     /// Takes the first and the last message from the list, if that is complete. Returns whether it is.
     fn take_bounds_from_list(&mut self) -> bool {
         let complete = self.history.as_ref().filter(|history| history.len() as u64 == self.count);

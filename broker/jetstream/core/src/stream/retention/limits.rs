@@ -77,6 +77,11 @@ impl Limits {
         self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some()
     }
 
+    /// `max_msgs` and `max_bytes`, if they evict old messages.
+    pub(crate) fn evicting(&self) -> (Option<u64>, Option<u64>) {
+        if self.discard == DiscardPolicy::Old { (self.max_msgs, self.max_bytes) } else { (None, None) }
+    }
+
     /// Whether `max_msgs` or `max_bytes` could evict a message that they would not under `other`.
     pub(crate) fn evict_before(&self, other: &Self) -> bool {
         let is_lower = |own: Option<u64>, others: Option<u64>| {

@@ -1,6 +1,7 @@
 //! Work-queue and interest retention: removes messages once consumers are done with them.
 
 pub(crate) mod expiry;
+pub(crate) mod growth;
 pub(crate) mod limits;
 mod lost;
 pub(crate) mod markers;
