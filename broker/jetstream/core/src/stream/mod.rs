@@ -13,7 +13,7 @@
 //! | `consumers` | the stream's consumers |
 //! | `index/` | the subject index, with lookup by leading tokens and by prefix; removed sequences |
 //! | `subject_spans/` | the sequences of each subject in ranges of the stream, which a replica derives to save reads |
-//! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters and schedules |
+//! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters, schedules and objects |
 //! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
@@ -102,6 +102,8 @@ pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub use possible_loss::PossibleLoss;
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
+#[doc(hidden)]
+pub use publish::objects::ObjectChunks;
 #[doc(hidden)]
 pub use read_error::ReadError;
 #[doc(hidden)]

@@ -24,6 +24,7 @@ pub mod drain;
 pub(super) mod in_flight;
 pub mod internal_publish;
 pub(crate) mod queue;
+mod refused_chunks;
 pub(crate) mod release;
 pub(super) mod republishing;
 mod standbys;
@@ -52,6 +53,7 @@ pub use self::admission::{take_forwarded, take_tracked};
 use self::copy_backlog::CopyBacklog;
 pub(crate) use self::direct::DirectWrite;
 use self::in_flight::InFlight;
+use self::refused_chunks::RefusedChunks;
 use self::republishing::Republishing;
 pub use self::zero_loss::CONFIRM_TIMEOUT;
 use self::zero_loss::Unconfirmed;
@@ -62,7 +64,7 @@ use crate::stream::ingest::queue::{Arrived, Queue};
 pub use crate::stream::ingest::standbys::StandbySeqs;
 use crate::stream::ingest::standbys::Standbys;
 use crate::stream::write::{Admitted, Cost, Outcome, Refused, Writer, replies_of};
-use crate::stream::{Replica, StreamHost};
+use crate::stream::{Replica, StreamHost, usage};
 
 /// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
 /// next apply.
@@ -107,6 +109,7 @@ pub struct Ingest {
     /// Notified when a standby has committed more.
     confirmed: Notify,
     republishing: Arc<Republishing>,
+    refused_chunks: Mutex<RefusedChunks>,
 }
 
 /// Completes when the republish destinations have capacity or the wait times out. Terminated if none was
@@ -184,6 +187,7 @@ impl Ingest {
             standbys: Standbys::default(),
             confirmed: Notify::new(),
             republishing: Arc::default(),
+            refused_chunks: Mutex::default(),
         })
     }
 
@@ -544,7 +548,7 @@ impl Ingest {
                 {
                     composer.republish_unconfirmed(&replica, route, &composed, replies);
                 }
-                let replies = match replies_or_fate(outcome, composed.block.count()) {
+                let mut replies = match replies_or_fate(outcome, composed.block.count()) {
                     Ok(replies) => replies,
                     Err(fate) => {
                         composer.on_unknown_outcome();
@@ -553,6 +557,8 @@ impl Ingest {
                         return true;
                     }
                 };
+                let records = (0..composed.block.count()).map(|position| composed.block.record(position));
+                self.refused_chunks.lock().explain(records, &mut replies);
                 self.note_refused_copies(&batches, &replies);
                 replica.note_replies(&replies);
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
@@ -601,7 +607,8 @@ impl Ingest {
 
     fn answer(&self, answering: &mut Answering, batches: &[Arrived], outcome: Outcome) {
         let messages = batches.iter().map(|arrived| arrived.batch.items.len()).sum::<usize>();
-        let replies = match replies_or_fate(outcome, u32::try_from(messages).expect("a block is bounded")) {
+        let mut replies = match replies_or_fate(outcome, u32::try_from(messages).expect("a block is bounded"))
+        {
             Ok(replies) => replies,
             Err(fate) => return self.release(batches, fate),
         };
@@ -609,6 +616,8 @@ impl Ingest {
         // that was refused must not see happen; without the ack its publisher times out.
         let has_rejections = replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_)));
         if has_rejections {
+            let records = usage::records(batches.iter().map(|arrived| &arrived.batch));
+            self.refused_chunks.lock().explain(records, &mut replies);
             self.note_refused_copies(batches, &replies);
             if let Some(replica) = self.replica.upgrade() {
                 replica.note_replies(&replies);

@@ -9,6 +9,7 @@ pub(crate) mod compose;
 pub mod counter;
 pub(crate) mod dedup;
 pub mod fast;
+pub(crate) mod objects;
 mod promoted_schedules;
 pub(crate) mod schedules;
 
@@ -206,7 +207,10 @@ impl StreamMachine {
                     return refuse(ApiError::rollup_failed("rollup not permitted"));
                 }
                 Some(Rollup::Invalid(value)) => return refuse(Rollup::refused(value)),
-                Some(Rollup::Subject) => admitted.rollup = Some(Scope::Subject),
+                Some(Rollup::Subject) => match self.check_object(settings, offered) {
+                    Ok(()) => admitted.rollup = Some(Scope::Subject),
+                    Err(error) => return refuse(error),
+                },
                 Some(Rollup::All) => admitted.rollup = Some(Scope::Stream),
             }
             if let Scheduling::Next(_) | Scheduling::At(_) = admitted.scheduling {

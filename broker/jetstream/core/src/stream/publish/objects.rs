@@ -1,0 +1,138 @@
+//! Object stores, in the layout of the NATS clients: an object is chunks on `$O.<bucket>.C.<nuid>`, and then a description on
+//! `$O.<bucket>.M.<name>`, which rolls up that of the previous version.
+//!
+//! The Go client sends the description without waiting for the acks of the chunks. From feature level 7 on, a description is
+//! therefore stored only if its chunks are. Counting them needs no state, and covers every reason for which one can be missing.
+
+use levee_protocol::api::{ApiError, RetentionPolicy};
+use levee_protocol::feature_level::FeatureLevel;
+use serde::Deserialize;
+
+use crate::stream::StreamMachine;
+use crate::stream::publish::Offered;
+use crate::stream::state::Settings;
+
+/// The chunks that a description refers to.
+#[derive(Debug, Eq, PartialEq)]
+pub struct ObjectChunks {
+    /// Their subject.
+    pub subject: Vec<u8>,
+    count: u64,
+}
+
+impl ObjectChunks {
+    /// `None` unless the message describes an object with chunks. Links and deleted objects have none.
+    #[must_use]
+    pub fn described_by(subject: &[u8], payload: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Description {
+            nuid: String,
+            chunks: u64,
+            deleted: Option<bool>,
+        }
+        let bucket = bucket_of(subject, b"M")?;
+        let Description { nuid, chunks, deleted } = serde_json::from_slice(payload).ok()?;
+        let subject = [b"$O.", bucket, b".C.", nuid.as_bytes()].concat();
+        (chunks > 0 && deleted != Some(true)).then_some(Self { subject, count: chunks })
+    }
+
+    /// Whether this is the subject of an object's chunks.
+    #[must_use]
+    pub fn is_subject(subject: &[u8]) -> bool {
+        bucket_of(subject, b"C").is_some()
+    }
+}
+
+/// The bucket in `$O.<bucket>.<kind>.>`.
+fn bucket_of<'a>(subject: &'a [u8], kind: &[u8]) -> Option<&'a [u8]> {
+    let mut tokens = subject.strip_prefix(b"$O.")?.split(|byte| *byte == b'.');
+    let bucket = tokens.next()?;
+    (tokens.next()? == kind && tokens.next().is_some()).then_some(bucket)
+}
+
+impl StreamMachine {
+    /// Refuses a rollup that describes an object whose chunks are not all stored.
+    pub(super) fn check_object(
+        &self,
+        settings: &Settings,
+        offered: &Offered<'_, '_>,
+    ) -> Result<(), ApiError> {
+        let config = &settings.config;
+        if self.level < FeatureLevel::V7
+            || !config.name.starts_with("OBJ_")
+            || config.retention != RetentionPolicy::Limits
+        {
+            return Ok(());
+        }
+        let described = ObjectChunks::described_by(offered.record.subject, offered.record.payload);
+        let Some(ObjectChunks { subject, count }) =
+            described.filter(|chunks| settings.subjects.matches(&chunks.subject))
+        else {
+            return Ok(());
+        };
+        let in_batch = offered.batch_effects.and_then(|ahead| ahead.subjects.get(subject.as_slice()));
+        let stored = self.messages.present_subject(&subject).map_or(0, |entry| entry.count)
+            + in_batch.copied().unwrap_or(0);
+        if stored >= count {
+            return Ok(());
+        }
+        Err(ApiError::stream_store_failed(format_args!(
+            "the object is incomplete: {stored} of its {count} chunks are stored"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::StreamConfig;
+    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::record::BlockBuilder;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+    use crate::stream::{PublishReply, Reply};
+    use crate::testing::Bench;
+
+    /// Whether a description is stored after two chunks of the upload `new`, in the same block.
+    fn is_stored(level: FeatureLevel, stream: &str, description: &str) -> bool {
+        let (mut bench, now) = (Bench::default(), Timestamp(1));
+        let config = Box::new(StreamConfig {
+            name: stream.into(),
+            subjects: vec!["$O.b.>".into()],
+            allow_rollup_hdrs: true,
+            ..StreamConfig::default()
+        });
+        bench.apply(&StreamCommand::RaiseLevel { level });
+        bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+        let mut block = BlockBuilder::default();
+        block.push(b"$O.b.C.new", b"", b"1");
+        block.push(b"$O.b.C.new", b"", b"2");
+        block.push(b"$O.b.M.name", b"NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", description.as_bytes());
+
+        let reply = bench.apply(&StreamCommand::Publish(block.finish(now))).reply;
+
+        matches!(reply, Reply::Publish(replies) if matches!(replies[2], PublishReply::Stored { .. }))
+    }
+
+    #[test]
+    fn only_a_description_that_lacks_chunks_is_refused() {
+        for (description, expected) in [
+            (r#"{"nuid": "new", "chunks": 2}"#, true),
+            (r#"{"nuid": "new", "chunks": 3}"#, false),
+            (r#"{"nuid": "other", "chunks": 1, "deleted": false}"#, false),
+            (r#"{"nuid": "other", "chunks": 1, "deleted": true}"#, true),
+            (r#"{"nuid": "link", "chunks": 0}"#, true),
+            ("no JSON", true),
+        ] {
+            assert_eq!(is_stored(FeatureLevel::V7, "OBJ_b", description), expected, "{description}");
+        }
+    }
+
+    #[test]
+    fn other_streams_and_earlier_levels_store_any_description() {
+        let incomplete = r#"{"nuid": "new", "chunks": 3}"#;
+
+        assert!(is_stored(FeatureLevel::V7, "AUDIT", incomplete));
+        assert!(is_stored(FeatureLevel::V6, "OBJ_b", incomplete));
+    }
+}
