@@ -44,6 +44,7 @@ use levee_jetstream::health::{HealthProblem, HealthQuery};
 use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_replica::stream::usage::AccountUsage;
 use levee_reports::problemz::Problemz;
 use levee_reports::varz::Varz;
 use levee_router::ConnectionKind;
@@ -99,6 +100,11 @@ pub trait MonitoringSource: Send + Sync + 'static {
     /// The data of [`Self::jetstream`] with typed documents. The reports are built from this.
     fn streams(&self, detail: StreamDetail) -> Option<Streams> {
         self.jetstream(detail).map(Streams::from)
+    }
+    /// The usage of the accounts in the whole cluster. Without it, reports show that of the replicas here.
+    #[doc(hidden)]
+    fn account_usage(&self) -> Option<BTreeMap<AccountName, AccountUsage>> {
+        None
     }
     /// The Raft groups with a replica here, in any order.
     fn groups(&self) -> Vec<GroupFacts>;
@@ -332,7 +338,7 @@ pub struct MetaFacts {
     pub leader: Option<String>,
     /// The leader's peer id.
     pub leader_id: Option<String>,
-    /// The other nodes. Only the leader knows their status.
+    /// The other nodes. Only the leader knows their status, so a node that follows one lists none.
     pub replicas: Vec<PeerInfo>,
     /// The number of voters and learners.
     pub size: usize,

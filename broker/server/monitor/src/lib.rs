@@ -33,6 +33,7 @@ use levee_protocol::api::{ClusterInfo, ConsumerInfo, StorageType, StreamInfo, St
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_replica::consumer::follower;
+use levee_replica::stream::usage::{self, AccountUsage};
 use levee_replica::stream::{Replica, members};
 use levee_reports::healthz::Problem;
 use levee_reports::jsz;
@@ -275,6 +276,10 @@ impl MonitoringSource for Monitor {
         Some(Streams { totals: facts, replicas })
     }
 
+    fn account_usage(&self) -> Option<BTreeMap<AccountName, AccountUsage>> {
+        self.jetstream.as_ref().map(|jetstream| usage::by_account(&jetstream.host))
+    }
+
     fn groups(&self) -> Vec<GroupFacts> {
         self.jetstream.as_deref().map_or_else(Vec::new, groups::groups)
     }
@@ -359,11 +364,13 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
     let mut voters: Vec<String> =
         group.stable_voters().into_iter().map(|node| jetstream.nodes.name(node)).collect();
     voters.sort_unstable();
+    // A follower cannot tell whether another is current. Without a leader none is, and `levee status` needs their names.
+    let follows = group.leader_seen().is_some_and(|leader| leader != jetstream.nodes.node());
     Some(MetaFacts {
         cluster,
         leader: group.leader_seen().map(|leader| jetstream.nodes.name(leader)),
         leader_id: group.leader_seen().map(members::peer_id),
-        replicas: members::others(&jetstream.server, group),
+        replicas: if follows { Vec::new() } else { members::others(&jetstream.server, group) },
         size: status.voters.len() + status.learners.len(),
         voters,
         pending: entries_between(status.applied, status.committed),

@@ -9,6 +9,7 @@ use levee_protocol::api::envelope::Strictness;
 use levee_protocol::api::stream_check::consumers_max;
 use levee_protocol::api::{AccountLimits, ApiStats, StorageType};
 use levee_protocol::ids::AccountName;
+use levee_replica::stream::usage::AccountUsage;
 use levee_reports::jsz::{
     Account, Config, ConsumerGroup, Jsz, Limits, Meta, MetaSnapshot, OfflineStream, Stats, Stream,
 };
@@ -56,10 +57,12 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     let known = accounts_with_streams(&server);
     let account_details = lists_accounts.then(|| {
         let mut streams = by_account(replicas, detail);
+        let usage = source.account_usage();
         let wanted = known.iter().filter(|(name, _)| one_account.is_none_or(|one| one == name.as_str()));
         let page = wanted.skip(offset).take(limit).map(|(name, limits)| {
             let streams = lists_streams.then(|| streams.remove(name.as_str()).unwrap_or_default());
-            account(name, limits, &totals, streams)
+            let usage = usage.as_ref().map(|usage| usage.get(name).copied().unwrap_or_default());
+            account(name, limits, usage, &totals, streams)
         });
         page.collect()
     });
@@ -181,12 +184,17 @@ pub(super) fn meta(meta: MetaFacts) -> Meta {
 fn account(
     name: &AccountName,
     limits: &AccountLimits,
+    usage: Option<AccountUsage>,
     facts: &JetStreamFacts,
     listed: Option<Vec<Stream>>,
 ) -> Account {
     let streams = || facts.streams.iter().filter(|stream| stream.account == name.as_str());
     let used =
         |storage| streams().filter(|stream| stream.storage == storage).map(|stream| stream.bytes).sum();
+    let AccountUsage { memory, storage } = usage.unwrap_or_else(|| AccountUsage {
+        memory: used(StorageType::Memory),
+        storage: used(StorageType::File),
+    });
     let limit = |max: i64| u64::try_from(max).unwrap_or(u64::MAX);
     let calls = facts.api_of_accounts.get(name).copied().unwrap_or_default();
     let offline =
@@ -195,8 +203,8 @@ fn account(
         name: name.to_string(),
         id: name.to_string(),
         stats: Stats {
-            memory: used(StorageType::Memory),
-            storage: used(StorageType::File),
+            memory,
+            storage,
             reserved_memory: limit(limits.max_memory),
             reserved_storage: limit(limits.max_storage),
             accounts: 0,
