@@ -5,6 +5,7 @@ mod bad_input;
 mod benchmarks;
 mod commands;
 mod fast_batches;
+mod full;
 mod imports;
 mod migrate;
 mod mirrors;

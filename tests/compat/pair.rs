@@ -29,7 +29,8 @@ impl Pair {
         Self::with(test, &|| Setup { jetstream: jetstream.to_owned(), ..Setup::default() }).await
     }
 
-    async fn with(test: &str, setup: &dyn Fn() -> Setup) -> Result<Option<Self>> {
+    /// Starts both with this setup.
+    pub(crate) async fn with(test: &str, setup: &dyn Fn() -> Setup) -> Result<Option<Self>> {
         let Some(program) = tools::nats_server() else {
             skip::missing(test, "there is no nats-server to compare with")?;
             return Ok(None);
