@@ -952,6 +952,8 @@ async fn a_proposal_for_one_term_is_rejected_in_a_later_one() {
 
     let other = (1..=3).find(|number| *number != first).unwrap();
     group.transfer(NodeId(other)).await.unwrap();
+    // Until then it takes the first node for the leader, and a transfer to that one does nothing.
+    until("the other node knows that it leads", || leads(&cluster, other).then_some(())).await;
     cluster.nodes[&other].group(GROUP).transfer(NodeId(first)).await.unwrap();
     until("the first leader leads again", || group.leadership().borrow().leading.then_some(())).await;
     let late = group.propose_in(term, INLINE, payload("too late")).await;
