@@ -20,7 +20,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 /// the objects in it are not lost.
 pub(super) async fn open(root: PathBuf) -> Result<Arc<dyn ObjectStore>, Error> {
     let store = blocking(move || {
-        fs::read_dir(&root).map_err(|error| failure(&root, &error))?;
+        check_present(&root)?;
         LocalFileSystem::new_with_prefix(&root).map_err(|error| super::failure(&error))
     });
     Ok(Arc::new(store.await?.with_fsync(true).with_automatic_cleanup(true)))
@@ -29,15 +29,21 @@ pub(super) async fn open(root: PathBuf) -> Result<Arc<dyn ObjectStore>, Error> {
 /// Lists the caller's own files below `prefix`. It does not examine others, which may be unreadable or have any name.
 pub(super) async fn list(root: PathBuf, prefix: String, is_own: IsOwn) -> Result<Vec<Listed>, Error> {
     blocking(move || {
-        fs::read_dir(&root).map_err(|error| failure(&root, &error))?;
+        check_present(&root)?;
         let (mut directories, mut listed) = (vec![prefix.trim_matches('/').to_owned()], Vec::new());
         while let Some(directory) = directories.pop() {
             let visited = visit(&root, &directory, is_own, &mut directories, &mut listed);
             visited.map_err(|error| failure(&root.join(&directory), &error))?;
         }
+        // If it was unmounted meanwhile, its files only looked deleted.
+        check_present(&root)?;
         Ok(listed)
     })
     .await
+}
+
+fn check_present(root: &Path) -> Result<(), Error> {
+    fs::read_dir(root).map(drop).map_err(|error| failure(root, &error))
 }
 
 /// Whether the same call would fail again.
@@ -124,5 +130,22 @@ mod tests {
 
         assert_eq!(Vec::from_iter(listed.unwrap().into_iter().map(|found| found.name)), ["a/own"]);
         assert_eq!(paths.map(|path| path.exists()), [false, true, true, true, true]);
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_vanishes_during_a_listing_is_unavailable_and_not_empty() {
+        static ROOT: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
+        let parent = tempfile::tempdir().unwrap();
+        let root = ROOT.get_or_init(|| parent.path().join("mounted"));
+        fs::create_dir(root).unwrap();
+        fs::write(root.join("own"), "").unwrap();
+        let unmount = |_: &str| {
+            let _ = ROOT.get().map(|root| fs::rename(root, root.with_file_name("unmounted")));
+            true
+        };
+
+        let listed = list(root.clone(), String::new(), unmount).await;
+
+        assert!(matches!(listed, Err(Error::Unavailable(_))));
     }
 }
