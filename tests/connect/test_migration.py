@@ -216,7 +216,8 @@ def test_transactions_leave_gaps_and_an_open_one_prevents_the_cut_over(create, o
 
 def test_configs(create, old, new, node, migrate):
     config = {"retention.ms": "3600000", "max.message.bytes": "3000000", "delete.retention.ms": "5000"}
-    config["message.timestamp.type"] = "LogAppendTime"
+    config |= {"message.timestamp.type": "LogAppendTime", "message.timestamp.before.max.ms": "60000"}
+    config |= {"min.insync.replicas": "2", "max.compaction.lag.ms": "7200000"}
     topic, large = create(**config, retention_bytes=1 << 30), b"x" * (2 << 20)
     (stored,) = old.produce(topic, [{"value": large, "timestamp": 1}], message_max_bytes=4 << 20)
 

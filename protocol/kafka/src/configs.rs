@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::time::Nanos;
 use levee_protocol::topic::configs::{KNOWN, Kind, items};
+use levee_protocol::topic::in_effect;
 
 /// The config that stands for `max_age`.
 pub const RETENTION_MS: &str = "retention.ms";
@@ -50,6 +51,31 @@ pub fn of_stream(stream: &StreamConfig) -> BTreeMap<String, String> {
         configs.insert(RETENTION_BYTES.to_owned(), shown(stream.max_bytes));
     }
     configs
+}
+
+/// A config with the value that is in effect.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct InEffect {
+    /// Kafka's name for it.
+    pub name: &'static str,
+    /// The values that it takes.
+    pub kind: Kind,
+    /// The one that is set or its default, unless that is overruled.
+    pub value: String,
+    /// Whether the topic has a value of its own.
+    pub is_set: bool,
+}
+
+/// All configs of a stream.
+#[doc(hidden)]
+pub fn in_effect(stream: &StreamConfig) -> impl Iterator<Item = InEffect> {
+    let (mut set, overruled) = (of_stream(stream), in_effect::overruled(stream));
+    KNOWN.iter().map(move |&(name, kind, default)| {
+        let (own, instead) = (set.remove(name), overruled.iter().find(|config| config.name == name));
+        let value = instead.map(|config| config.value.as_str()).or(own.as_deref()).unwrap_or(default);
+        InEffect { name, kind, value: value.to_owned(), is_set: own.is_some() }
+    })
 }
 
 /// A stream's limit as the value of a config.

@@ -1,5 +1,7 @@
 //! The option that lets a stream acknowledge publishes before they are synced (broker/design/early-acks.md). Feature level 7.
 
+use std::time::Duration;
+
 use crate::api::site::SYNC_SITE_KEY;
 use crate::api::site::resources::MQTT_PREFIX;
 use crate::api::{ApiError, PersistMode, StorageType, StreamConfig};
@@ -12,6 +14,8 @@ pub const KEY: &str = "levee.fsync";
 pub const ALWAYS: &str = "always";
 /// A PubAck waits only until every replica has written the message.
 pub const BACKGROUND: &str = "background";
+/// With [`BACKGROUND`], a power cut takes the messages of at most this time.
+pub const UNSYNCED_SPAN_MAX: Duration = Duration::from_millis(100);
 
 /// A message that has this header, with the value [`ALWAYS`], is synced before its PubAck in every file stream. It is for a
 /// publisher that forgets the message afterwards, such as a connector that saves its position.

@@ -46,9 +46,12 @@ impl Compaction {
             Some(Ok(millis @ 0..)) => Ok(Nanos(millis.saturating_mul(1_000_000))),
             Some(_) => Err(refuse(&format!("needs a number of milliseconds in {CONFIG_PREFIX}{name}"))),
         };
+        let longest = config.topic_number("max.compaction.lag.ms").filter(|millis| *millis > 0);
+        let lag =
+            longest.map_or(LAG_DEFAULT, |millis| Nanos(millis.saturating_mul(1_000_000)).min(LAG_DEFAULT));
         Ok(Some(Self {
             key_prefix: format!("{first}."),
-            lag: span("min.compaction.lag.ms", LAG_DEFAULT)?,
+            lag: span("min.compaction.lag.ms", lag)?,
             tombstone_retention: span("delete.retention.ms", TOMBSTONE_RETENTION_DEFAULT)?,
         }))
     }
@@ -109,6 +112,13 @@ impl StreamConfig {
     pub fn topic_config(&self, name: &str) -> Option<&str> {
         let mut entries = self.metadata.iter();
         entries.find(|(key, _)| key.strip_prefix(CONFIG_PREFIX) == Some(name)).map(|(_, value)| value.trim())
+    }
+
+    /// A topic config that is set to a whole number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn topic_number(&self, name: &str) -> Option<i64> {
+        self.topic_config(name)?.parse().ok()
     }
 
     /// Whether its cleanup policy includes compaction.

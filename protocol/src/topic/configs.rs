@@ -17,7 +17,7 @@ pub enum Kind {
     ListOf(&'static [&'static str]),
 }
 
-const UNLIMITED: &str = "9223372036854775807";
+pub(super) const UNLIMITED: &str = "9223372036854775807";
 
 /// The topic configs of Kafka 4.1, with their defaults here.
 pub const KNOWN: &[(&str, Kind, &str)] = &[

@@ -7,6 +7,8 @@ pub mod configs;
 pub mod event_key;
 #[doc(hidden)]
 pub mod groups;
+#[doc(hidden)]
+pub mod in_effect;
 mod name;
 mod partitions;
 mod run;

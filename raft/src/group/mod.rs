@@ -1,6 +1,7 @@
 //! The handle to one group on this node: proposals, reads, leadership and membership changes.
 
 pub(crate) mod confirmation;
+mod copies;
 mod fast_path;
 pub(crate) mod force;
 pub(crate) mod health;

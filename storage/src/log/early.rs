@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::boot::Boot;
 
 /// The unsynced early appends of a log were all written within this time.
-pub const UNSYNCED_SPAN_MAX: Duration = Duration::from_millis(100);
+pub const UNSYNCED_SPAN_MAX: Duration = levee_protocol::api::fsync::UNSYNCED_SPAN_MAX;
 /// They have at most this many messages together. Streams skip as many sequences after a loss, so a later release must never
 /// lower it.
 pub const UNSYNCED_MESSAGES_MAX: u32 = 10_000;

@@ -9,7 +9,7 @@ use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::options::{KEEP_KEY, PREFIX};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
-pub(crate) use levee_protocol::topic::configs::{KNOWN, Kind, items};
+pub(crate) use levee_protocol::topic::configs::{Kind, items};
 use levee_protocol::topic::{self, CONFIG_PREFIX, KEY_RULE_KEY, PARTITIONS_KEY};
 
 /// Configs that are set, by Kafka's names.

@@ -21,12 +21,16 @@ use crate::migrate::report::StreamReport;
 
 /// The configs that have an effect in Levee, apart from `retention.bytes`. That one would count decompressed bytes, and so
 /// remove records that Kafka keeps.
-const COPIED_CONFIGS: [&str; 6] = [
+const COPIED_CONFIGS: [&str; 10] = [
     "cleanup.policy",
     "delete.retention.ms",
+    "max.compaction.lag.ms",
     "max.message.bytes",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
     "message.timestamp.type",
     COMPACTION_LAG,
+    "min.insync.replicas",
     "retention.ms",
 ];
 const COMPACTION_LAG: &str = "min.compaction.lag.ms";

@@ -10,6 +10,7 @@ use levee_protocol::api::{StorageType, key_token};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::in_effect;
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
 use levee_replica::stream::LeaderHandle;
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
@@ -54,7 +55,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
         add_followers(jetstream, config, &connectivity, led.replica.group(), &stream, &mut found);
-        found.extend(impossible_key(&led, &stream));
+        found.extend(ineffective_setting(&led, &stream));
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));
@@ -226,17 +227,22 @@ fn progress(group: &Group, follower: &ReplicaStatus) -> String {
     }
 }
 
-/// Names the first key of a stream or its consumers that no subject has. The subjects may have changed since it was set.
-fn impossible_key(led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+/// Names the first key of a stream or its consumers that no subject has, or else the topic configs that are ignored. The subjects
+/// may have changed since a key was set.
+fn ineffective_setting(led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
     let cause = led.replica.read(|machine, _| {
         let config = machine.config()?;
-        key_token::of_stream(config).or_else(|| {
+        let impossible_key = key_token::of_stream(config).or_else(|| {
             machine.consumers().find_map(|(name, ledger)| {
                 Some(format!(
                     "consumer {name} orders nothing: {}",
                     key_token::of_consumer(ledger.config(), config)?
                 ))
             })
+        });
+        impossible_key.or_else(|| {
+            let ignored = Vec::from_iter(in_effect::ignored(config).iter().map(ToString::to_string));
+            (!ignored.is_empty()).then(|| ignored.join("; "))
         })
     })?;
     // All partitions have the setting, so their problems merge into one.

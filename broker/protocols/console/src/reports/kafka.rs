@@ -10,7 +10,6 @@ use levee_gateway::Problem;
 use levee_kafka_wire::report::{self, Group, Partition, Topic};
 use levee_kafka_wire::{configs, permission};
 use levee_protocol::api::StreamConfig;
-use levee_protocol::topic::configs::KNOWN;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{self, Detail};
@@ -108,12 +107,8 @@ async fn find(console: &Console, scope: &Scope, Name { topic, account }: Name) -
 }
 
 fn configs_of(stream: &StreamConfig) -> Vec<Config> {
-    let mut set = configs::of_stream(stream);
-    let all = KNOWN.iter().map(|&(name, _, default)| {
-        let value = set.remove(name);
-        Config { name, is_default: value.is_none(), value: value.unwrap_or_else(|| default.to_owned()) }
-    });
-    all.collect()
+    let all = configs::in_effect(stream);
+    all.map(|one| Config { name: one.name, is_default: !one.is_set, value: one.value }).collect()
 }
 
 /// An ordinary user sees the topics whose streams it sees, and the groups that it may use.

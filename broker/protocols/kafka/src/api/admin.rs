@@ -16,7 +16,7 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::Metadata;
 use levee_protocol::api::{StreamConfig, call};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX};
+use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX, in_effect};
 use levee_runtime::clock;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -83,7 +83,7 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     if !new.is_dry_run {
         let request = topic_config::request(&config, &Metadata::new(), level(user));
         user.call_until(&call::stream_create(&request), new.deadline).await?;
-        report_message_bytes(user, name, &config, None);
+        report_unmet(user, name, &config, &StreamConfig::default());
     }
     Ok(config)
 }
@@ -249,23 +249,25 @@ pub(super) async fn update(
             format_args!("the topic is a standby; change it in site {site}"),
         ));
     }
-    let message_bytes = topic_config::unreachable_message_bytes(&config, user.max_payload);
-    let stored = config.metadata.clone();
+    let stored = config.clone();
     change(&mut config)?;
     levee_protocol::topic::check(&config).map_err(|error| configs::invalid(error.description))?;
     if !is_dry_run {
-        let request = topic_config::request(&config, &stored, level(user));
+        let request = topic_config::request(&config, &stored.metadata, level(user));
         user.call_until(&call::stream_update(&request), deadline).await?;
-        report_message_bytes(user, topic, &config, message_bytes);
+        report_unmet(user, topic, &config, &stored);
     }
     Ok(())
 }
 
-/// Logs a new `max.message.bytes` that `max_payload` rules out. It is not refused, because it also limits batches of small records,
-/// and Kafka's responses have no warnings.
-fn report_message_bytes(user: &User, topic: &str, config: &StreamConfig, before: Option<usize>) {
+/// Logs the new configs that promise more than the topic does, because Kafka's responses have no warnings.
+fn report_unmet(user: &User, topic: &str, config: &StreamConfig, before: &StreamConfig) {
     let (account, max_payload) = (&user.account.name, user.max_payload);
-    let now = topic_config::unreachable_message_bytes(config, max_payload);
+    let reported = in_effect::ignored(before);
+    for ignored in in_effect::ignored(config).iter().filter(|ignored| !reported.contains(ignored)) {
+        tracing::warn!("Kafka topic {topic} of account {account}: {ignored}");
+    }
+    let [now, before] = [config, before].map(|one| topic_config::unreachable_message_bytes(one, max_payload));
     if let Some(bytes) = now.filter(|_| now != before) {
         tracing::warn!(
             "Kafka topic {topic} of account {account} has max.message.bytes={bytes}, but records over {max_payload} bytes are \

@@ -10,13 +10,14 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
     incremental_alter_configs_response,
 };
+use levee_kafka_wire::configs::in_effect;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::endpoints::Endpoint;
 
 use crate::api::admin;
 use crate::error::{Code, Refusal};
 use crate::server::Server;
-use crate::topic_config::{self, Configs, KNOWN, Kind, MESSAGE_BYTES_DEFAULT, items};
+use crate::topic_config::{self, Configs, Kind, MESSAGE_BYTES_DEFAULT, items};
 use crate::topics::stream_name;
 use crate::user::User;
 
@@ -50,12 +51,8 @@ fn described(name: &'static str, kind: Kind, value: String, source: i8) -> Descr
 }
 
 pub(super) fn of_topic(stream: &StreamConfig) -> Vec<Described> {
-    let mut set = topic_config::of_stream(stream);
-    let all = KNOWN.iter().map(|(name, kind, default)| match set.remove(*name) {
-        Some(value) => described(name, *kind, value, SET_ON_TOPIC),
-        None => described(name, *kind, (*default).to_owned(), DEFAULT),
-    });
-    all.collect()
+    let source = |is_set| if is_set { SET_ON_TOPIC } else { DEFAULT };
+    in_effect(stream).map(|one| described(one.name, one.kind, one.value, source(one.is_set))).collect()
 }
 
 fn of_broker(server: &Server) -> Vec<Described> {

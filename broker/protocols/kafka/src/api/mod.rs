@@ -8,6 +8,7 @@ mod log_dirs;
 mod metadata;
 mod offsets;
 pub(crate) mod produce;
+mod produce_rules;
 mod producers;
 
 use std::sync::Arc;

@@ -26,6 +26,7 @@ use levee_router::outbound::TrafficCount;
 use levee_router::{Inbound, InboundItem, MessageRef};
 use levee_runtime::{clock, tasks};
 
+use crate::api::produce_rules::{ExtraCopies, Timestamps};
 use crate::connection::{Closed, Reply};
 use crate::error::{Code, Refusal};
 use crate::groups::transactions;
@@ -35,6 +36,7 @@ use crate::user::{User, forbidden};
 
 /// From this version on, a producer does not add its partitions to the transaction itself (KIP-890).
 const ADDS_PARTITIONS_SINCE: i16 = 12;
+const ACKS_ALL: i16 = -1;
 /// Of one batch, as messages with their subjects and headers.
 const RUN_BYTES_MAX: usize = 16 << 20;
 /// The decompressed bytes of one request. Its later batches are refused, and the producer sends them again.
@@ -65,6 +67,7 @@ struct LastBatch {
 struct RequestState<'a> {
     transactional_id: Option<&'a str>,
     version: i16,
+    acks: i16,
     decompressed: usize,
     received: TrafficCount,
 }
@@ -84,6 +87,7 @@ impl Producer {
         let mut state = RequestState {
             transactional_id,
             version: header.version,
+            acks: request.acks,
             decompressed: 0,
             received: TrafficCount::default(),
         };
@@ -110,7 +114,7 @@ impl Producer {
         user: &Arc<User>,
         topic: &str,
         PartitionProduceData { index, records, .. }: PartitionProduceData,
-        RequestState { transactional_id, version, decompressed, received }: &mut RequestState<'_>,
+        RequestState { transactional_id, version, acks, decompressed, received }: &mut RequestState<'_>,
     ) -> Result<Stored, Refusal> {
         let busy = || Refusal::of_append(&ApiError::too_many_requests());
         let (stream, records) = (stream_name(topic)?, records.unwrap_or_default());
@@ -137,6 +141,7 @@ impl Producer {
                 format_args!("the batch has {sent_bytes} bytes, and max.message.bytes is {limit}"),
             ));
         }
+        let extra_copies = if *acks == ACKS_ALL { ExtraCopies::of(&log, config)? } else { None };
         if *decompressed > REQUEST_BYTES_MAX {
             return Err(busy());
         }
@@ -163,9 +168,8 @@ impl Producer {
                 adds: *version >= ADDS_PARTITIONS_SINCE,
             });
         }
-        let append_time = (config.topic_config("message.timestamp.type") == Some("LogAppendTime"))
-            .then(|| user.server.jetstream.server.clock().now().millis());
-        let messages = messages(user, config, &batch, append_time)?;
+        let timestamps = Timestamps::of(config, server.clock().now().millis());
+        let messages = messages(user, config, &batch, timestamps)?;
         let (count, bytes) = (messages.items.len() as u64, messages.chunk.len());
         let reserved = Arc::clone(&user.account.record_budget)
             .try_acquire_many_owned(bytes as u32)
@@ -180,17 +184,21 @@ impl Producer {
             self.has_deferred = true;
             append_after(Arc::clone(user), verdict, enlist, log, run).right_future()
         };
-        let stored = appended.map(move |outcome| {
+        let stored = async move {
+            let outcome = appended.await;
             drop(reserved);
             let first = outcome?;
             if let Some(is_stored) = &is_stored {
                 is_stored.store(true, Ordering::Relaxed);
             }
+            if let Some(copies) = extra_copies {
+                copies.confirm().await?;
+            }
             produced.increment(count);
             Ok(PartitionProduceResponse::default()
                 .with_base_offset(offset(first))
-                .with_log_append_time_ms(append_time.unwrap_or(-1)))
-        });
+                .with_log_append_time_ms(timestamps.append_time()))
+        };
         Ok(stored.boxed())
     }
 
@@ -222,8 +230,10 @@ impl Producer {
 
 /// Counts a batch that is refused for its contents before it reaches its log.
 fn note_invalid(user: &User, topic: &str, partition: i32, refusal: &Refusal) {
-    if matches!(refusal.code, Code::MessageTooLarge | Code::InvalidRecord | Code::CorruptMessage)
-        && let Some(reason) = &refusal.message
+    if matches!(
+        refusal.code,
+        Code::MessageTooLarge | Code::InvalidRecord | Code::InvalidTimestamp | Code::CorruptMessage
+    ) && let Some(reason) = &refusal.message
         && let Ok(log) = stream_name(topic).and_then(|stream| user.log(&stream, partition))
     {
         log.note_refused(reason.as_str());
@@ -275,7 +285,7 @@ fn messages(
     user: &User,
     config: &StreamConfig,
     batch: &Batch,
-    append_time: Option<i64>,
+    timestamps: Timestamps,
 ) -> Result<Inbound, Refusal> {
     let Some(first_subject) = config.subjects.first() else {
         let of_standby =
@@ -312,10 +322,7 @@ fn messages(
             return Err(forbidden(subject));
         }
         header.clear();
-        write_header_block(
-            &Record { timestamp: append_time.unwrap_or(record.timestamp), ..record },
-            &mut header,
-        );
+        write_header_block(&Record { timestamp: timestamps.admit(record.timestamp)?, ..record }, &mut header);
         if header.len() + payload.len() > user.max_payload {
             return Err(Refusal::new(
                 Code::MessageTooLarge,

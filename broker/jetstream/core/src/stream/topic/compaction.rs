@@ -100,7 +100,7 @@ impl Compactor {
                 self.tombstones.first_entry().filter(|oldest| now.since(*oldest.get()) >= tombstone_age)
             && !machine.messages.transactions.is_held(Hold::Brief, *oldest.key(), now)
             // Kafka never compacts its active segment, so readers count on getting the record before the end offset.
-            && *oldest.key() < machine.log_end().0
+            && *oldest.key() < machine.log_end().min(machine.committed_seq()).0
         {
             self.removals.push(oldest.remove_entry().0);
         }

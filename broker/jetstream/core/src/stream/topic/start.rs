@@ -49,7 +49,7 @@ impl LogStart {
 
     /// The time between two steps.
     pub(crate) fn step_interval(config: &StreamConfig) -> Nanos {
-        let millis = config.topic_config("segment.ms").and_then(|millis| millis.parse::<i64>().ok());
+        let millis = config.topic_number("segment.ms");
         millis.map_or(STEP_INTERVAL_MAX, |millis| {
             Nanos(millis.saturating_mul(1_000_000).clamp(0, STEP_INTERVAL_MAX.0))
         })
