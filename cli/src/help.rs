@@ -120,7 +120,10 @@ pub(crate) fn command() -> Command {
     );
     command
         .help_template(template)
-        .after_help("Examples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply")
+        .after_help(
+            "Examples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply\n\n\
+             The manual starts at /usr/share/doc/levee/README.md. The tarball has it in share/doc/levee, and the source in deploy/docs.",
+        )
         .mut_subcommands(|command| complete(command, "levee"))
 }
 

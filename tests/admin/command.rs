@@ -39,6 +39,8 @@ impl Finished {
 pub(crate) async fn levee(dir: &Path, arguments: &[&str]) -> Result<Finished> {
     let mut command = Command::new(Program::subject()?.path());
     command.args(arguments).current_dir(dir).env("XDG_CONFIG_HOME", dir).stdin(Stdio::null());
+    // The help is wrapped at that width.
+    command.env_remove("COLUMNS");
     let output = command.kill_on_drop(true).output().await?;
     Ok(Finished {
         code: output.status.code().context("killed by a signal")?,
