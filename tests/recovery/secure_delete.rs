@@ -124,3 +124,27 @@ async fn a_secure_delete_reaches_every_file_of_every_replica_also_one_that_was_d
     }
     Ok(())
 }
+
+/// A restore gives the messages of a deleted stream to a new one.
+#[tokio::test]
+async fn a_secure_delete_reaches_the_same_message_in_a_deleted_stream() -> Result<()> {
+    const NAME: &str = "a_secure_delete_reaches_the_same_message_in_a_deleted_stream";
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed(NAME, "the files are Levee's");
+        return Ok(());
+    }
+    let cluster = Cluster::one().await?;
+    let client = cluster.client(0).await?;
+    let create = async |payloads: &[String]| {
+        api_ok(&client, "STREAM.CREATE.S", &json!({ "name": "S", "allow_atomic": true })).await?;
+        publish(&client, "S", payloads).await
+    };
+    create(&[SECRET.repeat(50_000)]).await?;
+    publish(&client, "S", &[SECRET.to_owned()]).await?;
+    api_ok(&client, "STREAM.DELETE.S", &Value::Null).await?;
+    create(&[SECRET.to_owned()]).await?;
+
+    api_ok(&client, "STREAM.MSG.DELETE.S", &json!({ "seq": 1 })).await?;
+
+    wait_until_gone(&cluster, 0).await
+}

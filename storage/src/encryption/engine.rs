@@ -18,6 +18,7 @@ use crate::engine::{
     View, WriteSet,
 };
 use crate::error::Error;
+use crate::gc::group_filter::GroupFilter;
 use crate::values::ValuePin;
 
 /// Too short to hold a checksum, and not empty, so no table accepts it.
@@ -149,8 +150,8 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.compaction_bytes()
     }
 
-    fn wipe(&self, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
-        self.inner.wipe(relocated, pause)
+    fn wipe(&self, groups: GroupFilter, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
+        self.inner.wipe(groups, relocated, pause)
     }
 
     fn pin_values(&self) -> Option<ValuePin> {

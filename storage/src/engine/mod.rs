@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::encryption::Frames;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::error::Error;
+use crate::gc::group_filter::GroupFilter;
 use crate::values::{Segment, ValuePin, ValuePointer};
 
 /// A range tombstone slows every later read of its table, so up to this many adjacent keys are deleted individually.
@@ -137,9 +138,14 @@ pub(crate) trait Engine: View + 'static {
         0
     }
 
-    /// Removes from all files the blocks that were deleted before the call, and the deleted rows in these
+    /// Removes from all files these groups' blocks that were deleted before the call, and the deleted rows in these
     /// ranges of `kept`. Slow. Must run on the thread that cleans the value log.
-    fn wipe(&self, _relocated: &[KeyRange], _pause: &mut Pause<'_>) -> Result<(), Error> {
+    fn wipe(
+        &self,
+        _groups: GroupFilter,
+        _relocated: &[KeyRange],
+        _pause: &mut Pause<'_>,
+    ) -> Result<(), Error> {
         Ok(())
     }
 

@@ -16,9 +16,10 @@ use crate::blocks::block_index::{TAG_ERASURE, suffix};
 use crate::blocks::erasures::{Erasure, has_erased};
 use crate::blocks::messages::MessageStore;
 use crate::engine::keys::{Keyspace, Table};
-use crate::engine::{Durability, View, WriteSet};
+use crate::engine::{Durability, Engine, View, WriteSet};
 use crate::error::Error;
 use crate::gc::cleaning::{BYTES_PER_CALL, CleanReport, Relocation};
+use crate::gc::group_filter::GroupFilter;
 use crate::gc::wipe_requests;
 use crate::log::group::Group;
 use crate::write::batch::Batch;
@@ -126,8 +127,12 @@ pub(crate) fn on_install(view: &dyn View, set: &mut WriteSet, new: Keyspace) {
 }
 
 /// Adds a wipe request to the write that deletes all data of a group, which may include unfinished erasures.
-pub(crate) fn on_removal(view: &dyn View, set: &mut WriteSet, group: &Group) {
-    if group.has_erased.load(Ordering::Acquire) || has_erased(view, group.space()) {
+/// In any case the next wipe covers the group, because a restore gives the same messages to another one.
+pub(crate) fn on_removal(engine: &dyn Engine, set: &mut WriteSet, group: &Group) {
+    if let Some(rocks) = engine.rocks() {
+        rocks.include_in_next_wipe(GroupFilter::of(group.id));
+    }
+    if group.has_erased.load(Ordering::Acquire) || has_erased(engine, group.space()) {
         let unused = Keyspace { group: group.id, generation: group.newest_generation() + 1 };
         wipe_requests::request(set, unused, 0);
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod cleaning;
 pub(crate) mod erasure;
+pub(crate) mod group_filter;
 pub(crate) mod pressure;
 pub(crate) mod reclaim;
 pub(crate) mod relocated;

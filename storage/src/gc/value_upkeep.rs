@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The batches that are moved between two steps of cleaning, which is as much as a step copies.
 const MOVES_PER_STEP_MAX: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Each wipe flushes the memtables and overwrites all new garbage, so frequent secure deletes share one.
+/// Each wipe flushes the memtables and reads all pointers, so frequent secure deletes share one.
 const WIPE_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// After a wipe, the next one waits this many times as long as it worked.
 const WIPE_PAUSE_FACTOR: u32 = 4;
@@ -232,7 +232,7 @@ impl<'a> ValueUpkeep<'a> {
         let Some(requests) = WipeRequests::load(engine)? else { return Ok(None) };
         let (started, mut paused) = (now(), Duration::ZERO);
         tracing::info!("overwriting securely deleted messages");
-        engine.wipe(&requests.relocated_ranges(), &mut |duration| {
+        engine.wipe(requests.groups(), &requests.relocated_ranges(), &mut |duration| {
             let since = now();
             self.sleep(duration)?;
             self.move_when_due();

@@ -5,7 +5,7 @@
 //! key := "\0wipe" | group u64 | generation u32 | sequence u64      big endian; the value is empty
 //! ```
 //!
-//! A request covers all deleted blocks of the store. Of the relocated records, it covers this sequence and
+//! A request covers all deleted blocks of its group. Of the relocated records, it covers this sequence and
 //! all other generations of the group. Sequence 0 stands for a replica that was replaced or removed.
 
 use std::collections::BTreeMap;
@@ -17,6 +17,7 @@ use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View, WriteSet};
 use crate::error::Error;
+use crate::gc::group_filter::GroupFilter;
 
 const PREFIX: &[u8] = b"\0wipe";
 /// The first key above all that have the prefix.
@@ -46,6 +47,12 @@ impl WipeRequests {
             keys.push(key.to_vec());
         }
         Ok((!keys.is_empty()).then_some(Self { keys }))
+    }
+
+    /// The groups whose deleted blocks are to be overwritten.
+    pub(crate) fn groups(&self) -> GroupFilter {
+        let groups = self.keys.iter().map(|key| GroupFilter::of_key(&key[PREFIX.len()..]));
+        groups.fold(GroupFilter::default(), |all, group| all | group)
     }
 
     /// The ranges of `kept` that may hold the deleted records.

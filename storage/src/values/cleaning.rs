@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::buffer::ALIGNMENT;
 use super::segment::Segment;
 use super::{ValueLog, ValuePointer};
+use crate::gc::group_filter::GroupFilter;
 use crate::gc::pressure::Pressure;
 
 /// The garbage, in full segments, below which copying is not worthwhile.
@@ -199,16 +200,23 @@ impl ValueLog {
 
     /// Durably copies values to the segment for survivors and returns the new pointers. `None` stands for a
     /// value that is gone or unreadable; an unreadable one stays where it is, and so does its segment.
-    pub(crate) fn copy(&self, places: &[ValuePointer]) -> io::Result<Vec<Option<ValuePointer>>> {
-        let read = |place: &ValuePointer| {
+    pub(crate) fn copy(
+        &self,
+        places: &[(GroupFilter, ValuePointer)],
+    ) -> io::Result<Vec<Option<ValuePointer>>> {
+        let read = |(_, place): &(GroupFilter, ValuePointer)| {
             self.read(*place).unwrap_or_else(|error| {
                 tracing::error!(segment = place.segment, offset = place.offset, %error, "a value cannot be read");
                 None
             })
         };
-        self.prefetch(places.iter().copied(), u64::MAX);
+        self.prefetch(places.iter().map(|(_, place)| *place), u64::MAX);
         let values: Vec<Option<Bytes>> = places.iter().map(read).collect();
-        let present: Vec<&[u8]> = values.iter().flatten().map(|value| &value[..]).collect();
+        let present: Vec<_> = places
+            .iter()
+            .zip(&values)
+            .filter_map(|((group, _), value)| Some((*group, value.as_deref()?)))
+            .collect();
         let mut moved = self.append_copies(&present)?.into_iter();
         Ok(values.iter().map(|value| value.as_ref().and_then(|_| moved.next())).collect())
     }

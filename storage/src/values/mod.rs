@@ -36,6 +36,7 @@ use self::wipe::{Pins, SegmentMap};
 use crate::blocks::buffer_pool::BufferPool;
 use crate::checksummed::{checksum, strip_checksum};
 use crate::failpoints::{self, Failpoint};
+use crate::gc::group_filter::GroupFilter;
 use crate::write::space::now;
 
 pub(crate) use self::buffer::AlignedBuffer;
@@ -93,6 +94,9 @@ impl ValuePointer {
         Some(place)
     }
 }
+
+/// A value to append, and its group.
+pub(crate) type GroupValue<'a> = (GroupFilter, &'a [u8]);
 
 /// A snapshot of the segments by number. Its files stay readable while it is held.
 pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
@@ -192,18 +196,18 @@ impl ValueLog {
     /// All values of a call go to one segment, and a full segment is sealed only at the start of a call. By
     /// then the pointers of every earlier call are in the database, so a value that cleaning finds
     /// unreferenced in a sealed segment stays unreferenced.
-    pub(crate) fn append(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+    pub(crate) fn append(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
         self.spares.lock().count_appended(values);
         self.append_to(&self.active, WriteMode::Synced, values)
     }
 
     /// Appends volatile values, which are on stable storage after the next [`sync`](Self::sync).
-    pub(crate) fn append_volatile(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+    pub(crate) fn append_volatile(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
         self.append_to(&self.volatile, WriteMode::Volatile, values)
     }
 
     /// Like `append`, for the background thread, so that the writer does not wait for it.
-    pub(crate) fn append_copies(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+    pub(crate) fn append_copies(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
         self.append_to(&self.copies, WriteMode::Synced, values)
     }
 
@@ -211,7 +215,7 @@ impl ValueLog {
     /// disk.
     pub(crate) fn append_paced(
         &self,
-        mut values: &[&[u8]],
+        mut values: &[GroupValue<'_>],
         step_bytes: usize,
     ) -> io::Result<Vec<ValuePointer>> {
         self.spares.lock().count_appended(values);
@@ -220,7 +224,7 @@ impl ValueLog {
         let mut places = Vec::with_capacity(values.len());
         loop {
             let mut bytes = 0;
-            let last = values.iter().position(|value| {
+            let last = values.iter().position(|(_, value)| {
                 bytes += value.len();
                 bytes >= step_bytes
             });
@@ -245,10 +249,11 @@ impl ValueLog {
         &self.pins
     }
 
-    /// Overwrites the garbage of a segment, unless the segment is gone.
-    pub(crate) fn wipe(&self, number: u64, map: SegmentMap) -> io::Result<()> {
+    /// Overwrites the garbage of these groups in a segment, unless the segment is gone.
+    pub(crate) fn wipe(&self, number: u64, map: &SegmentMap, groups: GroupFilter) -> io::Result<()> {
         let Some(segment) = self.segments().get(&number).cloned() else { return Ok(()) };
-        match wipe::wipe_file(&segment::file_path(&self.dir, number, segment.writes), segment.writes, map) {
+        let path = segment::file_path(&self.dir, number, segment.writes);
+        match wipe::wipe_file(&path, segment.writes, &segment.groups, map, groups) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             wiped => wiped,
         }
@@ -264,7 +269,7 @@ impl ValueLog {
         &self,
         appender: &Mutex<Option<Appender>>,
         writes: WriteMode,
-        values: &[&[u8]],
+        values: &[GroupValue<'_>],
     ) -> io::Result<Vec<ValuePointer>> {
         self.unsealed(&mut appender.lock(), writes)?.append(values)
     }

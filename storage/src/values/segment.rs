@@ -26,11 +26,13 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use levee_protocol::reader::ByteReader;
+use parking_lot::Mutex;
 use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::ValuePointer;
 use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
+use super::wipe::WindowGroups;
+use super::{GroupValue, ValuePointer};
 use crate::blocks::buffer_pool::BufferPool;
 use crate::checksummed::{append_checksum, strip_checksum};
 use crate::disk_waits;
@@ -80,6 +82,8 @@ pub(crate) struct Segment {
     is_retired: AtomicBool,
     /// Cleared when the file is deleted here, or was found deleted or truncated.
     is_watched: AtomicBool,
+    /// The groups that may have bytes in each part of the file.
+    pub(super) groups: Mutex<WindowGroups>,
     /// The buffer pool for reads.
     memory: Arc<BufferPool>,
 }
@@ -103,7 +107,8 @@ impl Segment {
                 None => tracing::warn!("the header of value log segment {number} is corrupt; ignoring it"),
             }
         }
-        Ok(Self::new(path, number, writes, file, bytes, memory))
+        let groups = Mutex::new(WindowGroups::unknown(bytes));
+        Ok(Self { groups, ..Self::new(path, number, writes, file, bytes, memory) })
     }
 
     fn new(
@@ -119,7 +124,21 @@ impl Segment {
         let (path, direct, memory) = (path.to_path_buf(), OnceLock::new(), Arc::clone(memory));
         let (bytes, stale_end, synced) = (AtomicU64::new(bytes), AtomicU64::new(0), AtomicU64::new(0));
         let (is_retired, is_watched) = (AtomicBool::new(false), AtomicBool::new(true));
-        Self { number, writes, path, file, direct, bytes, stale_end, synced, is_retired, is_watched, memory }
+        let groups = Mutex::default();
+        Self {
+            number,
+            writes,
+            path,
+            file,
+            direct,
+            bytes,
+            stale_end,
+            synced,
+            is_retired,
+            is_watched,
+            groups,
+            memory,
+        }
     }
 
     pub(crate) fn retire(&self) {
@@ -314,18 +333,22 @@ impl Appender {
         Ok(true)
     }
 
-    pub(crate) fn append(&mut self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+    pub(crate) fn append(&mut self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
         let start = self.segment.bytes();
         let mut offset = start;
         let mut places = Vec::with_capacity(values.len());
-        for value in values {
+        let mut groups = self.segment.groups.lock();
+        for (group, value) in values {
             let len = u32::try_from(value.len()).map_err(|_| io::ErrorKind::FileTooLarge)?;
             places.push(ValuePointer { segment: self.segment.number, offset, len });
+            groups.add(*group, offset..offset + u64::from(len));
             offset += u64::from(len);
         }
+        drop(groups);
+        let values: Vec<&[u8]> = values.iter().map(|(_, value)| *value).collect();
         let end = match self.segment.writes {
             WriteMode::Synced => {
-                let filled = self.buffer.fill(values);
+                let filled = self.buffer.fill(&values);
                 self.file.write_all_at(filled, start)?;
                 start + filled.len() as u64
             }

@@ -11,9 +11,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ValueLog;
 use super::cleaning::FREED_BYTES;
 use super::segment::{Appender, Segment, WriteMode, file_path};
+use super::{GroupValue, ValueLog};
 
 /// A file has this extension while it gets its new header, which must never be found under the old name.
 const EXTENSION: &str = "spare";
@@ -32,8 +32,8 @@ pub(super) struct Spares {
 }
 
 impl Spares {
-    pub(super) fn count_appended(&mut self, values: &[&[u8]]) {
-        self.appended += values.iter().map(|value| value.len() as u64).sum::<u64>();
+    pub(super) fn count_appended(&mut self, values: &[GroupValue<'_>]) {
+        self.appended += values.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
     }
 
     pub(super) fn bytes(&self) -> u64 {

@@ -2,6 +2,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
 
+use levee_protocol::ids::GroupId;
+
 use super::*;
 use crate::gc::pressure::Pressure;
 
@@ -12,8 +14,12 @@ fn value(number: u8, bytes: usize) -> Vec<u8> {
     vec![number; bytes]
 }
 
+fn of_any_group(values: &[Vec<u8>]) -> Vec<GroupValue<'_>> {
+    values.iter().map(|value| (GroupFilter::ALL, &value[..])).collect()
+}
+
 fn append(log: &ValueLog, number: u8, bytes: usize) -> ValuePointer {
-    log.append(&[&value(number, bytes)]).unwrap()[0]
+    log.append(&of_any_group(&[value(number, bytes)])).unwrap()[0]
 }
 
 fn read(log: &ValueLog, place: ValuePointer) -> Option<Vec<u8>> {
@@ -31,8 +37,7 @@ fn values_are_read_back_also_after_the_log_was_opened_again() {
     let places: Vec<ValuePointer> = {
         let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
         let values: Vec<Vec<u8>> = sizes.iter().map(|bytes| value(7, *bytes)).collect();
-        let together: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
-        log.append(&together).unwrap()
+        log.append(&of_any_group(&values)).unwrap()
     };
 
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
@@ -194,15 +199,39 @@ fn after_a_restart_spares_and_stale_ends_are_ordinary_garbage() {
         let lengths = log.segments().values().map(|segment| (segment.number, segment.bytes())).collect();
         let mut ranges = LiveRanges::new(&lengths);
         if let Some(live) = live {
-            ranges.add(live);
+            ranges.add(GroupFilter::ALL, live);
         }
         for (number, map) in ranges.finish() {
-            log.wipe(number, map).unwrap();
+            log.wipe(number, &map, GroupFilter::of(GroupId(16))).unwrap();
         }
 
         assert!(!has_ones(dir.path()));
         assert!(live.is_none_or(|live| read(&log, live) == Some(value(3, 5000))));
     }
+}
+
+#[test]
+fn a_wipe_spares_the_garbage_of_other_groups_and_learns_them_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || ValueLog::open(dir.path(), 64 << 20, Arc::default()).unwrap();
+    let [erasing, other] = [16, 17].map(|group| GroupFilter::of(GroupId(group)));
+    let put = |log: &ValueLog, group| log.append(&[(group, &value(1, 1 << 20))]).unwrap()[0];
+    let wipe = |log: &ValueLog, live: &[ValuePointer]| {
+        let mut ranges = LiveRanges::new(&BTreeMap::from([(1, log.segments()[&1].bytes())]));
+        live.iter().for_each(|place| ranges.add(other, *place));
+        log.wipe(1, &ranges.finish()[&1], erasing).unwrap();
+    };
+    // The ends of a value share their windows with its neighbors.
+    let is_spared = |log: &ValueLog, place| read(log, place).unwrap()[1 << 19] == 1;
+    let [old_dead, old_live] = [(); 2].map(|()| put(&open(), other));
+    let log = open();
+    let (erased, dead) = (put(&log, erasing), put(&log, other));
+
+    wipe(&log, &[old_live]);
+    wipe(&log, &[]);
+
+    assert!(read(&log, erased) == Some(value(0, 1 << 20)));
+    assert_eq!([old_dead, old_live, dead].map(|place| is_spared(&log, place)), [false, true, true]);
 }
 
 #[test]
@@ -222,7 +251,7 @@ fn a_paced_append_returns_the_pointers_in_order() {
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let values: Vec<Vec<u8>> = (0..7).map(|number| value(number, 100_001)).collect();
 
-    let places = log.append_paced(&values.iter().map(Vec::as_slice).collect::<Vec<_>>(), 256 << 10).unwrap();
+    let places = log.append_paced(&of_any_group(&values), 256 << 10).unwrap();
 
     assert!(places.iter().all(|place| place.segment == 1), "no segment is sealed within a call");
     assert!(places.into_iter().map(|place| read(&log, place).unwrap()).eq(values));
@@ -235,7 +264,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
     let rows: Vec<Vec<ValuePointer>> = (0..6_u8)
         .map(|number| {
             let values: Vec<Vec<u8>> = (0..10).map(|_| value(number, 8192)).collect();
-            log.append(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).unwrap()
+            log.append(&of_any_group(&values)).unwrap()
         })
         .collect();
     append(&log, 9, 1);
@@ -247,7 +276,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
     }
 
     let victims = log.victims(&census, Pressure::NONE);
-    let copies = log.copy(&[rows[0][0], rows[1][0]]).unwrap();
+    let copies = log.copy(&[rows[0][0], rows[1][0]].map(|place| (GroupFilter::ALL, place))).unwrap();
 
     assert!(victims.is_subset(&BTreeSet::from([1, 2, 3, 4])) && victims.len() >= 2, "{victims:?}");
     assert_eq!(
@@ -289,8 +318,8 @@ fn segments_of_a_small_log_are_small_and_of_a_large_one_large() {
 fn little_garbage_is_copied_only_on_a_full_disk_and_only_if_that_frees_space() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let live =
-        [200_000, 100_000, 1000].map(|dead| log.append(&[&value(1, 600_000), &value(2, dead)]).unwrap()[0]);
+    let live = [200_000, 100_000, 1000]
+        .map(|dead| log.append(&of_any_group(&[value(1, 600_000), value(2, dead)])).unwrap()[0]);
     log.seal_full();
     let mut census = log.census();
     live.iter().for_each(|place| census.count(place.segment, place.len.into()));
@@ -328,7 +357,7 @@ fn an_active_segment_is_sealed_for_its_garbage_but_not_with_a_stale_end_and_is_c
 fn a_corrupt_header_costs_no_value() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let place = log.append(&[b"value"]).unwrap()[0];
+    let place = log.append(&[(GroupFilter::ALL, b"value")]).unwrap()[0];
     let path = dir.path().join(format!("{:020}.values", 1));
     let mut bytes = fs::read(&path).unwrap();
     bytes[14] ^= 1;
@@ -356,13 +385,13 @@ fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart(
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let kept = append(&log, 1, 5000);
-    let volatile = log.append_volatile(&[&value(2, 10_001), &value(3, 70_000)]).unwrap();
+    let volatile = log.append_volatile(&of_any_group(&[value(2, 10_001), value(3, 70_000)])).unwrap();
     let behind = append(&log, 4, 5000);
     log.sync().unwrap();
     drop(log);
 
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let later = log.append_volatile(&[&value(5, 5000)]).unwrap()[0];
+    let later = log.append_volatile(&of_any_group(&[value(5, 5000)])).unwrap()[0];
 
     assert_eq!([kept.segment, volatile[0].segment, volatile[1].segment, behind.segment], [1, 2, 2, 1]);
     assert!(later.segment > 2);

@@ -2,7 +2,7 @@
 //!
 //! Garbage is every byte that no pointer refers to. That includes all stale copies of a block, whether
 //! cleaning, a snapshot or a crash left them, so nothing has to track those. Segments are only appended to,
-//! so garbage never becomes live again.
+//! so garbage never becomes live again. A wipe skips the windows of a segment to which its groups have written nothing.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -12,14 +12,15 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::OFlags;
 
 use super::buffer::ALIGNMENT;
 use super::{ValuePointer, WriteMode};
+use crate::gc::group_filter::GroupFilter;
 
-/// The size of one read and write. Appends may queue behind it.
-const WINDOW_BYTES: u64 = 1 << 20;
+/// The size of one read and write. The groups of the windows take 32 KiB of memory for each GiB of the log.
+const WINDOW_BYTES: u64 = 256 << 10;
 /// The live ranges that one scan of the pointers collects, which take 64 MiB.
 const RANGES_MAX: usize = 4 << 20;
 
@@ -50,6 +51,44 @@ impl Pins {
     }
 }
 
+/// The groups that have bytes in each window of a segment.
+#[derive(Default)]
+pub(super) struct WindowGroups(Vec<GroupFilter>);
+
+impl WindowGroups {
+    /// For the bytes that an earlier process wrote.
+    pub(super) fn unknown(bytes: u64) -> Self {
+        Self(vec![GroupFilter::ALL; bytes.div_ceil(WINDOW_BYTES) as usize])
+    }
+
+    pub(super) fn add(&mut self, group: GroupFilter, bytes: Range<u64>) {
+        let end = bytes.end.div_ceil(WINDOW_BYTES) as usize;
+        if self.0.len() < end {
+            self.0.resize(end, GroupFilter::default());
+        }
+        for groups in &mut self.0[window_of(bytes.start)..end] {
+            *groups = *groups | group;
+        }
+    }
+
+    fn get(&self, window: usize) -> GroupFilter {
+        self.0.get(window).copied().unwrap_or_default()
+    }
+
+    /// After a wipe for `wiped`, its windows hold only live values. The last one may have been appended to meanwhile.
+    fn keep_live(&mut self, map: &SegmentMap, wiped: GroupFilter) {
+        for (window, groups) in self.0.iter_mut().enumerate().take(window_of(map.bytes)) {
+            if groups.intersects(wiped) {
+                *groups = map.live_groups.get(window);
+            }
+        }
+    }
+}
+
+const fn window_of(offset: u64) -> usize {
+    (offset / WINDOW_BYTES) as usize
+}
+
 /// The length and the live bytes of a segment. While both stay the same, it has no new garbage.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Usage {
@@ -61,6 +100,7 @@ pub(crate) struct Usage {
 pub(crate) struct SegmentMap {
     bytes: u64,
     live: Vec<Range<u64>>,
+    live_groups: WindowGroups,
 }
 
 /// Collects the live ranges of as many segments as fit in memory, lowest numbers first.
@@ -72,14 +112,17 @@ pub(crate) struct LiveRanges {
 impl LiveRanges {
     /// Takes the lengths of the segments. The pointers to all values within them must be in the database.
     pub(crate) fn new(lengths: &BTreeMap<u64, u64>) -> Self {
-        let map = |(number, bytes): (&u64, &u64)| (*number, SegmentMap { bytes: *bytes, live: Vec::new() });
+        let map = |(number, bytes): (&u64, &u64)| {
+            (*number, SegmentMap { bytes: *bytes, live: Vec::new(), live_groups: WindowGroups::default() })
+        };
         Self { segments: lengths.iter().map(map).collect(), ranges: 0 }
     }
 
-    pub(crate) fn add(&mut self, pointer: ValuePointer) {
+    pub(crate) fn add(&mut self, group: GroupFilter, pointer: ValuePointer) {
         let segment = self.segments.get_mut(&pointer.segment);
         let Some(segment) = segment.filter(|segment| pointer.offset < segment.bytes) else { return };
         let end = pointer.offset + u64::from(pointer.len);
+        segment.live_groups.add(group, pointer.offset..end);
         match segment.live.last_mut() {
             Some(last) if last.end == pointer.offset => last.end = end,
             _ => {
@@ -118,12 +161,11 @@ impl SegmentMap {
     }
 
     /// The garbage in ascending order, split so that no range crosses a window.
-    fn garbage(mut self) -> Vec<Range<u64>> {
-        self.live.push(self.bytes..self.bytes);
+    fn garbage(&self) -> Vec<Range<u64>> {
         let mut garbage = Vec::new();
         // The header comes first.
         let mut at = ALIGNMENT as u64;
-        for live in self.live {
+        for live in self.live.iter().chain([&(self.bytes..self.bytes)]) {
             while at < live.start {
                 let end = live.start.min((at + 1).next_multiple_of(WINDOW_BYTES));
                 garbage.push(at..end);
@@ -135,8 +177,28 @@ impl SegmentMap {
     }
 }
 
-/// Durably overwrites the garbage of a segment file, unless it is zeros already.
-pub(crate) fn wipe_file(path: &Path, writes: WriteMode, map: SegmentMap) -> io::Result<()> {
+/// Durably overwrites the garbage in those windows of a segment file that have bytes of `groups`.
+pub(super) fn wipe_file(
+    path: &Path,
+    writes: WriteMode,
+    windows: &Mutex<WindowGroups>,
+    map: &SegmentMap,
+    groups: GroupFilter,
+) -> io::Result<()> {
+    let mut garbage = map.garbage();
+    {
+        let windows = windows.lock();
+        garbage.retain(|range| windows.get(window_of(range.start)).intersects(groups));
+    }
+    if !garbage.is_empty() {
+        overwrite(path, writes, &garbage)?;
+    }
+    windows.lock().keep_live(map, groups);
+    Ok(())
+}
+
+/// Skips the ranges that are zeros already.
+fn overwrite(path: &Path, writes: WriteMode, garbage: &[Range<u64>]) -> io::Result<()> {
     let open = |flags: OFlags| {
         let flags = i32::try_from(flags.bits()).unwrap_or(0);
         OpenOptions::new().read(true).write(true).custom_flags(flags).open(path)
@@ -148,8 +210,7 @@ pub(crate) fn wipe_file(path: &Path, writes: WriteMode, map: SegmentMap) -> io::
     let mut memory = vec![0; WINDOW_BYTES as usize + ALIGNMENT];
     let aligned = memory.as_ptr().align_offset(ALIGNMENT);
     let buffer = &mut memory[aligned..];
-    let garbage = map.garbage();
-    for window in garbage.chunk_by(|one, next| one.start / WINDOW_BYTES == next.start / WINDOW_BYTES) {
+    for window in garbage.chunk_by(|one, next| window_of(one.start) == window_of(next.start)) {
         // Direct I/O fails on some file systems, and at the end of a truncated file.
         if direct.as_ref().is_none_or(|direct| wipe_direct(direct, window, buffer).is_err()) {
             for range in window.iter().filter(|range| range.start < length) {
@@ -211,9 +272,10 @@ mod tests {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), vec![7; expected.len()]).unwrap();
             let mut live = LiveRanges::new(&BTreeMap::from([(1, expected.len() as u64)]));
-            pointers.into_iter().rev().for_each(|pointer| live.add(pointer));
+            pointers.into_iter().rev().for_each(|pointer| live.add(GroupFilter::ALL, pointer));
+            let windows = Mutex::new(WindowGroups::unknown(expected.len() as u64));
 
-            wipe_file(file.path(), writes, live.finish().remove(&1).unwrap()).unwrap();
+            wipe_file(file.path(), writes, &windows, &live.finish()[&1], GroupFilter::ALL).unwrap();
 
             prop_assert!(std::fs::read(file.path()).unwrap() == expected);
         }
@@ -223,9 +285,9 @@ mod tests {
     fn a_value_with_two_pointers_counts_once() {
         let usage = |offsets: &[u64]| {
             let mut live = LiveRanges::new(&BTreeMap::from([(1, 300)]));
-            offsets
-                .iter()
-                .for_each(|offset| live.add(ValuePointer { segment: 1, offset: *offset, len: 100 }));
+            offsets.iter().for_each(|offset| {
+                live.add(GroupFilter::ALL, ValuePointer { segment: 1, offset: *offset, len: 100 })
+            });
             live.finish()[&1].usage()
         };
 

@@ -7,8 +7,9 @@ use super::{RocksEngine, value_log};
 use crate::engine::keys::Table;
 use crate::engine::{Durability, Operation, ValueDurability, WriteSet};
 use crate::error::Error;
+use crate::gc::group_filter::GroupFilter;
 use crate::options::Payloads;
-use crate::values::ValuePointer;
+use crate::values::{GroupValue, ValuePointer};
 
 /// A write with fewer bytes of durable values always stays in RocksDB.
 const BULK_BYTES_MIN: usize = 16 << 10;
@@ -27,9 +28,9 @@ impl RocksEngine {
         let takes_small = self.inline.is_tracking() && durable_bytes >= bytes_min;
         let append = |wanted: ValueDurability| {
             let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
-            let bulk: Vec<&[u8]> =
+            let bulk: Vec<GroupValue<'_>> =
                 large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
-            let bytes: usize = bulk.iter().map(|value| value.len()).sum();
+            let bytes: usize = bulk.iter().map(|(_, value)| value.len()).sum();
             match wanted {
                 _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
                 ValueDurability::Durable if bytes < bytes_min => Ok(Vec::new()),
@@ -109,11 +110,11 @@ const fn value_bytes_min(keep: ValueDurability) -> usize {
 }
 
 /// The value of a put that may go to the value log.
-fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, &[u8])> {
-    let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
+fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, GroupValue<'_>)> {
+    let Operation::Put { table: Table::Blocks, key, value, keep, .. } = operation else { return None };
     let is_taken =
         value.len() >= value_bytes_min(*keep) || (takes_small && *keep == ValueDurability::Durable);
-    is_taken.then_some((*keep, value))
+    is_taken.then(|| (*keep, (GroupFilter::of_key(key), &value[..])))
 }
 
 /// The bytes of durable blocks that count towards a synced append. Small ones count only if no publisher waits
@@ -124,7 +125,7 @@ fn bulk_bytes(set: &WriteSet, durability: Durability) -> usize {
 
 fn durable_sizes(set: &WriteSet, takes_small: bool) -> impl Iterator<Item = usize> {
     let values = set.operations.iter().filter_map(move |put| large_value(put, takes_small));
-    values.filter(|(keep, _)| *keep == ValueDurability::Durable).map(|(_, value)| value.len())
+    values.filter(|(keep, _)| *keep == ValueDurability::Durable).map(|(_, (_, value))| value.len())
 }
 
 #[cfg(test)]

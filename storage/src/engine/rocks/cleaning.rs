@@ -11,6 +11,7 @@ use super::{RocksEngine, value_log};
 use crate::engine::{Engine, Operation, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
+use crate::gc::group_filter::GroupFilter;
 use crate::gc::pressure::Pressure;
 use crate::values::{Census, ValuePointer};
 use crate::write::space::cleaning_reserve;
@@ -171,9 +172,10 @@ impl RocksEngine {
         survivors: Vec<(Vec<u8>, ValuePointer)>,
         write: &mut Write<'_>,
     ) -> Result<(), Error> {
-        let places: Vec<ValuePointer> = survivors.iter().map(|(_, place)| *place).collect();
+        let places: Vec<_> =
+            survivors.iter().map(|(key, place)| (GroupFilter::of_key(key), *place)).collect();
         // Other writes may have taken the space since the pass began, and a full disk would stop the store.
-        if self.pressure()?.room < places.iter().map(|place| u64::from(place.len)).sum::<u64>() {
+        if self.pressure()?.room < places.iter().map(|(_, place)| u64::from(place.len)).sum::<u64>() {
             return Err(Error::DiskFull { free: self.disk_free()?, reserve: self.reserve_bytes / 4 });
         }
         let copies = self.values.copy(&places).map_err(value_log)?;

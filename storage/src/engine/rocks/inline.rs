@@ -22,6 +22,7 @@ use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{Engine, MoveProgress, Operation, SINGLE_DELETES_MAX, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
+use crate::gc::group_filter::GroupFilter;
 use crate::write::space::now;
 
 /// Blocks are moved once the oldest has this age.
@@ -312,7 +313,8 @@ impl RocksEngine {
         if blocks.is_empty() {
             return Ok(());
         }
-        let values: Vec<&[u8]> = blocks.iter().map(|(_, value)| &value[..]).collect();
+        let values: Vec<_> =
+            blocks.iter().map(|(key, value)| (GroupFilter::of_key(key), &value[..])).collect();
         let pointers = self.values.append_paced(&values, self.for_disk(STEP_BYTES)).map_err(value_log)?;
         failpoints::reached(Failpoint::InlineCopied);
         let per_write = blocks.len().div_ceil(WRITES_PER_BATCH_MAX).max(BLOCKS_PER_WRITE_MIN);

@@ -22,6 +22,7 @@ mod verify;
 mod wal;
 mod wal_space;
 mod wal_sync;
+mod wal_wipe;
 mod wipe;
 
 use std::cell::LazyCell;
@@ -50,7 +51,7 @@ use self::scan::{Failed, Watched};
 pub(crate) use self::setup::check_library;
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
-use self::wipe::Wiped;
+use self::wipe::Wipes;
 use crate::blocks::buffer_pool::BufferPool;
 use crate::disk_waits;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
@@ -61,6 +62,7 @@ use crate::engine::{
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
+use crate::gc::group_filter::GroupFilter;
 use crate::log::entry_row::has_valid_checksum;
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
 use crate::values::tallies::PointerChanges;
@@ -123,7 +125,7 @@ pub(crate) struct RocksEngine {
     /// RocksDB's sequence number after the last write of a set. Its own latest one may be that of another thread's filler row.
     position: AtomicU64,
     windows: Mutex<read_ahead::Windows>,
-    wiped: Mutex<Wiped>,
+    wipes: Wipes,
     /// The segments whose values are to be verified.
     suspect_segments: Mutex<BTreeSet<u64>>,
     dir: PathBuf,
@@ -165,7 +167,7 @@ impl RocksEngine {
             has_slow_syncs: AtomicBool::new(false),
             position: AtomicU64::new(0),
             windows: Mutex::default(),
-            wiped: Mutex::default(),
+            wipes: Wipes::default(),
             suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
@@ -498,8 +500,8 @@ impl Engine for RocksEngine {
         self.inline_file_bytes()
     }
 
-    fn wipe(&self, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
-        self.wipe_deleted(relocated, pause)
+    fn wipe(&self, groups: GroupFilter, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
+        self.wipe_deleted(groups, relocated, pause)
     }
 
     fn pin_values(&self) -> Option<ValuePin> {

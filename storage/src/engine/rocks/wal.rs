@@ -25,13 +25,13 @@ use levee_protocol::reader::ByteReader;
 pub(super) const BLOCK_BYTES: usize = 32 << 10;
 pub(super) const HEADER_BYTES: usize = 11;
 /// The checksum covers the header from its type on, and the fragment.
-const CHECKSUMMED_FROM: usize = 6;
+pub(super) const CHECKSUMMED_FROM: usize = 6;
 const CHECKSUM_MASK: u32 = 0xa282_ead8;
-const BATCH_HEADER_BYTES: usize = 12;
-const FULL: u8 = 5;
-const FIRST: u8 = 6;
+pub(super) const BATCH_HEADER_BYTES: usize = 12;
+pub(super) const FULL: u8 = 5;
+pub(super) const FIRST: u8 = 6;
 const MIDDLE: u8 = 7;
-const LAST: u8 = 8;
+pub(super) const LAST: u8 = 8;
 
 /// The manifest's view of the write-ahead log.
 #[derive(Clone, Copy, Debug)]
@@ -235,13 +235,18 @@ pub(super) fn blob_bytes(record_bytes: usize) -> Option<usize> {
 /// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the
 /// file's previous use.
 fn record(bytes: &[u8], number: u64) -> Option<(u8, &[u8])> {
+    let (kind, file, fragment) = record_of_any_file(bytes)?;
+    (u64::from(file) == number & u64::from(u32::MAX)).then_some((kind, fragment))
+}
+
+/// The type, file number and fragment of the record at the start of `bytes`, unless it is corrupt.
+pub(super) fn record_of_any_file(bytes: &[u8]) -> Option<(u8, u32, &[u8])> {
     let mut fields = ByteReader::new(bytes);
     let (masked, length, kind, file) = (fields.u32_le()?, fields.u16_le()?, fields.u8()?, fields.u32_le()?);
-    if !matches!(kind, FULL | FIRST | MIDDLE | LAST) || u64::from(file) != number & u64::from(u32::MAX) {
-        return None;
-    }
     let end = HEADER_BYTES + usize::from(length);
-    (masked_checksum(bytes.get(CHECKSUMMED_FROM..end)?) == masked).then(|| (kind, &bytes[HEADER_BYTES..end]))
+    let is_valid = matches!(kind, FULL | FIRST | MIDDLE | LAST)
+        && masked_checksum(bytes.get(CHECKSUMMED_FROM..end)?) == masked;
+    is_valid.then(|| (kind, file, &bytes[HEADER_BYTES..end]))
 }
 
 /// The checksum of a record in a log or a MANIFEST.

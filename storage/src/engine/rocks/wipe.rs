@@ -2,58 +2,67 @@
 //! (broker/design/value-log.md). Each step can be repeated after a crash.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
+use parking_lot::Mutex;
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::database::Database;
-use super::{FILLER_BYTES, FILLER_KEY, RocksEngine, redundant, value_log};
+use super::wal_wipe::wipe_logs;
+use super::{FILLER_KEY, RocksEngine, redundant, value_log};
 use crate::engine::Pause;
 use crate::engine::keys::{KeyRange, Table};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
+use crate::gc::group_filter::GroupFilter;
 use crate::values::{LiveRanges, Usage};
 
 /// The interval between checks for an export or for the backlog of inline blocks to end.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A write-ahead log file is synced after this many writes, so that appends queue behind about a MiB at most.
-const WRITES_PER_SYNC: u64 = 256;
 
-/// The files that were overwritten since the store was opened, which later passes skip.
+/// What one wipe leaves for the next.
 #[derive(Default)]
-pub(super) struct Wiped {
-    segments: BTreeMap<u64, Usage>,
-    /// Covers all write-ahead log files with lower numbers. A recycled file gets a new number.
-    logs_below: u64,
-    /// The database of those files. A salvage replaces it by one with its own file numbers.
-    database: Weak<Database>,
+pub(super) struct Wipes {
+    /// For each segment, the groups that have no garbage in it while its usage stays the same.
+    segments: Mutex<BTreeMap<u64, (Usage, GroupFilter)>>,
+    /// The groups that the next wipe covers without a request.
+    included: Mutex<GroupFilter>,
 }
 
 impl RocksEngine {
-    pub(super) fn wipe_deleted(&self, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
+    /// This need not survive a restart, after which a wipe spares nothing that the earlier process wrote.
+    pub(crate) fn include_in_next_wipe(&self, groups: GroupFilter) {
+        let mut included = self.wipes.included.lock();
+        *included = *included | groups;
+    }
+
+    pub(super) fn wipe_deleted(
+        &self,
+        requested: GroupFilter,
+        relocated: &[KeyRange],
+        pause: &mut Pause<'_>,
+    ) -> Result<(), Error> {
+        let included = std::mem::take(&mut *self.wipes.included.lock());
+        self.wipe_files(requested | included, relocated, pause)
+            .inspect_err(|_| self.include_in_next_wipe(included))
+    }
+
+    fn wipe_files(
+        &self,
+        groups: GroupFilter,
+        relocated: &[KeyRange],
+        pause: &mut Pause<'_>,
+    ) -> Result<(), Error> {
         // Compacting `blocks` rewrites all of it, which is cheap only without a backlog.
         while self.inline.has_backlog() {
             pause(POLL_INTERVAL)?;
         }
-        let mut wiped = self.wiped.lock();
-        self.wipe_segments(&mut wiped.segments, pause)?;
+        self.wipe_segments(groups, pause)?;
         // Only now, because cleaning may have made spares of segments that were not overwritten yet.
         self.values.drop_stale_bytes().map_err(value_log)?;
         failpoints::reached(Failpoint::SegmentsWiped);
-        // RocksDB recycles no log file while file deletions are disabled.
         let db = self.db();
-        if wiped.database.as_ptr() != Arc::as_ptr(&db) {
-            (wiped.database, wiped.logs_below) = (Arc::downgrade(&db), 0);
-        }
-        db.disable_file_deletions()?;
-        let logs_below = Self::wipe_logs(&db, wiped.logs_below);
-        db.enable_file_deletions()?;
-        wiped.logs_below = logs_below?;
+        wipe_logs(&db, groups)?;
         failpoints::reached(Failpoint::LogsWiped);
         Self::compact_deleted(&db, relocated)?;
         failpoints::reached(Failpoint::TablesWiped);
@@ -61,7 +70,8 @@ impl RocksEngine {
     }
 
     /// Also waits until no reader has a view from before the call, which the compactions rely on.
-    fn wipe_segments(&self, wiped: &mut BTreeMap<u64, Usage>, pause: &mut Pause<'_>) -> Result<(), Error> {
+    fn wipe_segments(&self, groups: GroupFilter, pause: &mut Pause<'_>) -> Result<(), Error> {
+        let mut wiped = self.wipes.segments.lock();
         let mut lengths: BTreeMap<u64, u64> = {
             let _no_append_in_flight = self.pointer_lock.lock();
             self.values.segments().iter().map(|(number, segment)| (*number, segment.bytes())).collect()
@@ -69,8 +79,8 @@ impl RocksEngine {
         wiped.retain(|number, _| lengths.contains_key(number));
         loop {
             let mut live = LiveRanges::new(&lengths);
-            self.each_pointer(&mut |_, pointer| {
-                live.add(pointer);
+            self.each_pointer(&mut |key, pointer| {
+                live.add(GroupFilter::of_key(key), pointer);
                 Ok(())
             })?;
             if self.db().held_segments() > 0 {
@@ -86,9 +96,11 @@ impl RocksEngine {
             for (number, map) in live.finish() {
                 lengths.remove(&number);
                 let usage = map.usage();
-                if wiped.get(&number) != Some(&usage) {
-                    self.values.wipe(number, map).map_err(value_log)?;
-                    wiped.insert(number, usage);
+                let known = wiped.get(&number).filter(|(then, _)| *then == usage);
+                let done = known.map_or_else(GroupFilter::default, |(_, done)| *done);
+                if !done.contains(groups) {
+                    self.values.wipe(number, &map, groups).map_err(value_log)?;
+                    wiped.insert(number, (usage, done | groups));
                     pause(Duration::ZERO)?;
                 }
             }
@@ -96,30 +108,6 @@ impl RocksEngine {
                 return Ok(());
             }
         }
-    }
-
-    /// Makes all existing write-ahead log files obsolete, and overwrites those numbered `from` or higher. The
-    /// current file counts too: it was recycled, so its end holds older writes. Returns the next `from`.
-    fn wipe_logs(db: &Database, from: u64) -> Result<u64, Error> {
-        let failed = |error: io::Error| Error::Engine(format!("overwriting the write-ahead log: {error}"));
-        // This write waits for a switch to a recycled file that has already begun. It also makes the flush
-        // start a new file.
-        db.put(FILLER_KEY, redundant::COMPLETE)?;
-        let logs = log_files(db.path()).map_err(failed)?;
-        db.flush_all()?;
-        let first_live = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?.unwrap_or(0);
-        let next = logs.last_key_value().map_or(from, |(newest, _)| newest + 1);
-        if first_live < next {
-            return Err(Error::Engine(format!("write-ahead log file {first_live} is in use after a flush")));
-        }
-        for (_, path) in logs.range(from..) {
-            match overwrite(path) {
-                // RocksDB had already scheduled its deletion.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result.map_err(failed)?,
-            }
-        }
-        Ok(next)
     }
 
     fn compact_deleted(db: &Database, relocated: &[KeyRange]) -> Result<(), Error> {
@@ -136,29 +124,4 @@ impl RocksEngine {
         // The bindings do not report a failed compaction, but RocksDB then refuses writes.
         Ok(db.put(FILLER_KEY, redundant::COMPLETE)?)
     }
-}
-
-/// The write-ahead log files by number, including those that wait to be recycled.
-fn log_files(database: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
-    let mut logs = BTreeMap::new();
-    for entry in std::fs::read_dir(database)? {
-        let path = entry?.path();
-        let number = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".log")?.parse().ok());
-        logs.extend(number.map(|number: u64| (number, path)));
-    }
-    Ok(logs)
-}
-
-/// Keeps the file's length and uses small writes, so that it stays as good for recycling as any other.
-fn overwrite(path: &Path) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
-    let length = file.metadata()?.len();
-    let zeros = [0; FILLER_BYTES];
-    for (writes, at) in (1_u64..).zip((0..length).step_by(FILLER_BYTES)) {
-        file.write_all_at(&zeros[..(length - at).min(FILLER_BYTES as u64) as usize], at)?;
-        if writes.is_multiple_of(WRITES_PER_SYNC) {
-            file.sync_data()?;
-        }
-    }
-    file.sync_data()
 }
