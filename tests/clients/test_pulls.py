@@ -454,3 +454,51 @@ async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(serve
 
     other = await pull(servers.client, batch=2)
     assert {await receive(other), await receive(other)} == {"old", "new"}
+
+
+async def buffer_jobs(servers, worker, count=4):
+    """Returns a worker's inbox, and the jobs that it has received there."""
+    await servers.store(*["job"] * count)
+    inbox = await pull(worker, batch=count)
+    return inbox, [await inbox.next_msg(TIMEOUT) for _ in range(count)]
+
+
+async def loses_jobs_when_it_closes(servers, worker, count):
+    await worker.close()
+    other = await pull(servers.client, batch=count)
+    assert [await receive(other) for _ in range(count)] == ["job"] * count
+
+
+@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGUSR2], ids=["stop", "lame_duck"])
+async def test_a_worker_keeps_its_buffered_jobs_when_its_server_stops(servers, how):
+    await servers.create(metadata=GRACE)
+    await make_leader(servers.nodes[0])
+    _, jobs = await buffer_jobs(servers, await servers.connect(servers.nodes[1]))
+
+    await asyncio.to_thread(servers.nodes[1].kill, how)
+
+    assert await receive(await pull(servers.client, expires=SECOND)) == "408 Request Timeout"
+    await make_leader(servers.nodes[2])
+    worker = await servers.connect(servers.nodes[0])
+    await worker.request(jobs[0].reply, b"+ACK", TIMEOUT)
+    await loses_jobs_when_it_closes(servers, worker, 3)
+
+
+@pytest.mark.parametrize("metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"])
+@pytest.mark.parametrize("sign", ["+ACK", pytest.param("+WPI", marks=pytest.mark.slow), "pull"])
+async def test_any_sign_of_a_reconnected_worker_saves_its_buffered_jobs(servers, metadata, sign):
+    await servers.create(stream={"metadata": metadata}, metadata={"levee.disconnect_grace": "2s"})
+    first, second = [await servers.connect(node) for node in servers.nodes[1:]]
+    inbox, jobs = await buffer_jobs(servers, first)
+    assert len({job.reply.split(".")[2] for job in jobs}) == (2 if metadata else 1)
+
+    await first.close()
+    if sign == "pull":
+        again = await second.subscribe(inbox.subject)
+        await second.publish("$JS.API.CONSUMER.MSG.NEXT.ORDERS.work", b'{"no_wait": true}', inbox.subject)
+        assert await receive(again) == "404 No Messages"
+    else:
+        await second.request(jobs[0].reply, sign.encode(), TIMEOUT)
+
+    assert await receive(await pull(servers.client, expires=3 * SECOND)) == "408 Request Timeout"
+    await loses_jobs_when_it_closes(servers, second, 3 if sign == "+ACK" else 4)

@@ -41,6 +41,7 @@ use levee_monitor::Monitor;
 use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::System;
 use levee_protocol::ids::NodeId;
+use levee_replica::consumer::pulls::Pulls;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use levee_storage::Storage;
@@ -134,6 +135,9 @@ impl Node {
     async fn drain_clients(&self) {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
         self.system.announce_lame_duck();
+        if let Some(pulls) = self.pulls() {
+            pulls.enter_lame_duck_mode();
+        }
         self.accept_gate.close();
         // Other nodes stop advertising it to their clients.
         self.peers.set_client_urls(Vec::new());
@@ -191,12 +195,14 @@ impl Node {
     }
 
     async fn pass_pulls_and_acks_on(&self) {
-        if let Some(jetstream) = &self.jetstream {
-            jetstream.host.pulls().pass_all_on().await;
-        }
-        if let Some(proxy) = &self.proxy {
-            proxy.pulls().pass_all_on().await;
-        }
+        let Some(pulls) = self.pulls() else { return };
+        pulls.pass_all_on().await;
+    }
+
+    /// A node has either JetStream or a proxy for it.
+    fn pulls(&self) -> Option<&Arc<Pulls>> {
+        let own = self.jetstream.as_ref().map(|jetstream| jetstream.host.pulls());
+        own.or_else(|| self.proxy.as_ref().map(|proxy| proxy.pulls()))
     }
 }
 

@@ -34,6 +34,7 @@ use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
 use self::policy::Policy;
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
+pub use self::workers::WorkerState;
 use self::workers::Workers;
 use crate::consumer::backlog::{Backlog, ReadContext};
 use crate::consumer::backoff::{Deadlines, wait_after};
@@ -113,6 +114,8 @@ pub struct Dispatch {
     /// Otherwise it is a stray, perhaps for an earlier consumer of the same name.
     inherits_until: Timestamp,
     used_at: Timestamp,
+    /// Whether this dispatcher has seen a pull request, or a subscriber of the deliver subject.
+    has_had_client: bool,
     inactive_at: Option<Timestamp>,
     /// The last readings of the wall clock and the monotonic clock.
     last_clock_check: Option<(Timestamp, u64)>,
@@ -195,6 +198,7 @@ impl Dispatch {
                 Timestamp::ZERO
             },
             used_at: now,
+            has_had_client: false,
             inactive_at: None,
             last_clock_check: None,
             loss_reported_until: Timestamp::ZERO,
@@ -295,6 +299,7 @@ impl Dispatch {
         if let Some(push) = &mut self.push {
             let was_bound = push.bound;
             push.bind(interest(&push.subject), now);
+            self.has_had_client |= push.bound;
             if was_bound && !push.bound {
                 self.used_at = now;
             }

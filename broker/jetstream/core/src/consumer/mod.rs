@@ -76,6 +76,8 @@ mod tests;
 
 pub(crate) use archived::restored_ack_state;
 pub use dead_letter::DeadLetter;
+#[doc(hidden)]
+pub use dispatch::WorkerState;
 pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
 };

@@ -695,7 +695,9 @@ impl<H: Host> Driver<H> {
         drop(inbox.acks);
         // Flush before unlocking: the next info request no longer counts these deliveries as pending.
         self.flush(&mut dispatch, route);
+        let reconnects = dispatch.take_reconnects();
         drop(dispatch);
+        reconnects.into_iter().for_each(|workers| self.cx.host.on_reconnect(&self.name, workers));
         for advice in advisories {
             self.cx.host.advise(route, &stream, &self.name, &advice);
         }

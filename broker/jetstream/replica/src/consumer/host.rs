@@ -65,6 +65,10 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
+    /// Reports that a worker's client has reconnected, as the second of these workers.
+    #[doc(hidden)]
+    fn on_reconnect(&self, _consumer: &ConsumerName, _workers: (u64, u64)) {}
+
     /// Publishes an advisory about a consumer's message or priority group.
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use levee_broker_core::consumer::{CarriedPin, Dispatch};
+use levee_broker_core::consumer::{CarriedPin, Dispatch, WorkerState};
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
@@ -27,7 +27,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 /// Older pins are those of a transfer that has failed.
 const AGE_MAX: Duration = Duration::from_secs(30);
 const PINS_PER_CALL: usize = 256;
-/// The most messages of one stream whose workers are carried, which keeps a call below a megabyte.
+/// The most messages of one stream whose workers are carried, which keeps a call below two megabytes.
 pub(super) const HELD_MAX: usize = 1 << 15;
 
 /// The pins that this node has received, by stream and by the term of their sender.
@@ -74,10 +74,13 @@ impl InheritedPins {
         if let Some(pin) =
             self.0.get(consumer.as_str()).filter(|pin| pin.incarnation == dispatch.incarnation())
         {
-            let ConsumerPin { group, id, since, left, inbox, worker, held, .. } = pin.clone();
+            let ConsumerPin { group, id, since, left, inbox, worker, held, holders, .. } = pin.clone();
             let (since, left, inbox) = (Timestamp(since), Nanos(left), Bytes::from(inbox));
             dispatch.inherit_pin(CarriedPin { group, id, since, left, inbox }, now);
             dispatch.inherit_workers(worker, held.iter().map(|it| (Seq(it.seq), it.attempt, it.worker)), now);
+            for Holder { worker, inbox, successor, is_closed } in holders {
+                dispatch.inherit_worker_state(worker, WorkerState { inbox, successor, is_closed });
+            }
         }
     }
 }
@@ -112,7 +115,8 @@ struct Pins {
     pins: Vec<ConsumerPin>,
 }
 
-/// A [`CarriedPin`] and its consumer. Without a pin, the group is empty, and so none of the consumer's. Level 5 ignores the workers.
+/// A [`CarriedPin`] and its consumer. Without a pin, the group is empty, and so none of the consumer's. Level 5 ignores the workers,
+/// and level 6 their states.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ConsumerPin {
     #[prost(string, tag = "1")]
@@ -133,6 +137,21 @@ pub(crate) struct ConsumerPin {
     worker: Option<u64>,
     #[prost(message, repeated, tag = "9")]
     held: Vec<HeldMessage>,
+    #[prost(message, repeated, tag = "10")]
+    holders: Vec<Holder>,
+}
+
+/// A worker and its [`WorkerState`].
+#[derive(Clone, PartialEq, prost::Message)]
+struct Holder {
+    #[prost(fixed64, tag = "1")]
+    worker: u64,
+    #[prost(fixed64, optional, tag = "2")]
+    inbox: Option<u64>,
+    #[prost(fixed64, optional, tag = "3")]
+    successor: Option<u64>,
+    #[prost(bool, tag = "4")]
+    is_closed: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -159,8 +178,18 @@ impl ConsumerPin {
             .map(|(seq, attempt, worker)| HeldMessage { seq: seq.0, attempt, worker })
             .collect();
         *capacity -= held.len();
+        let holders = dispatch
+            .worker_states()
+            .take(held.len())
+            .map(|(worker, WorkerState { inbox, successor, is_closed })| Holder {
+                worker,
+                inbox,
+                successor,
+                is_closed,
+            })
+            .collect();
         let (consumer, incarnation) = (consumer.to_string(), dispatch.incarnation());
-        let workers = Self { consumer, incarnation, worker, held, ..Self::default() };
+        let workers = Self { consumer, incarnation, worker, held, holders, ..Self::default() };
         let Some(CarriedPin { group, id, since, left, inbox }) = dispatch.carried_pin(now) else {
             return (!workers.held.is_empty()).then_some(workers);
         };

@@ -57,8 +57,8 @@ pub use self::reply_subjects::{InTransit, ReplySubjects, ServedPulls, ServedPull
 use self::spanning::Spans;
 use self::stop::Stops;
 use self::whole::WholePulls;
+pub(super) use self::workers::{WorkerReport, parse_worker};
 use self::workers::{Workers, worker_header};
-pub(super) use self::workers::{parse_disconnect, parse_worker};
 use crate::consumer::driver::{Request, RequestKind};
 use crate::stream::no_responders::reject_pull;
 use crate::stream::{StreamHost, forward};

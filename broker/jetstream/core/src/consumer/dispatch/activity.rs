@@ -49,6 +49,13 @@ impl Dispatch {
         !has_client && !threshold.is_zero() && self.used_until().plus(threshold) <= now
     }
 
+    /// Whether a client has pulled or subscribed under this leader, as of the last [`bind`](Self::bind).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_had_client(&self) -> bool {
+        self.has_had_client
+    }
+
     pub(super) fn check_activity(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         self.bind(interest, now);
         let in_use = match &self.push {

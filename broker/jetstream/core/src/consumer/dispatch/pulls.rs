@@ -34,6 +34,10 @@ impl Dispatch {
         let scope = ticket.map_or(PullScope::Whole, |ticket| ticket.scope);
         // A recall is not the client's request, so it is never refused and extends no pin.
         let is_recall = tracking.is_some_and(|tracking| tracking == Tracking::recall(tracking.ticket));
+        if !is_recall && scope != PullScope::Probe {
+            self.has_had_client = true;
+            self.on_worker_pull(ticket, &reply, now);
+        }
         let checked =
             if is_recall { Ok(RequestRank::default()) } else { self.check_pull(request, &reply, scope, now) };
         let mut notices = match checked {

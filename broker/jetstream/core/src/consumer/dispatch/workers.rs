@@ -1,13 +1,18 @@
 //! Hot path: which connection has each unacked message, for `levee.disconnect_grace`. Without that option, the maps stay empty.
 //!
-//! The connections are not in the log. A leader learns them from pulls, from progress acks, and from its predecessor in a planned
+//! The connections are not in the log. A leader learns them from pulls, from acks, and from its predecessor in a planned
 //! change. The shortened ack wait is in the ledger, like the delay of a nak.
+//!
+//! A client that reconnects is another worker, the *successor*. It is recognized when it acks a message of the first one, or pulls
+//! with the same inbox. It takes over all messages of that one, since it cannot ack those that its library buffers. That waits
+//! until the first connection has closed, because an application may also pull on one connection and ack on another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::AckReply;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
+use siphasher::sip::SipHasher13;
 
 use super::Dispatch;
 use crate::consumer::backoff::wait_after;
@@ -23,8 +28,32 @@ pub(super) struct Workers {
     grace: Option<Nanos>,
     by_request: BTreeMap<Ticket, u64>,
     by_message: BTreeMap<Seq, u64>,
+    /// The workers that have a message.
+    holders: BTreeMap<u64, Holder>,
+    /// The holders by their [`WorkerState::inbox`].
+    by_inbox: BTreeMap<u64, u64>,
     /// The requests whose connections have closed, and when.
     closed: BTreeMap<Ticket, Timestamp>,
+    /// The workers and their successors that were recognized since the driver last asked.
+    recognized: Vec<(u64, u64)>,
+}
+
+#[derive(Debug, Default)]
+struct Holder {
+    messages: BTreeSet<Seq>,
+    state: WorkerState,
+}
+
+/// What a leader knows about a worker that has messages.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WorkerState {
+    /// The hash of the inbox of its last pull or delivery.
+    pub inbox: Option<u64>,
+    /// The worker that gets its messages when it closes.
+    pub successor: Option<u64>,
+    /// Whether its connection has closed.
+    pub is_closed: bool,
 }
 
 impl Workers {
@@ -39,13 +68,22 @@ impl Workers {
         self.by_request.get(&ticket?).copied()
     }
 
-    /// Records that no known worker has the message.
-    pub(super) fn release(&mut self, seq: Seq) {
-        self.by_message.remove(&seq);
+    /// Records that no known worker has the message. Returns the one that had it.
+    pub(super) fn release(&mut self, seq: Seq) -> Option<u64> {
+        let worker = self.by_message.remove(&seq)?;
+        let holder = self.holders.get_mut(&worker)?;
+        holder.messages.remove(&seq);
+        if holder.messages.is_empty() {
+            self.set_inbox(worker, None);
+            self.holders.remove(&worker);
+        }
+        Some(worker)
     }
 
     pub(super) fn release_all(&mut self) {
         self.by_message.clear();
+        self.holders.clear();
+        self.by_inbox.clear();
     }
 
     pub(super) fn remove_ended(&mut self, reports: &[Report]) {
@@ -53,6 +91,44 @@ impl Workers {
             self.by_request.remove(&report.ticket);
             self.closed.remove(&report.ticket);
         }
+    }
+
+    /// Records who has a message. Returns who had it before.
+    fn assign(&mut self, seq: Seq, worker: u64) -> Option<u64> {
+        if self.by_message.get(&seq) == Some(&worker) {
+            return Some(worker);
+        }
+        let earlier = self.release(seq);
+        self.by_message.insert(seq, worker);
+        self.holders.entry(worker).or_default().messages.insert(seq);
+        earlier
+    }
+
+    fn messages_of(&self, worker: u64) -> Vec<Seq> {
+        self.holders.get(&worker).into_iter().flat_map(|holder| &holder.messages).copied().collect()
+    }
+
+    fn set_inbox(&mut self, worker: u64, inbox: Option<u64>) {
+        let Some(holder) = self.holders.get_mut(&worker) else { return };
+        if let Some(earlier) = std::mem::replace(&mut holder.state.inbox, inbox)
+            && Some(earlier) != inbox
+            && self.by_inbox.get(&earlier) == Some(&worker)
+        {
+            self.by_inbox.remove(&earlier);
+        }
+        self.by_inbox.extend(inbox.map(|inbox| (inbox, worker)));
+    }
+
+    /// Records that a connection has closed, and returns its successor. That one also succeeds those that it has succeeded.
+    fn close(&mut self, worker: u64) -> Option<u64> {
+        let successor = self.holders.get_mut(&worker).and_then(|holder| {
+            holder.state.is_closed = true;
+            holder.state.successor.take()
+        });
+        for (other, holder) in self.holders.iter_mut().filter(|(_, it)| it.state.successor == Some(worker)) {
+            holder.state.successor = successor.filter(|successor| successor != other);
+        }
+        successor
     }
 }
 
@@ -70,31 +146,67 @@ impl Dispatch {
         self.workers.by_request.insert(ticket, worker);
     }
 
-    /// Names the sender of a progress ack, which may have reconnected or got the message from another leader.
+    /// Names the sender of the ack of any kind that is passed to [`on_ack`](Self::on_ack) next.
     #[doc(hidden)]
-    pub fn on_worker_progress(&mut self, ack: &AckReply<'_>, worker: u64, now: Timestamp) {
-        if let Some(earlier) = self.set_holder(ack.stream_seq, ack.attempt, worker)
-            && self.priority.pinned_worker() == Some(earlier)
+    pub fn on_worker_ack(&mut self, ack: &AckReply<'_>, worker: u64, now: Timestamp) {
+        if let Some(&holder) = self.workers.by_message.get(&ack.stream_seq)
+            && self.is_current_attempt(ack.stream_seq, ack.attempt)
         {
-            self.priority.set_pinned_worker(worker, now);
+            self.recognize(holder, worker, now);
         }
     }
 
-    /// Shortens a worker's pin and the ack wait of its messages to the grace period. A progress ack restores both.
+    /// Names the sender of a progress ack, which may have reconnected or got the message from another leader.
+    #[doc(hidden)]
+    pub fn on_worker_progress(&mut self, ack: &AckReply<'_>, worker: u64, now: Timestamp) {
+        if let Some(earlier) = self.set_holder(ack.stream_seq, ack.attempt, worker) {
+            self.pass_pin(earlier, worker, now);
+        }
+    }
+
+    /// Shortens a worker's pin and the ack wait of its messages to the grace period. A successor restores both.
     #[doc(hidden)]
     pub fn on_disconnect(&mut self, worker: u64, now: Timestamp) {
-        let Workers { grace: Some(grace), by_request, by_message, closed } = &mut self.workers else {
+        let Workers { grace: Some(grace), by_request, closed, .. } = &mut self.workers else {
             return;
         };
         self.priority.shorten_pin(worker, now.plus(*grace));
         closed.extend(
             by_request.iter().filter(|(_, known)| **known == worker).map(|(ticket, _)| (*ticket, now)),
         );
-        let own: Vec<Seq> =
-            by_message.iter().filter(|(_, known)| **known == worker).map(|(seq, _)| *seq).collect();
-        for seq in own {
+        self.on_sent_away(worker, now);
+        for seq in self.workers.messages_of(worker) {
             self.start_grace(seq, now);
         }
+    }
+
+    /// Handles a disconnect that says nothing about the worker's health, because its server stops. No grace period begins.
+    #[doc(hidden)]
+    pub fn on_sent_away(&mut self, worker: u64, now: Timestamp) {
+        if let Some(successor) = self.workers.close(worker) {
+            self.pass_messages(worker, successor, now);
+        }
+    }
+
+    /// Records that a worker's client has reconnected as `successor`. Returns whether that is news.
+    #[doc(hidden)]
+    pub fn on_reconnect(&mut self, worker: u64, successor: u64, now: Timestamp) -> bool {
+        let holders = &mut self.workers.holders;
+        if worker == successor || holders.get(&successor).is_some_and(|it| it.state.is_closed) {
+            return false;
+        }
+        let Some(Holder { state, .. }) = holders.get_mut(&worker) else { return false };
+        if !state.is_closed {
+            return state.successor.replace(successor) != Some(successor);
+        }
+        self.pass_messages(worker, successor, now);
+        true
+    }
+
+    /// Takes the workers whose successors this dispatcher has recognized itself, each with its successor.
+    #[doc(hidden)]
+    pub fn take_reconnects(&mut self) -> Vec<(u64, u64)> {
+        std::mem::take(&mut self.workers.recognized)
     }
 
     /// For the next leader: the pinned worker, and each message that a worker has, with its attempt and that worker.
@@ -106,6 +218,12 @@ impl Dispatch {
             .iter()
             .filter_map(|(seq, worker)| Some((*seq, self.ack_state.unacked.get(seq)?.attempt, *worker)));
         (self.priority.pinned_worker(), held)
+    }
+
+    /// For the next leader: the state of each worker that has a message.
+    #[doc(hidden)]
+    pub fn worker_states(&self) -> impl Iterator<Item = (u64, WorkerState)> {
+        self.workers.holders.iter().map(|(worker, holder)| (*worker, holder.state))
     }
 
     /// Takes over the previous leader's [`carried_workers`](Self::carried_workers), after its pin.
@@ -124,27 +242,77 @@ impl Dispatch {
         }
     }
 
+    /// Takes over one of the previous leader's [`worker_states`](Self::worker_states), after its workers.
+    #[doc(hidden)]
+    pub fn inherit_worker_state(&mut self, worker: u64, state: WorkerState) {
+        self.workers.set_inbox(worker, state.inbox);
+        if let Some(holder) = self.workers.holders.get_mut(&worker) {
+            holder.state = state;
+        }
+    }
+
+    /// Looks for a worker that has used the inbox of a client's request before.
+    pub(super) fn on_worker_pull(&mut self, ticket: Option<Ticket>, inbox: &[u8], now: Timestamp) {
+        let Some(worker) = self.workers.of_request(ticket) else { return };
+        let inbox = inbox_hash(inbox);
+        if let Some(&holder) = self.workers.by_inbox.get(&inbox) {
+            self.recognize(holder, worker, now);
+        }
+        self.workers.set_inbox(worker, Some(inbox));
+    }
+
     /// Records who gets a delivery. If a client is pinned, it is that one.
-    pub(super) fn record_worker(&mut self, seq: Seq, ticket: Option<Ticket>, now: Timestamp) {
+    pub(super) fn record_worker(&mut self, seq: Seq, ticket: Option<Ticket>, inbox: &[u8], now: Timestamp) {
         let Some(grace) = self.workers.grace else { return };
         let closed_at = ticket.and_then(|ticket| self.workers.closed.get(&ticket)).copied();
         let is_current = closed_at.is_none_or(|at| now.since(at) < STALE_INTEREST_MAX);
         let Some(worker) = self.workers.of_request(ticket).filter(|_| is_current) else {
-            return self.workers.release(seq);
+            self.workers.release(seq);
+            return;
         };
-        self.workers.by_message.insert(seq, worker);
+        self.workers.assign(seq, worker);
+        self.workers.set_inbox(worker, Some(inbox_hash(inbox)));
         self.priority.set_pinned_worker(worker, now);
         if closed_at.is_some() {
             self.priority.shorten_pin(worker, now.plus(grace));
             self.start_grace(seq, now);
+            self.on_sent_away(worker, now);
+        }
+    }
+
+    fn recognize(&mut self, worker: u64, successor: u64, now: Timestamp) {
+        if self.on_reconnect(worker, successor, now) {
+            self.workers.recognized.push((worker, successor));
+        }
+    }
+
+    /// Acts as if the successor had sent a progress ack for each of the worker's messages.
+    fn pass_messages(&mut self, worker: u64, successor: u64, now: Timestamp) {
+        let inbox_of = |worker| self.workers.holders.get(&worker)?.state.inbox;
+        let inbox = inbox_of(successor).or_else(|| inbox_of(worker));
+        for seq in self.workers.messages_of(worker) {
+            self.workers.assign(seq, successor);
+            self.slots.remove(seq);
+            self.wait_from(seq, now);
+        }
+        self.workers.set_inbox(successor, inbox);
+        self.pass_pin(worker, successor, now);
+    }
+
+    fn pass_pin(&mut self, worker: u64, successor: u64, now: Timestamp) {
+        if self.priority.pinned_worker() == Some(worker) {
+            self.priority.set_pinned_worker(successor, now);
         }
     }
 
     /// Records who has a message, unless that attempt is over. Returns who had it before.
     fn set_holder(&mut self, seq: Seq, attempt: u64, worker: u64) -> Option<u64> {
-        let is_current =
-            self.tracks_workers() && u64::from(self.ack_state.unacked.get(&seq)?.attempt) == attempt;
-        if is_current { self.workers.by_message.insert(seq, worker) } else { None }
+        let is_current = self.tracks_workers() && self.is_current_attempt(seq, attempt);
+        if is_current { self.workers.assign(seq, worker) } else { None }
+    }
+
+    fn is_current_attempt(&self, seq: Seq, attempt: u64) -> bool {
+        self.ack_state.unacked.get(&seq).is_some_and(|unacked| u64::from(unacked.attempt) == attempt)
     }
 
     fn start_grace(&mut self, seq: Seq, now: Timestamp) {
@@ -154,4 +322,9 @@ impl Dispatch {
             self.wait_from(seq, from);
         }
     }
+}
+
+/// The same on all servers, because it is carried to the next leader.
+fn inbox_hash(inbox: &[u8]) -> u64 {
+    SipHasher13::new().hash(inbox)
 }

@@ -10,14 +10,86 @@ const SECOND: Nanos = Nanos::from_secs(1);
 fn two_workers(grace: &str) -> World {
     let mut world = World::with_options(explicit(), &[("levee.disconnect_grace", grace)]);
     for (worker, batch) in [(1, 4), (2, 2)] {
-        let ticket = Ticket { owner: NodeId(1), id: worker, scope: PullScope::Whole };
-        let (request, inbox) = (PullRequest { batch, ..PullRequest::default() }, Bytes::from_static(b"mine"));
-        world.dispatch().set_worker(ticket, worker);
-        world.dispatch().on_tracked_pull(&request, inbox, Some(Tracking::new(ticket)), START);
-        world.run();
-        world.dispatch().clear_reports();
+        pull(&mut world, worker, &format!("inbox.{worker}"), batch);
     }
     world
+}
+
+fn pull(world: &mut World, worker: u64, inbox: &str, batch: i64) {
+    let (ticket, now) = (Ticket { owner: NodeId(1), id: worker, scope: PullScope::Whole }, world.now);
+    let (request, inbox) = (PullRequest { batch, no_wait: true, ..PullRequest::default() }, inbox.to_owned());
+    world.dispatch().set_worker(ticket, worker);
+    world.dispatch().on_tracked_pull(&request, inbox.into(), Some(Tracking::new(ticket)), now);
+    world.run();
+    world.dispatch().clear_reports();
+}
+
+fn ack_as(world: &mut World, worker: u64, seq: u64) {
+    let (ack, now) = (format!("$JS.ACK.S.C.1.{seq}.{seq}.0.0"), world.now);
+    world.dispatch().on_worker_ack(&AckReply::parse(ack.as_bytes()).unwrap(), worker, now);
+    world.ack(seq, AckKind::Ack);
+}
+
+fn disconnect(world: &mut World, worker: u64) {
+    let now = world.now;
+    world.dispatch().on_disconnect(worker, now);
+}
+
+/// The number of redeliveries within two grace periods.
+fn redelivered(world: &mut World) -> usize {
+    world.pass(Nanos::from_secs(6)).len()
+}
+
+#[test]
+fn an_ack_or_a_pull_from_a_new_connection_saves_all_messages_until_that_closes_too() {
+    type Sign = fn(&mut World);
+    let signs: [(Sign, usize); 2] =
+        [(|world| ack_as(world, 3, 1), 3), (|world| pull(world, 3, "inbox.1", 1), 4)];
+    for (sign, left) in signs {
+        for is_noticed_first in [true, false] {
+            let mut world = two_workers("3s");
+            if is_noticed_first {
+                disconnect(&mut world, 1);
+                world.pass(SECOND);
+                sign(&mut world);
+            } else {
+                sign(&mut world);
+                disconnect(&mut world, 1);
+            }
+            world.next(9);
+
+            assert_eq!(world.dispatch().take_reconnects(), [(1, 3)]);
+            assert_eq!(redelivered(&mut world), 0);
+            disconnect(&mut world, 3);
+            assert_eq!(redelivered(&mut world), left);
+        }
+    }
+}
+
+#[test]
+fn a_connection_that_only_acks_takes_no_message_from_an_open_one() {
+    let mut world = two_workers("3s");
+    world.next(9);
+
+    ack_as(&mut world, 3, 1);
+    disconnect(&mut world, 3);
+
+    assert_eq!(redelivered(&mut world), 0);
+    disconnect(&mut world, 1);
+    assert_eq!(redelivered(&mut world), 3);
+}
+
+#[test]
+fn a_worker_that_its_server_sends_away_keeps_its_messages_until_its_next_connection_closes() {
+    let mut world = two_workers("3s");
+    world.next(9);
+
+    world.dispatch().on_sent_away(1, START);
+
+    assert_eq!(redelivered(&mut world), 0);
+    ack_as(&mut world, 3, 1);
+    disconnect(&mut world, 3);
+    assert_eq!(redelivered(&mut world), 3);
 }
 
 #[test]

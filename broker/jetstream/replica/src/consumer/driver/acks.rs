@@ -8,7 +8,7 @@ use levee_router::{Inbound, MessageRef, RouteBatch, no_responders};
 
 use super::Driver;
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
-use crate::consumer::pulls::{parse_disconnect, parse_worker};
+use crate::consumer::pulls::{WorkerReport, parse_worker};
 
 impl<H: Host> Driver<H> {
     /// Adds to `confirmations` the reply subjects that must wait for the commit.
@@ -26,8 +26,12 @@ impl<H: Host> Driver<H> {
         for item in &batch.items {
             let (subject, reply) = (batch.subject(item), batch.reply(item));
             let Some(ack) = AckReply::parse(subject) else {
-                match parse_disconnect(subject, batch.header(item)) {
-                    Some(worker) => dispatch.on_disconnect(worker, now),
+                match WorkerReport::parse(subject, batch.header(item)) {
+                    Some(WorkerReport::Closed(worker)) => dispatch.on_disconnect(worker, now),
+                    Some(WorkerReport::SentAway(worker)) => dispatch.on_sent_away(worker, now),
+                    Some(WorkerReport::Reconnected { worker, successor }) => {
+                        dispatch.on_reconnect(worker, successor, now);
+                    }
                     None => dispatch.on_flow_reply(subject, batch.header(item), now),
                 }
                 continue;
@@ -39,10 +43,11 @@ impl<H: Host> Driver<H> {
             let outcome = if is_of_lost_message {
                 AckOutcome::of_stray(kind)
             } else {
-                if matches!(kind, AckKind::InProgress)
-                    && let Some(worker) = parse_worker(batch.header(item))
-                {
-                    dispatch.on_worker_progress(&ack, worker, now);
+                if let Some(worker) = parse_worker(batch.header(item)) {
+                    dispatch.on_worker_ack(&ack, worker, now);
+                    if matches!(kind, AckKind::InProgress) {
+                        dispatch.on_worker_progress(&ack, worker, now);
+                    }
                 }
                 dispatch.on_ack(&ack, kind, reply, now)
             };

@@ -18,6 +18,15 @@ impl<H: Host> Driver<H> {
         self.inbox.lock().requests.is_empty() && dispatch.is_inactive(self.cx.clock.now())
     }
 
+    /// Whether a client has pulled or subscribed under this leader.
+    pub(crate) fn has_had_client(&self) -> bool {
+        let dispatch = lock(&self.dispatch);
+        // The driver may not have seen the latest yet.
+        dispatch.has_had_client()
+            || self.inbox.lock().pulls > 0
+            || dispatch.deliver_subject().is_some_and(|subject| interest(&self.cx, &dispatch)(subject))
+    }
+
     /// The reply subjects of the requests that are not served yet.
     pub(in crate::consumer) fn waiting_inboxes(&self) -> Vec<Bytes> {
         // A turn moves requests from the inbox to the dispatcher under this lock.

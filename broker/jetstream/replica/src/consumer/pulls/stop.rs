@@ -26,6 +26,7 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 /// How far this node is in stopping.
 #[derive(Default)]
 pub(super) struct Stops {
+    is_lame_duck: AtomicBool,
     /// Whether requests are no longer assigned.
     has_begun: AtomicBool,
     /// Whether new requests are answered at once, because no peer would continue them.
@@ -36,6 +37,12 @@ pub(super) struct Stops {
 }
 
 impl Pulls {
+    /// Records that this node has asked its clients to move, so that their disconnects are no sign of a crash.
+    #[doc(hidden)]
+    pub fn enter_lame_duck_mode(&self) {
+        self.stops.is_lame_duck.store(true, Ordering::SeqCst);
+    }
+
     /// The first step of a stop: ends the deliveries to this node's clients, and gives those a moment for their acks.
     #[doc(hidden)]
     pub async fn recall(self: &Arc<Self>) {
@@ -96,6 +103,10 @@ impl Pulls {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stops.has_begun.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn sends_clients_away(&self) -> bool {
+        self.is_stopping() || self.stops.is_lame_duck.load(Ordering::SeqCst)
     }
 
     pub(super) fn refuses_pulls(&self) -> bool {

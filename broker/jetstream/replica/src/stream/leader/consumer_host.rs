@@ -116,6 +116,12 @@ impl Host for ConsumerHost {
             .is_some_and(|host| host.pulls().accept_next(&self.account, self.group, consumer, (reply, body)))
     }
 
+    fn on_reconnect(&self, consumer: &ConsumerName, workers: (u64, u64)) {
+        if let Some(host) = self.host.upgrade() {
+            host.pulls().report_reconnect(&self.account, self.group, consumer, workers);
+        }
+    }
+
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory) {
         if let Some(host) = self.host.upgrade() {
             advisory::consumer(&host.server, route, &self.account, stream, consumer, advice);
