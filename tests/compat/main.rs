@@ -15,6 +15,7 @@ mod permissions;
 mod priority;
 mod reload;
 mod responses;
+mod restarts;
 mod secure_deletes;
 mod snapshots;
 mod steps;

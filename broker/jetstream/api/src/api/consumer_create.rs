@@ -47,11 +47,29 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     // Only a request that names the whole stream makes a consumer span its partitions.
     request.config.set_span(None);
     let name = given.clone().unwrap_or_else(generate_name);
-    let mut info = create(cx, &led, request, (&name, given.as_ref())).await?;
+    let mut info = create_making_room(cx, &led, request, (&name, given.as_ref())).await?;
     if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
         sourcing::show_origin(config, &led, page);
     }
     Ok(cx.request.endpoint.success(&info))
+}
+
+/// Like [`create`]. At the limit of consumers, it deletes those whose clients were lost in a restart, and tries again.
+async fn create_making_room(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    request: ConsumerCreateRequest,
+    names: (&ConsumerName, Option<&ConsumerName>),
+) -> Result<ConsumerInfo, ApiError> {
+    if !led.has_deleted_abandoned_consumers() {
+        match create(cx, led, request.clone(), names).await {
+            Err(error) if error == ApiError::maximum_consumers_reached() => {}
+            result => return result,
+        }
+        let deleted = led.delete_abandoned_consumers().await;
+        deleted.map_err(|error| unavailable::failed("deleting abandoned consumers", &error))?;
+    }
+    create(cx, led, request, names).await
 }
 
 /// The name of a consumer whose request has none.

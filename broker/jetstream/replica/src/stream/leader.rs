@@ -1,6 +1,7 @@
 //! State that exists only while this node leads a stream: the ingest, the ticker, the consumers, adoption of meta
 //! assignments, and the [duties](super::duty) of higher layers. Built on gaining leadership, dropped on losing it.
 
+mod abandoned;
 mod consumer_host;
 mod handover;
 
@@ -25,8 +26,8 @@ use levee_runtime::clock::Clock;
 use levee_runtime::tasks;
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::sync::futures::{Notified, OwnedNotified};
+use tokio::sync::{Notify, OnceCell};
 
 pub use self::consumer_host::ConsumerHost;
 use crate::consumer::Consumers;
@@ -68,6 +69,8 @@ pub struct Leader {
     pub consumers: Arc<Consumers<ConsumerHost>>,
     /// Consumers that a request is creating or updating exclusively.
     claimed: Mutex<BTreeSet<ConsumerName>>,
+    /// Set once the abandoned consumers are deleted. No others become abandoned under this leader.
+    abandoned_deleted: OnceCell<()>,
     /// What higher layers do while this node leads.
     pub(crate) duties: Vec<Box<dyn Duty>>,
     /// Notifies this stream's readers of a stored message or the end of leadership.
@@ -189,6 +192,7 @@ impl Leader {
                 confirmed_reads: ReadQueue::default(),
                 consumers,
                 claimed: Mutex::default(),
+                abandoned_deleted: OnceCell::new(),
                 duties: host.duties().for_leader(),
                 moved: Arc::default(),
                 tick_changed: Arc::new(Notify::new()),
