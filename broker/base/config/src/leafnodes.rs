@@ -51,7 +51,7 @@ pub struct LeafNodes {
     pub dial_timeout: Duration,
     /// The hubs of this server. Default: none.
     pub remotes: Vec<LeafRemote>,
-    /// `default_js_domain`: the domain that serves `$JS.API.>` for accounts without JetStream here. With an empty one,
+    /// `default_js_domain`: the domain that serves `$JS.API.>` and `$KV.>` for accounts without JetStream here. With an empty one,
     /// the account's requests cross links as they are. Default: none.
     pub default_domains: BTreeMap<AccountName, String>,
 }
@@ -272,16 +272,17 @@ impl LeafNodes {
         self.auth_timeout.or(with_tls).unwrap_or(Duration::from_secs(2))
     }
 
-    /// The mappings that send the JetStream requests of accounts to their default domains.
+    /// The mappings that send the JetStream requests of accounts, and their writes to buckets, to their default domains.
     pub fn default_domain_mappings(&self) -> impl Iterator<Item = (&AccountName, Mapping)> {
         let named = self.default_domains.iter().filter(|(_, domain)| !domain.is_empty());
-        named.filter_map(|(account, domain)| {
-            let destination = Destination {
-                subject: format!("{}.>", call::domain_prefix(domain)),
-                weight: 100,
-                cluster: None,
-            };
-            Some((account, Mapping::new(call::ALL_SUBJECTS, vec![destination]).ok()?))
+        named.flat_map(|(account, domain)| {
+            // Each source, and what follows the domain's prefix. Links carry none of these sources.
+            let subjects = [(call::ALL_SUBJECTS, ">"), ("$KV.>", "$KV.>"), ("$OBJ.>", "$OBJ.>")];
+            subjects.into_iter().filter_map(move |(source, rest)| {
+                let subject = format!("{}.{rest}", call::domain_prefix(domain));
+                let destination = Destination { subject, weight: 100, cluster: None };
+                Some((account, Mapping::new(source, vec![destination]).ok()?))
+            })
         })
     }
 

@@ -20,6 +20,7 @@ pub(crate) struct AccountRules {
     pub(super) table: Arc<AccountTable>,
     /// By source, each with its precedence.
     mappings: Trie<(usize, ActiveMapping)>,
+    mapping_count: usize,
     /// Other accounts' imports of this account's streams, by exported subject.
     pub(super) stream_importers: Trie<StreamImport>,
     /// This account's service imports, by local subject.
@@ -63,6 +64,7 @@ impl AccountRules {
         Self {
             table,
             mappings: Trie::new(),
+            mapping_count: 0,
             stream_importers: Trie::new(),
             service_imports: Trie::new(),
             api: ImportedApi::default(),
@@ -71,15 +73,16 @@ impl AccountRules {
         }
     }
 
-    /// Adds the mappings as a server of `cluster` applies them.
+    /// Adds the mappings as a server of `cluster` applies them. Of two with wildcards, the one that was added first wins.
     pub(super) fn add_mappings(&mut self, mappings: &[Mapping], cluster: Option<&str>) {
-        for (at, mapping) in mappings.iter().enumerate() {
+        for mapping in mappings {
+            self.mapping_count += 1;
             let mut total = 0;
             let choices = mapping.choices(cluster).into_iter().map(|(weight, transform)| {
                 total += weight;
                 (total - weight..total, transform)
             });
-            let precedence = if mapping.source().is_literal() { 0 } else { at + 1 };
+            let precedence = if mapping.source().is_literal() { 0 } else { self.mapping_count };
             let active = ActiveMapping { choices: choices.collect() };
             self.mappings.insert(mapping.source().as_bytes(), (precedence, active));
         }
