@@ -191,3 +191,50 @@ async fn a_nats_source_starts_again_when_its_levee_origin_is_created_anew() -> R
 
     has(&leaf, "ALL", 8).await
 }
+
+/// Two accounts that lack `$JS.FC.>`. `BILLING` reaches the API under `prefix` in `SHOP` as `JS.shop.API`.
+fn accounts(prefix: &str, anonymous: &str) -> String {
+    format!(
+        "accounts {{
+          SHOP {{
+            jetstream: enabled, users [{{ user: shop, password: p }}]
+            exports [{{ service: '{prefix}.CONSUMER.>', response_type: stream }}, {{ stream: 'to.billing.>' }}]
+          }}
+          BILLING {{
+            jetstream: enabled, users [{{ user: billing, password: p }}]
+            imports [
+              {{ service {{ account: SHOP, subject: '{prefix}.CONSUMER.>' }}, to: 'JS.shop.API.CONSUMER.>' }}
+              {{ stream {{ account: SHOP, subject: 'to.billing.>' }} }}
+            ]
+          }}
+        }}
+        no_auth_user: {anonymous}"
+    )
+}
+
+/// The origin would wait a minute for a flow control reply, which is longer than [`has`] does.
+async fn a_small_mirror_is_complete(hub: &Side, leaf: &Side) -> Result<()> {
+    create(hub, json!({ "name": "ORDERS" })).await?;
+    publish(hub, "ORDERS", 20, PAYLOAD_BYTES).await?;
+    wait_until("the leaf is linked", PATIENCE, async || {
+        Ok(Some(leaf.client().request("JS.shop.API.CONSUMER.NAMES.ORDERS", "".into()).await?))
+    })
+    .await?;
+    let external = json!({ "api": "JS.shop.API", "deliver": "to.billing" });
+    create(leaf, json!({ "name": "COPY", "mirror": { "name": "ORDERS", "external": external } })).await?;
+    has(leaf, "COPY", 20).await
+}
+
+#[tokio::test]
+async fn a_small_mirror_needs_no_import_of_flow_control_on_either_side() -> Result<()> {
+    skip_without!(nats_server);
+    let hub = Side::start("hub", Levee(1), Options::extra(&accounts("$JS.API", "shop"))).await?;
+    let leaf = Side::start("edge", Nats(1), Options::remote(&hub.urls("nats://billing:p@"), "")).await?;
+    a_small_mirror_is_complete(&hub, &leaf).await.context("with the imports at the hub")?;
+
+    let hub = Side::start("hub", Levee(1), Options::default()).await?;
+    let remote = Options::remote(&hub.urls("nats://"), "account: SHOP");
+    let leaf = Side::start("edge", Levee(1), Options { extra: accounts("$JS.hub.API", "billing"), ..remote })
+        .await?;
+    a_small_mirror_is_complete(&hub, &leaf).await.context("with the imports at the leaf")
+}

@@ -75,6 +75,7 @@ async fn mirrors_wait_for_a_long_queue(edge: Kind) -> Result<()> {
         .await?;
         publish(&edge, name, 10, 1000).await?;
     }
+    hub.logs("stream 'OLD' failed to copy.*no response on").await?;
     relay.limit_uplink(None);
 
     for name in NAMES {

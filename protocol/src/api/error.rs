@@ -327,6 +327,7 @@ api_errors! {
     10225 400 stream_identity_mismatch(msg) "consumer's stream identity does not match: {msg}" => STREAM_IDENTITY_MISMATCH;
     10226 400 reconfiguration_in_progress() "stream reconfiguration already in progress";
     10227 400 stream_source_header_not_allowed() "message stream source header is not allowed";
+    10228 500 source_stalled_on_flow_control(remedy) "stream source consumer stalled on flow control: {remedy}";
     60001 400 consumer_extension_invalid(err) "{err}";
     60002 503 publish_outcome_unknown() "publish outcome unknown: the stream's leader was lost, and the message may or may not be stored" => PUBLISH_OUTCOME_UNKNOWN;
     60003 403 system_account_required() "this request is for the system account: connect as a user of the system account";
@@ -376,7 +377,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 266);
+        assert_eq!(ERRORS.len(), 267);
     }
 
     #[test]

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use levee_broker_core::mirror::{Attachment, FlowReply, terms};
+use levee_broker_core::mirror::{Attachment, FlowReply, Hindrance, terms};
 use levee_meta::server::Server;
 use levee_protocol::api::{ApiError, SourceConsumer};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::subject;
+use levee_protocol::time::Timestamp;
 use levee_router::local_client::LocalClient;
 use levee_router::{MessageRef, Router};
 use levee_runtime::clock;
@@ -68,6 +69,10 @@ impl Link for Attached {
             state.attachment = answer.is_some().then_some(attachment);
             answer.unwrap_or_else(unreachable)
         })
+    }
+
+    fn hindrance(&self, now: Timestamp) -> Option<Hindrance> {
+        self.state.try_lock().ok()?.attachment.as_ref()?.hindrance(now)
     }
 }
 
@@ -136,7 +141,6 @@ mod tests {
 
     use levee_protocol::ids::AccountName;
     use levee_protocol::mirror::Reader;
-    use levee_protocol::time::Timestamp;
 
     use super::*;
     use crate::mirror::deliveries::drain_inbox;

@@ -12,8 +12,9 @@ mod term_pages;
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
+use levee_broker_core::mirror::pushed::CANNOT_REPLY_KEY;
 use levee_broker_core::mirror::server::check_floor;
-use levee_broker_core::mirror::{Attachment, FlowReply, identity_of, readers, terms, witness};
+use levee_broker_core::mirror::{Attachment, FlowReply, Hindrance, identity_of, readers, terms, witness};
 use levee_meta::distances::Distance;
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
@@ -196,6 +197,9 @@ impl External {
         if from > 0 {
             ReaderStart { identity: known.to_owned(), seq: request.start_seq, time: request.start_time }
                 .add_to(&mut config);
+        }
+        if self.lacks_flow_import(server.router(), &config) {
+            config.metadata.insert(CANNOT_REPLY_KEY.to_owned(), "true".to_owned());
         }
         let probe = self.probe(server, &mut api, &config)?;
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
@@ -384,6 +388,14 @@ impl External {
         create
     }
 
+    /// Whether the account imports the origin's API, but not its flow control subjects. An origin in another cluster cannot see that.
+    fn lacks_flow_import(&self, router: &Router, config: &ConsumerConfig) -> bool {
+        let account = router.account(&self.account);
+        let create = self.create_call(config).target.subject_under(self.api_prefix());
+        let reply = format!("$JS.FC.{}.{}.0", self.source.name, config.name);
+        account.imports_service(create.as_bytes()) && !account.imports_service(reply.as_bytes())
+    }
+
     fn probe(
         &self,
         server: &Server,
@@ -533,6 +545,10 @@ impl Link for External {
 
     fn stall(&self, mirrors: bool) -> Option<ApiError> {
         self.probe_waits.any().then(|| self.error(&Reader { mirrors, ..Reader::default() }, Error::Timeout))
+    }
+
+    fn hindrance(&self, now: Timestamp) -> Option<Hindrance> {
+        self.state.try_lock().ok()?.consumer.as_ref()?.attachment.as_ref()?.hindrance(now)
     }
 
     fn waits_in_rpc(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use levee_broker_core::mirror::readers;
+use levee_broker_core::mirror::{Hindrance, readers};
 use levee_cluster::CallError;
 use levee_cluster::rpc::Proto;
 use levee_cluster::site::Links;
@@ -15,6 +15,7 @@ use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_protocol::time::Timestamp;
 use levee_replica::log::unless_replaced;
 use levee_replica::stream::StreamHost;
 
@@ -39,6 +40,11 @@ pub(super) trait Link: Send + Sync {
 
     /// The error to show for a mirror or source while its fetch is overdue.
     fn stall(&self, _mirrors: bool) -> Option<ApiError> {
+        None
+    }
+
+    /// Between fetches: why an empty response may not mean that the origin has nothing more.
+    fn hindrance(&self, _now: Timestamp) -> Option<Hindrance> {
         None
     }
 
@@ -169,6 +175,10 @@ impl Link for Domain {
 
     fn stall(&self, mirrors: bool) -> Option<ApiError> {
         self.link().stall(mirrors)
+    }
+
+    fn hindrance(&self, now: Timestamp) -> Option<Hindrance> {
+        self.link().hindrance(now)
     }
 
     fn waits_in_rpc(&self) -> bool {

@@ -7,7 +7,7 @@
 //! | `external` | the transport to an origin in another account or behind a leaf link, as its client |
 //! | `deliveries` | turns a consumer's deliveries into responses, for both of them |
 //! | `remote` | the transport to an origin in another site |
-//! | `receiver` | reads one origin and proposes its messages |
+//! | `receiver` | reads one origin, proposes its messages, and reports a stall |
 //! | `confirmed` | the position that a reader in zero-loss mode reports |
 //! | `backpressure` | waits for capacity in a full stream |
 //! | [`origin`] | responds to readers, on the origin's leader |

@@ -2,6 +2,7 @@
 //!
 //! While the origin has more, the next messages are fetched while the previous ones are being stored.
 
+mod progress;
 mod terms;
 
 use std::sync::{Arc, Weak};
@@ -30,6 +31,7 @@ use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 
+use self::progress::Progress;
 use self::terms::TermCheck;
 use crate::mirror::backpressure::Backpressure;
 use crate::mirror::confirmed::ConfirmedPosition;
@@ -57,6 +59,7 @@ pub(super) struct Receiver {
     replica: Weak<Replica>,
     copier: Copier,
     puller: Mutex<Puller>,
+    progress: Mutex<Progress>,
     lineage: Mutex<OriginLineage>,
     confirmed: Mutex<ConfirmedPosition>,
     /// Of a mirror that its witness has stopped: the last sequence that it shares with the origin.
@@ -123,6 +126,7 @@ impl Receiver {
             replica: Arc::downgrade(replica),
             copier,
             puller: Mutex::new(puller),
+            progress: Mutex::new(Progress::new(clock::monotonic())),
             lineage: Mutex::new(lineage),
             confirmed: Mutex::default(),
             stopped_after: Mutex::default(),
@@ -172,7 +176,8 @@ impl Receiver {
             (seq > 0 && first <= seq + 1).then(|| skips_recreated(seq))
         });
         let status = self.status();
-        StreamSourceInfo { error: self.link.stall(self.mirrors()).or(status.error).or(skipped), ..status }
+        let error = self.link.stall(self.mirrors()).or(status.error).or_else(|| self.stall()).or(skipped);
+        StreamSourceInfo { error, ..status }
     }
 
     fn status(&self) -> StreamSourceInfo {
@@ -238,13 +243,14 @@ impl Receiver {
                 };
                 match next {
                     Some(request) => {
-                        let (stored, next) = tokio::join!(store, self.link.fetch(request));
+                        let (stored, next) = tokio::join!(store, self.fetch(request));
                         ahead = Some(next);
                         stored
                     }
                     None => store.await,
                 }
             };
+            self.judge(&answer, &stored);
             match stored {
                 Ok(Stored::All) => {
                     is_attached = true;
@@ -272,7 +278,7 @@ impl Receiver {
     async fn next(&self, is_attached: bool) -> Option<FetchAnswer> {
         self.await_standby().await;
         if !self.link.waits_in_rpc() {
-            return Some(self.link.fetch(self.next_request(FetchMode::Wait(WAIT_MS), is_attached)?).await);
+            return Some(self.fetch(self.next_request(FetchMode::Wait(WAIT_MS), is_attached)?).await);
         }
         let waiting = Arc::clone(&self.host.upgrade()?.server.permits().waiting_readers);
         let place = waiting.try_acquire();
@@ -474,14 +480,19 @@ impl Receiver {
         if let Some(error) = &error
             && puller.is_new_error(error)
         {
-            tracing::warn!(
-                "stream '{}' failed to copy from '{}'; retrying: {}",
-                replica.assignment().config.name,
-                self.copier.source().name,
-                error.description
-            );
+            self.warn_of_failure(error);
         }
         Some(puller.on_failure(&has, error).to_std())
+    }
+
+    fn warn_of_failure(&self, error: &ApiError) {
+        let Some(replica) = self.replica.upgrade() else { return };
+        tracing::warn!(
+            "stream '{}' failed to copy from '{}'; retrying: {}",
+            replica.assignment().config.name,
+            self.copier.source().name,
+            error.description
+        );
     }
 
     /// Stores a response. While the stream is full, stores more of it whenever there is capacity.

@@ -745,7 +745,9 @@ impl Dispatch {
         if self.announced_pause.is_some_and(|until| until <= now) {
             self.announce_pause(now);
         }
-        if let Some(notice) = self.push.as_mut().and_then(|push| push.due(last, now)) {
+        // A reader is not behind while it waits for the end of a transaction.
+        let pending = (!self.backlog.is_held_back()).then(|| self.undelivered());
+        if let Some(notice) = self.push.as_mut().and_then(|push| push.due(last, pending, now)) {
             self.bind(interest, now);
             if self.push.as_ref().is_some_and(|push| push.bound) {
                 self.outbox.push_back(Step::Notify(notice));

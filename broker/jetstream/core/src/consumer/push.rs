@@ -7,13 +7,16 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 use crate::consumer::notice::Notice;
 use crate::consumer::settle::Position;
-use crate::mirror::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, STORE_TIME_HEADER, delivers_to_reader};
+use crate::mirror::pushed::{
+    CANNOT_REPLY_KEY, DISTANCE_HEADER, NEW_LEADER_HEADER, PENDING_HEADER, STORE_TIME_HEADER,
+    delivers_to_reader,
+};
 use crate::mirror::window::{Round, Window};
 
 /// A client's flow control window starts at a sixteenth of its maximum and doubles with every reply.
 const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const WINDOW_BYTES_FIRST: u64 = WINDOW_BYTES_MAX / 16;
-/// A reader that has never replied gets a client's first window after this time, because its import may lack `$JS.FC`.
+/// A reader that has never replied gets a client's first window after this time. Its replies may be lost beyond this cluster.
 const FIRST_REPLY_TIMEOUT: Nanos = Nanos::from_secs(60);
 /// Readers attach again after ten seconds without a heartbeat.
 const HEARTBEAT_DELAY_MAX: Nanos = Nanos::from_secs(3);
@@ -60,7 +63,7 @@ impl Push {
             announces_leader: false,
             heartbeat: config.idle_heartbeat,
             heartbeat_at: now.plus(config.idle_heartbeat),
-            flow: config.flow_control.then(|| Flow::new(reply_prefix, delivers_to_reader(config), now)),
+            flow: config.flow_control.then(|| Flow::new(reply_prefix, config, now)),
             rate_limit: (config.rate_limit_bps > 0).then(|| TokenBucket::new(config.rate_limit_bps / 8, now)),
         }
     }
@@ -73,6 +76,18 @@ impl Push {
             self.reset_flow();
         }
         self.bound = bound;
+    }
+
+    /// Gives a reader the first window of a client if it cannot reply, because its own would never grow. `cannot_reply` gets the
+    /// deliver subject and a flow control subject, once for each subscriber.
+    pub(crate) fn check_reply_route(&mut self, cannot_reply: impl FnOnce(&[u8], &[u8]) -> bool) {
+        if let Some(flow) = self.flow.as_mut().filter(|_| self.bound)
+            && let Some(path) = &mut flow.path
+            && !std::mem::replace(&mut path.is_route_checked, true)
+            && cannot_reply(&self.subject, format!("{}{}", flow.prefix, four_digits(flow.count)).as_bytes())
+        {
+            flow.window = WINDOW_BYTES_FIRST;
+        }
     }
 
     /// Whether a message may be sent at all, before its size is known.
@@ -120,8 +135,8 @@ impl Push {
         }
     }
 
-    /// Returns the heartbeat, if one is due.
-    pub(crate) fn due(&mut self, last: Position, now: Timestamp) -> Option<Notice> {
+    /// Returns the heartbeat, if one is due. A reader learns from it how many messages are `pending`, if that is known.
+    pub(crate) fn due(&mut self, last: Position, pending: Option<u64>, now: Timestamp) -> Option<Notice> {
         if self.next_timer()? > now {
             return None;
         }
@@ -132,9 +147,16 @@ impl Push {
         let stalled = self.flow.as_ref().and_then(|flow| flow.request.as_ref()).map(|asked| &asked.reply[..]);
         let last = if self.is_numbered { last } else { Position::default() };
         let mut notice = Notice::heartbeat(self.subject.clone(), last, stalled);
-        if self.announces_leader {
+        let mut add = |line: String| {
             notice.header.truncate(notice.header.len() - "\r\n".len());
-            notice.header.extend_from_slice(format!("{NEW_LEADER_HEADER}: true\r\n\r\n").as_bytes());
+            notice.header.extend_from_slice(format!("{line}\r\n\r\n").as_bytes());
+        };
+        if self.announces_leader {
+            add(format!("{NEW_LEADER_HEADER}: true"));
+        }
+        let is_for_reader = self.flow.as_ref().is_some_and(|flow| flow.path.is_some());
+        if let Some(pending) = pending.filter(|count| is_for_reader && (*count > 0 || stalled.is_some())) {
+            add(format!("{PENDING_HEADER}: {pending}"));
         }
         Some(notice)
     }
@@ -147,6 +169,7 @@ impl Push {
 #[derive(Debug)]
 struct Flow {
     prefix: String,
+    first_window: u64,
     window: u64,
     outstanding: u64,
     request: Option<FlowRequest>,
@@ -172,6 +195,8 @@ struct ReaderPath {
     round_trip: Option<Nanos>,
     /// Stands for the distance of a reader that reports none.
     shortest_round_trip: Nanos,
+    /// See [`Push::check_reply_route`].
+    is_route_checked: bool,
 }
 
 impl ReaderPath {
@@ -181,6 +206,7 @@ impl ReaderPath {
         round_bytes: 0,
         round_trip: None,
         shortest_round_trip: Nanos(i64::MAX),
+        is_route_checked: false,
     };
 
     /// A reply releases half of the flow control window.
@@ -214,11 +240,21 @@ struct FlowRequest {
 }
 
 impl Flow {
-    fn new(prefix: &str, is_for_reader: bool, now: Timestamp) -> Self {
+    fn new(prefix: &str, config: &ConsumerConfig, now: Timestamp) -> Self {
         let count = (now.0 / 1_000) as u32;
-        let path = is_for_reader.then_some(ReaderPath::UNKNOWN);
-        let window = path.as_ref().map_or(WINDOW_BYTES_FIRST, ReaderPath::flow_window);
-        Self { prefix: prefix.to_owned(), window, outstanding: 0, request: None, count, sent_at: now, path }
+        let path = delivers_to_reader(config).then_some(ReaderPath::UNKNOWN);
+        let measured = path.as_ref().filter(|_| !config.metadata.contains_key(CANNOT_REPLY_KEY));
+        let window = measured.map_or(WINDOW_BYTES_FIRST, ReaderPath::flow_window);
+        Self {
+            prefix: prefix.to_owned(),
+            first_window: window,
+            window,
+            outstanding: 0,
+            request: None,
+            count,
+            sent_at: now,
+            path,
+        }
     }
 
     /// A window that has shrunk may be full without a request. The next message brings one.
@@ -237,7 +273,7 @@ impl Flow {
 
     fn reset(&mut self) {
         self.path = self.path.is_some().then_some(ReaderPath::UNKNOWN);
-        self.window = self.path.as_ref().map_or(WINDOW_BYTES_FIRST, ReaderPath::flow_window);
+        self.window = self.first_window;
         self.outstanding = 0;
         self.request = None;
     }
@@ -434,12 +470,24 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_cannot_reply_gets_the_first_window_of_a_client() {
+    fn a_reader_without_a_route_for_its_replies_starts_with_the_window_of_a_client() {
+        for cannot_reply in [false, true] {
+            let mut push = to_reader();
+            push.check_reply_route(|to, reply| {
+                to == b"pd" && reply.starts_with(b"$JS.FC.S.C.") && cannot_reply
+            });
+            push.sent(MIB, AckCapacity::Available, NOW);
+            assert_eq!(push.open(), cannot_reply);
+        }
+    }
+
+    #[test]
+    fn a_reader_that_never_replies_gets_the_first_window_of_a_client() {
         let mut push = to_reader();
         push.sent(MIB, AckCapacity::Available, NOW);
 
         for (seconds, is_open) in [(59, false), (60, true)] {
-            push.due(Position::default(), NOW.plus(Nanos::from_secs(seconds)));
+            push.due(Position::default(), None, NOW.plus(Nanos::from_secs(seconds)));
             assert_eq!(push.open(), is_open);
         }
     }
@@ -476,8 +524,8 @@ mod tests {
         });
         push.sent(3 * MIB, AckCapacity::Available, NOW);
 
-        assert_eq!(push.due(Position::default(), NOW), None);
-        let heartbeat = push.due(Position::default(), NOW.plus(Nanos::from_secs(1))).expect("due");
+        assert_eq!(push.due(Position::default(), None, NOW), None);
+        let heartbeat = push.due(Position::default(), None, NOW.plus(Nanos::from_secs(1))).expect("due");
 
         let text = String::from_utf8(heartbeat.header).unwrap();
         assert!(text.contains("Nats-Consumer-Stalled: $JS.FC.S.C.LFLT\r\n"), "{text}");
@@ -508,6 +556,6 @@ mod tests {
         push.bind(false, NOW);
 
         assert!(!push.open());
-        assert_eq!(push.due(Position::default(), NOW.plus(Nanos::from_secs(9))), None);
+        assert_eq!(push.due(Position::default(), None, NOW.plus(Nanos::from_secs(9))), None);
     }
 }

@@ -14,13 +14,15 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::position::stored_of_delivered;
-use super::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, STORE_TIME_HEADER};
+use super::pushed::{DISTANCE_HEADER, NEW_LEADER_HEADER, PENDING_HEADER, STORE_TIME_HEADER};
 use super::server::{BYTES_MAX, MESSAGES_MAX};
 
 /// How long deliveries from before the reset may still arrive.
 const STRAY_DELIVERY_WINDOW: Nanos = Nanos::from_secs(1);
 /// The heartbeat timeout. The consumer sends a heartbeat every second.
 const HEARTBEAT_TIMEOUT: Nanos = Nanos::from_secs(10);
+/// After a longer silence, the last heartbeat no longer shows that the reader is current.
+const HEARTBEAT_LIFETIME: Nanos = Nanos::from_secs(2);
 /// A shorter time hardly changes the window, and is not reported.
 const STORE_TIME_MIN: Nanos = Nanos::from_millis(100);
 
@@ -38,6 +40,8 @@ pub struct Attachment {
     /// The stream sequence of the last accepted delivery; initially the ack floor.
     stream_seq: Seq,
     pending: u64,
+    /// As of the last delivery or heartbeat.
+    hindrance: Option<Hindrance>,
     pending_reply: Option<PendingFlowReply>,
     buffered: BufferedMessages,
     /// The sequence at which the next response starts.
@@ -46,6 +50,18 @@ pub struct Attachment {
     taken_at: Option<Timestamp>,
     store_time: Nanos,
     distance: Nanos,
+}
+
+/// Why a consumer's reader may lack messages, and is not getting them.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Hindrance {
+    /// Nothing arrives on the deliver subject.
+    Silence,
+    /// The consumer waits for a flow control reply.
+    FlowControl,
+    /// The consumer has messages, and keeps them for another reason.
+    Withheld,
 }
 
 /// A message received from the consumer.
@@ -105,6 +121,7 @@ impl Attachment {
             consumer_seq: 0,
             stream_seq: Seq(origin.through),
             pending: origin.pending.unwrap_or(0),
+            hindrance: Some(Hindrance::Silence),
             pending_reply: None,
             buffered: BufferedMessages::empty(),
             next: origin.from,
@@ -142,6 +159,14 @@ impl Attachment {
         now.since(self.last_received) > HEARTBEAT_TIMEOUT
     }
 
+    /// `None` while the reader is getting messages, or heartbeats show that it has them all.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hindrance(&self, now: Timestamp) -> Option<Hindrance> {
+        let is_silent = now.since(self.last_received) > HEARTBEAT_LIFETIME;
+        self.hindrance.or_else(|| is_silent.then_some(Hindrance::Silence))
+    }
+
     /// Handles a message or status from the consumer.
     pub fn on_delivered(&mut self, message: Delivered<'_>, now: Timestamp) -> Result<(), AttachmentBroken> {
         if message.payload.is_empty() && message.header.starts_with(b"NATS/1.0 100 ") {
@@ -159,6 +184,7 @@ impl Attachment {
         self.consumer_seq = ack.consumer_seq;
         self.stream_seq = ack.stream_seq;
         self.pending = ack.pending;
+        self.hindrance = None;
         let Delivered { subject, header, payload, .. } = message;
         let record = RecordRef { timestamp: ack.timestamp, subject, header, payload };
         self.buffered.block.push_timed(RecordFlags::COPIED, &record);
@@ -181,8 +207,16 @@ impl Attachment {
             return self.unexpected(now);
         }
         self.last_received = now;
+        let stalled = header.get("Nats-Consumer-Stalled");
+        let pending = header.get_str(PENDING_HEADER).and_then(|text| text.parse().ok());
+        self.pending = pending.unwrap_or(self.pending);
+        self.hindrance = match (stalled, pending) {
+            (_, Some(0)) | (None, None) => None,
+            (Some(_), _) => Some(Hindrance::FlowControl),
+            (None, Some(_)) => Some(Hindrance::Withheld),
+        };
         // The consumer waits for a reply that was lost, or that a previous reader owed.
-        if let Some(stalled) = header.get("Nats-Consumer-Stalled")
+        if let Some(stalled) = stalled
             && self.pending_reply.as_ref().is_none_or(|asked| asked.to != stalled)
         {
             self.on_flow_request(stalled);
@@ -417,6 +451,28 @@ mod tests {
         attached.message("1.6.2", NOW).unwrap();
         attached.status("Idle Heartbeat\r\nNats-Consumer-Stalled: again", "", NOW).unwrap();
         assert!(attached.flow_reply(&reader(5)).is_some(), "it is the one that is known");
+    }
+
+    #[test]
+    fn heartbeats_show_whether_the_reader_is_behind_and_why() {
+        let mut attached = attached(3);
+        assert_eq!(attached.hindrance(NOW), Some(Hindrance::Silence));
+
+        for (lines, expected, pending) in [
+            ("", None, 9),
+            ("\r\nNats-Consumer-Stalled: fc", Some(Hindrance::FlowControl), 9),
+            ("\r\nNats-Consumer-Stalled: fc\r\nLevee-Pending: 7", Some(Hindrance::FlowControl), 7),
+            ("\r\nLevee-Pending: 8", Some(Hindrance::Withheld), 8),
+            ("\r\nNats-Consumer-Stalled: fc\r\nLevee-Pending: 0", None, 0),
+        ] {
+            attached.status(&format!("Idle Heartbeat{lines}"), "", NOW).unwrap();
+            assert_eq!(
+                (attached.hindrance(NOW), attached.take(NOW).pending),
+                (expected, Some(pending)),
+                "{lines}"
+            );
+        }
+        assert_eq!(attached.hindrance(later(3)), Some(Hindrance::Silence));
     }
 
     #[test]

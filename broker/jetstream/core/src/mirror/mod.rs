@@ -25,6 +25,8 @@ pub mod witness;
 mod tests;
 
 pub use ancestry::{Ancestry, identity_of};
+#[doc(hidden)]
+pub use attachment::Hindrance;
 pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
 pub use copier::{Copied, Copier};
 pub use position::{OriginLineage, mirror_is_ahead};

@@ -5,6 +5,14 @@ use levee_protocol::api::{AckPolicy, ConsumerConfig};
 /// The metadata key of a sourcing consumer whose reader uses the client protocol.
 pub const PUSHED_KEY: &str = "_levee.reader.pushed";
 
+/// The metadata key of a consumer whose reader knows that its account lacks the import for flow control replies.
+#[doc(hidden)]
+pub const CANNOT_REPLY_KEY: &str = "_levee.reader.cannot_reply";
+
+/// In a heartbeat to a reader: the number of undelivered messages. Present if there are any, or if a flow control reply is
+/// outstanding. nats-server and releases up to 0.6.0 omit it.
+pub(crate) const PENDING_HEADER: &str = "Levee-Pending";
+
 /// Marks the heartbeats of a reader's consumer until the reader has attached to the present leader. That leader may run on another
 /// copy of the store, where the consumer's sequences fit by chance.
 pub(crate) const NEW_LEADER_HEADER: &str = "Levee-New-Leader";

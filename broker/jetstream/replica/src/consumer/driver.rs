@@ -637,6 +637,9 @@ impl<H: Host> Driver<H> {
             }
         }
         self.check_capacity(&mut dispatch, route);
+        dispatch.check_reply_route(|to, reply| {
+            self.cx.router.account(&self.cx.account).lacks_reply_import(to, reply)
+        });
         let is_held_back = progress.is_full();
         dispatch.set_throttled(is_held_back);
         dispatch.set_suspended(self.consumers.upgrade().is_some_and(|consumers| consumers.is_suspended()));

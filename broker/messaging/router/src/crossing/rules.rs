@@ -147,6 +147,14 @@ impl AccountTable {
             || self.any_requester(subject, DEPTH_MAX, is_it)
     }
 
+    /// Whether a subscriber gets `subject` through a stream import, in an account that imports no service under `reply`.
+    #[doc(hidden)]
+    pub fn lacks_reply_import(&self, subject: &[u8], reply: &[u8]) -> bool {
+        self.any_crossing(subject, &|importer, local| {
+            importer.has_literal_interest(local) && !importer.imports_service(reply)
+        })
+    }
+
     fn any_requester(&self, subject: &[u8], depth: usize, is_it: &dyn Fn(&Self, &[u8]) -> bool) -> bool {
         let rules = self.rules.load();
         let found = rules.as_ref().filter(|_| depth > 0).and_then(|rules| rules.pending_reply(subject));

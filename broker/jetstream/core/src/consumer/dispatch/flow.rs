@@ -22,6 +22,15 @@ impl Dispatch {
         }
     }
 
+    /// Widens the first window of a mirror or source that cannot answer flow control. `cannot_reply` gets the deliver subject and
+    /// a flow control subject, once for each subscriber.
+    #[doc(hidden)]
+    pub fn check_reply_route(&mut self, cannot_reply: impl FnOnce(&[u8], &[u8]) -> bool) {
+        if let Some(push) = &mut self.push {
+            push.check_reply_route(cannot_reply);
+        }
+    }
+
     /// Handles a flow control reply that was published to `subject`.
     pub fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         self.used_at = now;
