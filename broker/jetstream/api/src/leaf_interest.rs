@@ -112,6 +112,11 @@ impl LeafInterest {
                 self.api_subjects(&format!("{}.{name}.>", Endpoint::DirectGet.words()), Reach::Leaves),
             );
         }
+        // Only with the domain, or the mirror would also answer the clients that mean the origin itself.
+        if let Some(origin) = directory.external_origin(group) {
+            let get = format!("{}.{}", Endpoint::DirectGet.words(), origin.as_str());
+            filters.extend([format!("{get}.>"), get].iter().filter_map(|request| self.in_domain(request)));
+        }
         filters
     }
 

@@ -18,7 +18,7 @@ use foldhash::fast::RandomState;
 use levee_protocol::api::confirmation;
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::subject::{Trie, has_wildcard};
 use levee_runtime::names;
 use parking_lot::RwLock;
@@ -83,6 +83,8 @@ struct StreamEntry {
     /// Whether it is the standby of a stream that another site still has.
     has_remote_origin: bool,
     allows_direct: bool,
+    /// See [`Directory::external_origin`].
+    external_origin: Option<StreamName>,
     /// See [`confirmation::of`].
     confirms: Option<bool>,
     message_bytes_max: usize,
@@ -214,6 +216,13 @@ impl Directory {
             allows_direct: known.allows_direct,
             is_passive: known.is_standby || streams.is_fenced(group),
         })
+    }
+
+    /// The stream of another account, domain or site under whose name a mirror serves direct gets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn external_origin(&self, group: GroupId) -> Option<StreamName> {
+        self.streams.read().by_group.get(&group)?.external_origin.clone()
     }
 
     /// The groups of all adopted streams.
@@ -480,6 +489,9 @@ impl Streams {
                 && assignment.config.origin_loss().is_none(),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
+            external_origin: (assignment.config.mirror.as_ref())
+                .filter(|origin| assignment.config.mirror_direct && origin.external.is_some())
+                .and_then(|origin| StreamName::parse(&origin.name).ok()),
             confirms: confirmation::of(&assignment.config),
             message_bytes_max: usize::try_from(assignment.config.max_msg_size)
                 .ok()

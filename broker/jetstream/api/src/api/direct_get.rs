@@ -1,7 +1,7 @@
 //! `$JS.API.DIRECT.GET.*`: raw messages with their origin in headers, for streams that allow it.
 //!
 //! Answered by the stream's leader once a quorum has confirmed it ([`read_queue`]), so gets are linearizable; nats-server lets
-//! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, or is deleted.
+//! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, is deleted, or is elsewhere.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -84,7 +84,11 @@ fn mirrors(
     account: &AccountName,
     origin: &StreamName,
 ) -> impl Iterator<Item = GroupId> {
-    let mirrors = known_mirrors(machine, account, origin);
+    // A local stream of that name has nothing to do with the origin of an external mirror.
+    let external = machine.external_mirrors_of(account, origin);
+    let external = external
+        .filter(|mirror| !mirror.restoring && machine.whole_config(account, origin.as_str()).is_none());
+    let mirrors = known_mirrors(machine, account, origin).chain(external);
     mirrors.filter(|mirror| mirror.config.mirror_direct).map(|mirror| mirror.group)
 }
 

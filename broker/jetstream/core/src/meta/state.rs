@@ -50,7 +50,7 @@ pub struct MetaMachine {
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
     /// Derived from `streams`.
     groups: BTreeMap<GroupId, StreamKey>,
-    /// For each stream, its mirrors in the same account. Derived from `streams`.
+    /// For each name of an origin, an account's mirrors of it, wherever that origin is. Derived from `streams`.
     mirrors: BTreeMap<StreamKey, BTreeSet<StreamName>>,
     /// Derived from `streams`.
     pub(super) load: Load,
@@ -165,6 +165,24 @@ impl MetaMachine {
 
     /// The streams of the account that mirror this one.
     pub fn mirrors_of(
+        &self,
+        account: &AccountName,
+        origin: &StreamName,
+    ) -> impl Iterator<Item = &StreamAssignment> {
+        self.mirrors_by_name(account, origin).filter(|mirror| !has_external_origin(mirror))
+    }
+
+    /// An account's mirrors of streams with this name in other accounts, domains or sites.
+    #[doc(hidden)]
+    pub fn external_mirrors_of(
+        &self,
+        account: &AccountName,
+        origin: &StreamName,
+    ) -> impl Iterator<Item = &StreamAssignment> {
+        self.mirrors_by_name(account, origin).filter(|mirror| has_external_origin(mirror))
+    }
+
+    fn mirrors_by_name(
         &self,
         account: &AccountName,
         origin: &StreamName,
@@ -448,8 +466,11 @@ impl MetaMachine {
 
 /// The stream of the same account that this one mirrors.
 fn mirrored(assignment: &StreamAssignment) -> Option<StreamName> {
-    let origin = assignment.config.mirror.as_ref().filter(|origin| origin.external.is_none())?;
-    StreamName::parse(&origin.name).ok()
+    StreamName::parse(&assignment.config.mirror.as_ref()?.name).ok()
+}
+
+fn has_external_origin(assignment: &StreamAssignment) -> bool {
+    assignment.config.mirror.as_ref().is_some_and(|origin| origin.external.is_some())
 }
 
 fn stream_row(key: &StreamKey, assignment: &StreamAssignment) -> StateRow {
