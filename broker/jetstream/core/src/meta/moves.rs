@@ -47,7 +47,7 @@ impl MetaMachine {
         let others: Vec<NodeId> = alive.iter().copied().filter(|node| *node != from).collect();
         let candidates = self.candidates(Some(&placement), &others);
         let refused = no_suitable_peers(&candidates);
-        let replicas = placement::replace(&existing.replicas, from, candidates, &self.load);
+        let replicas = placement::replace(&existing.replicas, from, candidates, &self.placement_load());
         let replicas = replicas.filter(|_| has_live_quorum(existing, alive)).ok_or(refused)?;
         check_not_moving(existing)?;
         let mut assignment = existing.clone();
@@ -144,7 +144,8 @@ impl MetaMachine {
         let candidates = self.candidates(assignment.config.placement.as_ref(), alive);
         let is_here = |node: &NodeId| !self.removed.contains(node);
         let stay: Vec<NodeId> = assignment.replicas.iter().copied().filter(is_here).collect();
-        let replicas = placement::extend(stay, assignment.config.replica_count(), &candidates, &self.load);
+        let replicas =
+            placement::extend(stay, assignment.config.replica_count(), &candidates, &self.placement_load());
         let is_better = replicas != assignment.replicas && !replicas.is_empty();
         is_better.then(|| (assignment.clone(), replicas))
     }
@@ -156,7 +157,7 @@ impl MetaMachine {
         alive: &[NodeId],
     ) -> Option<Vec<NodeId>> {
         let candidates = self.candidates(assignment.config.placement.as_ref(), alive);
-        let replicas = placement::replace(&assignment.replicas, goes, candidates, &self.load)?;
+        let replicas = placement::replace(&assignment.replicas, goes, candidates, &self.placement_load())?;
         has_live_quorum(assignment, alive).then_some(replicas)
     }
 

@@ -60,7 +60,12 @@ impl MetaMachine {
     ) -> Vec<NodeId> {
         let count = config.replica_count();
         let extend = |chosen, nodes: &[NodeId]| {
-            placement::extend(chosen, count, &self.candidates(config.placement.as_ref(), nodes), &self.load)
+            placement::extend(
+                chosen,
+                count,
+                &self.candidates(config.placement.as_ref(), nodes),
+                &self.placement_load(),
+            )
         };
         let without_offline = extend(held.to_vec(), online);
         let first_offline = without_offline.len();

@@ -2,7 +2,7 @@
 //!
 //! Pure scoring over the existing assignments: the nodes with the fewest replicas are chosen, and among them
 //! the one that the fewest streams prefer as leader leads. Ties go to the smaller id, so that the result is
-//! deterministic.
+//! deterministic. Nodes that are a last resort come after all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,8 @@ use levee_protocol::ids::NodeId;
 pub struct Load {
     replicas: BTreeMap<NodeId, u64>,
     leads: BTreeMap<NodeId, u64>,
+    /// The nodes that count as fuller than any other.
+    last_resorts: BTreeSet<NodeId>,
 }
 
 impl Load {
@@ -35,6 +37,11 @@ impl Load {
         };
         set.iter().for_each(|node| less(|load| &mut load.replicas, node));
         set.first().into_iter().for_each(|leader| less(|load| &mut load.leads, leader));
+    }
+
+    /// This load, with nodes that get a replica only if no other node can take it.
+    pub(super) fn sparing(&self, last_resorts: BTreeSet<NodeId>) -> Self {
+        Self { last_resorts, ..self.clone() }
     }
 
     /// The nodes that have any load, with their replicas and preferred leaderships.
@@ -75,7 +82,7 @@ pub fn choose(count: usize, candidates: &Candidates, load: &Load) -> Option<Vec<
 }
 
 /// Resizes a replica set, keeping as much of it as possible, in order. When it shrinks, nodes that are not
-/// alive are dropped first, and the leader last. `None` when there are not enough nodes.
+/// alive are dropped first, then last resorts, and the leader last. `None` when there are not enough nodes.
 #[must_use]
 pub fn resize(
     (current, leader): (&[NodeId], Option<NodeId>),
@@ -86,8 +93,8 @@ pub fn resize(
     let mut kept = current.to_vec();
     while kept.len() > count {
         let is_gone = |node: &NodeId| !candidates.nodes.contains(node);
-        let goes =
-            kept.iter().rposition(is_gone).or_else(|| kept.iter().rposition(|node| leader != Some(*node)));
+        let rank = |at: &usize| (load.last_resorts.contains(&kept[*at]), leader != Some(kept[*at]), *at);
+        let goes = kept.iter().rposition(is_gone).or_else(|| (0..kept.len()).max_by_key(rank));
         kept.remove(goes?);
     }
     enough(extend(kept, count, candidates, load), count)
@@ -112,7 +119,9 @@ pub fn replace(
 pub fn extend(mut chosen: Vec<NodeId>, count: usize, candidates: &Candidates, load: &Load) -> Vec<NodeId> {
     let is_free = |node: &NodeId| !chosen.contains(node);
     let mut free: Vec<NodeId> = candidates.nodes.iter().copied().filter(is_free).collect();
-    free.sort_by_key(|node| (load.replicas(*node), load.leads(*node), *node));
+    free.sort_by_key(|node| {
+        (load.last_resorts.contains(node), load.replicas(*node), load.leads(*node), *node)
+    });
     for node in free {
         if chosen.len() >= count {
             break;

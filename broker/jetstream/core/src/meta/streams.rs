@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::{AccountLimits, ApiError, Placement, StreamConfig};
-use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 
 use super::moves::{check_not_moving, has_live_quorum, requested_move};
-use super::placement::{self, Candidates};
+use super::placement::{self, Candidates, Load};
 use super::usage::reserved_bytes;
 use super::{MetaMachine, MetaReply};
 use crate::stream::check_update;
@@ -49,7 +50,7 @@ impl MetaMachine {
         self.check_reserved(account, &config, limits)?;
         let count = config.replica_count();
         let candidates = self.candidates(config.placement.as_ref(), alive);
-        let replicas = placement::choose(count, &candidates, &self.load);
+        let replicas = placement::choose(count, &candidates, &self.placement_load());
         let replicas = replicas.ok_or_else(|| no_suitable_peers(&candidates))?;
         let (group, created) = (self.allocate_group(), self.stamp(now));
         let founded = StreamAssignment::founded(account.clone(), group, config, created, replicas);
@@ -88,7 +89,7 @@ impl MetaMachine {
             let tags = config.placement.as_ref().map_or(&[][..], |placement| &placement.tags);
             let fits = |id: &NodeId| !self.nodes.contains_key(id) || self.has_tags(*id, tags);
             let stay: Vec<NodeId> = replicas_before.iter().copied().filter(fits).collect();
-            let resized = placement::resize((&stay, leader), count, &candidates, &self.load);
+            let resized = placement::resize((&stay, leader), count, &candidates, &self.placement_load());
             assignment.replicas = resized.ok_or_else(|| no_suitable_peers(&candidates))?;
             check_not_moving(existing)?;
         }
@@ -233,7 +234,17 @@ impl MetaMachine {
     pub fn can_place(&self, config: &StreamConfig) -> bool {
         let nodes: Vec<NodeId> = self.nodes().map(|node| node.id).collect();
         let candidates = self.candidates(config.placement.as_ref(), &nodes);
-        placement::choose(config.replica_count(), &candidates, &self.load).is_some()
+        placement::choose(config.replica_count(), &candidates, &self.placement_load()).is_some()
+    }
+
+    /// Whether a node gets a replica only if no other node can take it.
+    pub(crate) fn is_last_resort(&self, node: &NodeRegistration) -> bool {
+        self.level >= FeatureLevel::V7 && node.tags.iter().any(|tag| tag == LAST_RESORT_TAG)
+    }
+
+    /// What ranks the candidates for a replica.
+    pub(super) fn placement_load(&self) -> Load {
+        self.load.sparing(self.nodes().filter(|node| self.is_last_resort(node)).map(|node| node.id).collect())
     }
 
     /// Nodes that a stream may be placed on.

@@ -3,7 +3,7 @@
 use levee_protocol::api::{
     AccountLimits, ExternalStream, Placement, StorageType, StreamConfig, StreamSource,
 };
-use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, StreamAssignment};
 use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
@@ -380,6 +380,26 @@ fn a_node_that_is_excluded_keeps_its_replicas_and_gets_no_others() {
     assert_eq!(refused, (10005, text.to_owned()));
     update(&mut meta, &config("OLD", &["old"], 3), &[1, 2, 3]);
     assert_eq!(replicas(&meta, "OLD"), [1, 2, 3]);
+}
+
+#[test]
+fn a_last_resort_gets_only_the_replicas_that_no_other_node_can_take() {
+    let (mut meta, all) = (cluster(3), [1, 2, 3]);
+    let MetaCommand::RegisterNode { now, mut node } = register(1, "n1", "127.0.0.1:1") else {
+        unreachable!()
+    };
+    node.tags = vec![LAST_RESORT_TAG.to_owned()];
+    meta.apply_command(4, &MetaCommand::RegisterNode { now, node });
+    created(create(&mut meta, &config("OLD", &["old"], 1), &all));
+    assert_eq!(replicas(&meta, "OLD"), [1], "the rule of earlier levels");
+    meta.apply_command(5, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
+
+    for name in ["A", "B", "C"] {
+        assert!(!created(create(&mut meta, &config(name, &[name], 2), &all)).replicas.contains(&NodeId(1)));
+    }
+    created(create(&mut meta, &config("WIDE", &["wide"], 3), &all));
+    update(&mut meta, &config("WIDE", &["wide"], 2), &all);
+    assert_eq!(replicas(&meta, "WIDE"), [2, 3]);
 }
 
 #[test]
