@@ -747,16 +747,18 @@ tests:
         eval_time: 6m
         exp_samples: []
 
-  - name: a missing domain and an ineffective setting alert at once
+  - name: a missing domain or jetstream block and an ineffective setting alert at once
     interval: 1m
     input_series:
       - {series: 'levee_problem{job="levee", instance="n1", kind="domain_missing", severity="warning", server="n1"}', values: 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="jetstream_by_default", severity="warning", server="n1"}', values: 1 1 stale}
       - {series: 'levee_problem{job="levee", instance="n1", kind="setting_ineffective", severity="warning", stream="S"}', values: 1 1 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples:
           - {labels: '{alertname="LeveeDomainMissing", job="levee", instance="n1", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeJetStreamByDefault", job="levee", instance="n1", server="n1"}', value: 1}
           - {labels: '{alertname="LeveeSettingIneffective", job="levee", instance="n1", stream="S"}', value: 1}
       - expr: *firing
         eval_time: 3m

@@ -716,6 +716,13 @@ groups:
           summary: "{{ $labels.server }} is in a super-cluster, and its JetStream has no domain."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedomainmissing
 
+      - alert: LeveeJetStreamByDefault
+        expr: max without (kind, severity) (levee_problem{kind="jetstream_by_default"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} may store streams, although its file has no jetstream block."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveejetstreambydefault
+
       - alert: LeveeSettingIneffective
         expr: max without (kind, severity) (levee_problem{kind="setting_ineffective"})
         labels: {severity: warning}

@@ -812,6 +812,8 @@ async def an_unreachable_cluster(scraped, tmp_path):
     other, port = Node(tmp_path, "other", node.http), free_port()
     node.configure([node], top=cluster_gateway("north", free_port(), south=port))
     harness.Node.configure(other, [other], top=cluster_gateway("south", port), jetstream="domain: south")
+    store = f"store_dir: '{node.store}'"
+    reword(node, f"jetstream {{ {store},  }}", f"{store}, leafnodes {{ listen: '127.0.0.1:{free_port()}' }}")
     await run(node)
     await node.api.create_stream("S", "s.>")
     await node.api.create_consumer("S", "ledger", metadata={"levee.key": "token:3"})
@@ -819,16 +821,19 @@ async def an_unreachable_cluster(scraped, tmp_path):
     await watcher.sees(
         cluster_gateway_down="south",
         domain_missing="cluster north has a gateway and no JetStream domain",
+        jetstream_by_default="the file has no `jetstream` block",
         setting_ineffective="consumer ledger orders nothing",
     )
 
     await node.api.jetstream("CONSUMER.DELETE.S.ledger")
     node.kill()
-    reword(node, "jetstream {", "jetstream { domain: north,")
+    reword(node, store, f"{store}, jetstream {{ domain: north }}")
     await run(node)
     other.start()
     try:
-        await watcher.sees_end("cluster_gateway_down", "domain_missing", "setting_ineffective")
+        await watcher.sees_end(
+            "cluster_gateway_down", "domain_missing", "jetstream_by_default", "setting_ineffective"
+        )
         metrics = (await node.metrics()).splitlines()
         await a_bucket_in_both_clusters(watcher, node, other)
     finally:

@@ -15,6 +15,8 @@ pub(crate) struct Draft {
     pub(crate) operator: operator::parse::OperatorDraft,
     /// Kept apart from JetStream, which a later flag may turn on.
     pub(crate) store_dir: Option<PathBuf>,
+    /// Whether JetStream is on as `levee serve`'s default, and neither the file nor a flag has mentioned it.
+    pub(crate) has_default_jetstream: bool,
     /// Only set if explicit: the default depends on `tls`, which a later flag may also enable.
     pub(crate) auth_timeout: Option<Duration>,
     /// Whether monitoring was given as a port alone, and listens where clients do.
@@ -87,6 +89,7 @@ impl Draft {
         });
         let store_dir = config.jetstream.as_ref().and_then(|jetstream| jetstream.store_dir.clone());
         Self {
+            has_default_jetstream: config.jetstream == Config::levee_defaults().jetstream,
             config,
             cluster,
             operator: operator::parse::OperatorDraft::default(),
@@ -129,7 +132,11 @@ impl Draft {
         }
         config.cluster = self.cluster.finish()?;
         config.expand_denied();
+        if self.has_default_jetstream {
+            config.settle_default_jetstream();
+        }
         config.validate()?;
+        config.notes.extend(config.jetstream_by_default());
         config.notes.extend(config.missing_domain());
         config.notes.extend(config.unexpanded_permissions());
         config.notes.extend(config.fsync_advice());

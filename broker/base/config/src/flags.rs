@@ -286,6 +286,7 @@ pub(super) fn apply(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError>
         config.jetstream = on.then(|| config.jetstream.take().unwrap_or_default());
     }
     authorization(config, flags)?;
+    draft.has_default_jetstream &= flags.jetstream.is_none();
     if let Some(dir) = &flags.store_dir {
         draft.store_in(dir);
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use levee_protocol::api::envelope::Strictness;
 
 use crate::Config;
+use crate::default_jetstream::JetStreamChoice;
 use crate::levee::{AccountGrant, AwsCredentials, FsyncPolicy};
 
 /// Kept in [`Config::frontends`], which has private fields.
@@ -19,6 +20,7 @@ pub struct LaterOptions {
     pub fsync: FsyncPolicy,
     /// Whether the file gives `jetstream { sync_interval }` a duration.
     pub(crate) has_sync_interval: bool,
+    pub(crate) jetstream_choice: JetStreamChoice,
     /// `levee { event_gateway { aws_credentials } }`: the renewed AWS credentials that triggers may use. Default: none.
     pub aws_credentials: Vec<AwsCredentials>,
     /// `levee { low_memory_refuses_subjects }`: whether leaders refuse new subjects while the streams' state is near the limit of

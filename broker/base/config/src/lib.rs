@@ -20,6 +20,7 @@ mod accounts;
 mod callout;
 mod cgroup;
 pub mod connection_limits;
+mod default_jetstream;
 mod digest;
 mod draft;
 mod duration;

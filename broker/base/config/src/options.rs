@@ -334,6 +334,7 @@ fn cluster(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
 
 fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     let one = |problem: Problem| vec![problem];
+    draft.has_default_jetstream = false;
     let Value::Block(block) = &entry.value else {
         draft.config.jetstream = jetstream_switch(entry).map_err(one)?.then(JetStream::default);
         return Ok(());

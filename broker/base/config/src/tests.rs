@@ -20,7 +20,7 @@ fn load(text: &str, arguments: &[&str]) -> Result<Config, String> {
     load_over(Config::default(), text, arguments)
 }
 
-fn load_over(base: Config, text: &str, arguments: &[&str]) -> Result<Config, String> {
+pub(super) fn load_over(base: Config, text: &str, arguments: &[&str]) -> Result<Config, String> {
     let source = Memory(HashMap::from([("c.conf", text.to_owned())]));
     let mut arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
     if !text.is_empty() {

@@ -17,6 +17,7 @@ use levee_meta::Meta;
 use levee_meta::bootstrap::{Bootstrap, Membership, Origin};
 use levee_meta::quota::Quota;
 use levee_meta::{Identity, resources};
+use levee_protocol::command::meta::LAST_RESORT_TAG;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode, Transport};
 use levee_replica::stream::{memory, usage};
@@ -51,9 +52,15 @@ pub(super) fn identity(
         domain: jetstream.and_then(|js| js.domain.clone()).unwrap_or_default(),
         cluster_address: advertised(config, addresses),
         limits: jetstream.map(|js| js.limits).unwrap_or_default(),
-        tags: config.server_tags.clone(),
+        tags: placement_tags(config),
         unique_tag: jetstream.and_then(|js| js.unique_tag.clone()).unwrap_or_default(),
     }
+}
+
+/// The tags with which this node registers.
+pub(super) fn placement_tags(config: &Config) -> Vec<String> {
+    let last_resort = config.jetstream_by_default().map(|_| LAST_RESORT_TAG.to_owned());
+    config.server_tags.iter().cloned().chain(last_resort).collect()
 }
 
 /// The parts of a node that JetStream is built on.

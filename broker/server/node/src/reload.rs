@@ -10,6 +10,7 @@ use levee_frontend::settings;
 use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::ReloadRequest;
 
+use super::jetstream::placement_tags;
 use super::{Node, routes};
 
 /// A validated configuration that the running node can apply.
@@ -22,7 +23,10 @@ pub struct Reload<'a> {
 impl Node {
     /// Checks whether this configuration can be applied. The error names changed settings that are not
     /// reloadable, or certificates that can't be used.
-    pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
+    pub fn reload(&self, mut config: Config) -> Result<Reload<'_>, ConfigError> {
+        if self.jetstream.is_some() {
+            config.wake_jetstream()?;
+        }
         self.active_config.load().config.may_become(&config)?;
         if let Some(jetstream) = &self.jetstream {
             jetstream.check_fsync_policy(&config.later().fsync).map_err(ConfigError::Invalid)?;
@@ -72,7 +76,7 @@ impl Reload<'_> {
             jetstream.server.set_strictness(&config);
             jetstream.server.set_fsync_policy(&config);
             jetstream.host.memory.configure(&config);
-            jetstream.nodes.set_tags(&config.server_tags);
+            jetstream.nodes.set_tags(&placement_tags(&config));
             if let Some(links) = &config.levee.links {
                 jetstream.server.links().reload(links);
                 // Sessions cache whether a subject names a remote site.

@@ -78,6 +78,9 @@ impl Node {
         prometheus::install();
         let clock = Clock::system();
         let (started, since) = (clock.reading(), clock.now());
+        if cancel.unless_stopped(store::keep_streams(&mut config)).await.transpose()?.is_none() {
+            return Ok(None);
+        }
         let resolver = accounts::open_resolver(&mut config, since)?;
         let config = Arc::new(config);
         // Both steps of the store can take minutes, and survive a crash at any point.

@@ -1,7 +1,8 @@
 //! Opens a node's store. Everything that can refuse the start is checked before the first write, so a refused start leaves the
 //! directory unchanged.
 
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use levee_config::Config;
@@ -14,6 +15,39 @@ use levee_runtime::tasks;
 use levee_storage::{Options, Storage, Sync, VerifiedStore};
 
 use super::{StartError, new_node_id, node_id};
+
+/// Turns a leaf's dormant JetStream on if its store has streams, or may have.
+pub(super) async fn keep_streams(config: &mut Config) -> Result<(), StartError> {
+    let Some(dir) = config.dormant_jetstream().map(levee_config::JetStream::data_dir) else { return Ok(()) };
+    let examined = dir.clone();
+    if blocking(move || is_without_streams(&examined)).await {
+        return Ok(());
+    }
+    if let Err(error) = config.wake_jetstream() {
+        let reason = format!("it may have streams, so this server must run JetStream, but {error}");
+        return Err(levee_storage::Error::Open { dir, reason }.into());
+    }
+    if let Some(warning) = config.jetstream_by_default() {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
+/// A store that cannot be read proves nothing. The start reports or repairs it.
+fn is_without_streams(dir: &Path) -> bool {
+    match std::fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => true,
+        Ok(false) => {
+            let mut is_without = false;
+            let verified = VerifiedStore::verify(dir, Options::default(), |storage| {
+                is_without = early_start::has_streams(storage).is_ok_and(|has| !has);
+                Ok::<(), levee_storage::Error>(())
+            });
+            verified.is_ok() && is_without
+        }
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
+}
 
 /// Locks and checks the store without writing to it. `None` without JetStream.
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {

@@ -56,6 +56,8 @@ pub const CLIENTS_MISDIRECTED: Kind = warning("clients_misdirected", "LeveeClien
 #[doc(hidden)]
 pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");
 #[doc(hidden)]
+pub const JETSTREAM_BY_DEFAULT: Kind = warning("jetstream_by_default", "LeveeJetStreamByDefault");
+#[doc(hidden)]
 pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");
 #[doc(hidden)]
 pub const RELOAD_FAILED: Kind = warning("reload_failed", "LeveeReloadFailed");
