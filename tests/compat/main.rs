@@ -4,6 +4,7 @@
 mod bad_input;
 mod benchmarks;
 mod commands;
+mod core_servers;
 mod fast_batches;
 mod full;
 mod imports;
@@ -18,6 +19,7 @@ mod responses;
 mod restarts;
 mod secure_deletes;
 mod snapshots;
+mod stalls;
 mod steps;
 mod suites;
 mod tls;

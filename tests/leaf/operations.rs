@@ -165,27 +165,6 @@ async fn a_hub_follows_the_leader_of_a_stream_in_a_leaf_cluster() -> Result<()> 
 }
 
 #[tokio::test]
-async fn an_account_without_jetstream_uses_its_default_domain() -> Result<()> {
-    skip_without!(nats_server);
-    let hub = Side::start("hub", Nats(1), Options::default()).await?;
-    let extra = "accounts { OWN { jetstream: enabled, users: [{ user: own }] }, THIN { users: [{ user: thin, password: pw }] } }
-        no_auth_user: own
-        default_js_domain { THIN: hub }";
-    let options =
-        Options { extra: extra.to_owned(), ..Options::remote(&hub.urls("nats://"), "account: THIN") };
-    let leaf = Side::start("edge", Levee(1), options).await?;
-    let thin = async_nats::ConnectOptions::with_user_and_password("thin".into(), "pw".into());
-    let thin = thin.connect(leaf.cluster.node(0).url()).await?;
-    interest_spread(&[thin.clone(), hub.client().clone()]).await?;
-
-    api_ok(&thin, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
-
-    api_ok(hub.client(), "STREAM.INFO.S", &Value::Null).await?;
-    ensure!(api_ok(leaf.client(), "INFO", &Value::Null).await?["streams"] == 0);
-    Ok(())
-}
-
-#[tokio::test]
 async fn monitoring_shows_links_as_nats_server_does() -> Result<()> {
     skip_without!(nats_server);
     let (hub, leaf) = linked(Nats(1), Levee(1)).await?;

@@ -289,6 +289,17 @@ impl Cluster {
         Ok(std::fs::write(path, text)?)
     }
 
+    /// Removes the `jetstream` block from a node's configuration, apart from its `store_dir`. [`Setup::jetstream`] must be empty.
+    ///
+    /// # Errors
+    /// When there is no such block.
+    pub fn remove_jetstream_block(&self, index: usize) -> Result<()> {
+        self.reword(
+            index,
+            &[("jetstream {\n  store_dir", "store_dir"), ("  max_mem: 512MB\n  max_file: 20GB\n  \n}\n", "")],
+        )
+    }
+
     /// Applies text replacements to a node's configuration, sends SIGHUP, and waits until the node logs
     /// `outcome` once more.
     ///
