@@ -136,10 +136,64 @@ async def test_an_error_has_the_line_of_its_cause(start):
         ("max_bytes: 1,000MB", '/max_bytes: "1,000MB" is ambiguous'),
         ("max_byte: 1GB", '/max_byte: unknown setting; did you mean "max_bytes"?'),
         ("placement: {tag: [a]}", '/placement/tag: unknown setting; did you mean "tags"?'),
+        (
+            "retention: queue",
+            '/retention: unknown value "queue"; expected one of limits, interest, workqueue',
+        ),
+        ("compression: gzip", '/compression: unknown value "gzip"; expected one of none, s2, true, false'),
+        ("max_msgs: many", '/max_msgs: invalid type: string "many", expected an integer'),
     ]:
         text = f"streams:\n  A: {{}}\n  B:\n    subjects: [b]\n    {setting}\n"
         assert f"f.yaml:5: stream B: {error}" in await apply(node, text, expect=1)
     assert await configs(node) == {}
+
+
+async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
+    node = await start()
+    await apply(node, "streams: {S: {subjects: [s.>], max_age: 1h}}\nbuckets: {b: {history: 5}}")
+    before = await configs(node)
+
+    for text, error in [
+        ("streams:\n  S:\n    subjects:\n    max_age: 2h", "3: stream S: /subjects: it has no value"),
+        ("streams:\n  S:\n    subjects:\n      - s.>\n      -\n", "stream S: /subjects/1: it has no value"),
+        ("streams: {S: {consumers: {c: {filter_subject: }}}}", "/filter_subject: it has no value"),
+        ("streams: {S: {subjects: []}}", 'the stream\'s name would replace ["s.>"]'),
+        ("streams: {S: {subjects: null}}", 'the stream\'s name would replace ["s.>"]'),
+        ("buses:\n  orders:\n    max_age:\n", "3: bus orders: /max_age: it has no value"),
+        ("buckets:\n  b:\n    history:\n", "3: bucket b: /history: it has no value"),
+        ("buckets: {b: {history: 0}}", "/history: expected 1 or more"),
+        ("buckets: {b: {history: null}}", "/history: expected 1 or more"),
+        ("buckets: {new: {history: -1}}", "/history: expected 1 or more"),
+        ("streams: {KV_b: {max_msgs_per_subject: -1}}", "/max_msgs_per_subject: expected 1 or more"),
+    ]:
+        assert error in await apply(node, text, expect=1), text
+    assert await configs(node) == before
+
+    await apply(node, "streams:\n  S:\n    max_age: null\n    consumers:\n      c:\n  T:\n")
+    config, consumers = (await configs(node))["S"]
+    assert (config["max_age"], config["subjects"], len(consumers)) == (0, ["s.>"], 1)
+
+
+async def test_a_bucket_gets_markers_and_compression(start):
+    node = await start()
+    await apply(node, "buckets: {old: {}}")
+    settings = "{ttl: 1s, limit_marker_ttl: 1h, compression: true}"
+    text = f"buckets: {{old: {settings}, new: {settings}}}"
+
+    await apply(node, text)
+
+    js = (await node.nats()).jetstream()
+    for name in ("old", "new"):
+        await (await js.key_value(name)).put("key", b"value")
+
+    async def have_markers():
+        last = [await js.get_last_msg(f"KV_{name}", f"$KV.{name}.key") for name in ("old", "new")]
+        return all((message.headers or {}).get("Nats-Marker-Reason") == "MaxAge" for message in last)
+
+    await until(have_markers)
+    assert (await apply(node, text)).count(": unchanged") == 2
+    exported = {"ttl": "1s", "compression": "s2", "limit_marker_ttl": "1h0m0s"}
+    assert json.loads(await node.levee("export", "--json"))["buckets"] == {"old": exported, "new": exported}
 
 
 async def test_sizes_object_stores_and_secrets_from_elsewhere(start, sink, tmp_path, monkeypatch):
@@ -255,7 +309,7 @@ async def test_an_export_gives_another_server_the_same_streams(start, new_node):
         streams:
           COPY: {sources: [{name: SEALED}], duplicate_window: 2m}
           SEALED: {consumer_limits: {inactive_threshold: 1h0.5s}, consumers: {c: {}}}
-        buckets: {indirect: {}, window: {duplicate_window: 5s}, endless: {history: -1}}
+        buckets: {indirect: {}, window: {duplicate_window: 5s}, endless: {}}
         object_stores: {photos: {}}
         buses:
           plain: {max_age: 1m, triggers: {t: {sink: "subject:out"}}}
@@ -264,6 +318,7 @@ async def test_an_export_gives_another_server_the_same_streams(start, new_node):
     )
     nats = await old.nats()
     await edit(nats, "SEALED", sealed=True)
+    await edit(nats, "KV_endless", max_msgs_per_subject=-1)
     await edit(nats, "KV_indirect", allow_direct=False)
     await edit(nats, "BUS_shop", max_bytes=50_000_000, max_age=30 * 86400 * 10**9)
     await edit(nats, "DEAD_shop", max_age=86400 * 10**9)

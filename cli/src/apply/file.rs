@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
@@ -90,8 +89,8 @@ fn parse_json(file: &str, text: &str) -> Option<Vec<Described>> {
     while let Some(spec) = stream.next() {
         let (spec, own) = (spec.ok()?, &text[start..stream.byte_offset()]);
         // Lines are looked up by the YAML parser, which refuses tabs as indentation.
-        let source = Source { file: file.to_owned(), lines_before, text: own.replace('\t', " ") };
-        documents.push(Described { spec, origin: Origin::new(&Rc::new(source), 0) });
+        let source = Source::new(file, lines_before, own.replace('\t', " "));
+        documents.push(Described { spec, origin: Origin::new(&source, 0) });
         (start, lines_before) = (stream.byte_offset(), lines_before + own.matches('\n').count());
     }
     Some(documents)
@@ -104,7 +103,7 @@ fn parse_yaml(file: &str, text: &str) -> anyhow::Result<Vec<Described>> {
         let line = error.location().map(|location| format!(":{}", location.line())).unwrap_or_default();
         anyhow!("{file}{line}: {}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
     })?;
-    let source = Rc::new(Source { file: file.to_owned(), lines_before: 0, text: text.to_owned() });
+    let source = Source::new(file, 0, text.to_owned());
     let numbered = documents.into_iter().filter(|spec| !spec.is_null()).enumerate();
     Ok(numbered.map(|(number, spec)| Described { spec, origin: Origin::new(&source, number) }).collect())
 }
@@ -128,7 +127,8 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
     }
     let (mut wanted, mut attempts) = (Wanted::new(), Wanted::new());
     for (target, Described { mut spec, origin }) in targets {
-        validate(&target, &mut spec)
+        refuse_omitted_values(&spec, &origin)
+            .and_then(|()| validate(&target, &mut spec))
             .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
         // Any file may add them to a bus, as it may add a trigger.
         if matches!(target, Target::Bus(_))
@@ -226,6 +226,22 @@ fn add(
     }
     targets.push((target, Described { spec: spec.into(), origin }));
     Ok(())
+}
+
+/// A template leaves a value empty if its variable is not set. YAML reads that as `null`, which would reset the setting.
+fn refuse_omitted_values(spec: &Value, origin: &Origin) -> Result<(), Invalid> {
+    match spec {
+        Value::Null if origin.is_omitted() => {
+            Err(Invalid::new("it has no value; give it one, remove the line, or write `null` to reset it"))
+        }
+        Value::Object(members) => members.iter().try_for_each(|(key, value)| {
+            refuse_omitted_values(value, &origin.child(key)).map_err(|error| error.within(key))
+        }),
+        Value::Array(list) => list.iter().enumerate().try_for_each(|(at, value)| {
+            refuse_omitted_values(value, &origin.child(at)).map_err(|error| error.within(at))
+        }),
+        _ => Ok(()),
+    }
 }
 
 /// Also reads the secrets that the target refers to.
@@ -341,6 +357,7 @@ mod tests {
             ("\nbusses: {b: {}}", "f:2: unknown section \"busses\"; did you mean \"buses\"?"),
             ("buses:\n  b: {}\n  b: {}\n", "f:3: "),
             ("{}\n{\"buses\": {\"b\": {},\n\t\"b\": {}}}", "f:3: the key \"b\" is written twice"),
+            ("streams:\n  S:\n    subjects:\n    max_age: 1h", "f:3: stream S: /subjects: it has no value"),
             ("# nothing\n", "there is nothing to apply"),
         ] {
             let error = wanted(text).unwrap_err();

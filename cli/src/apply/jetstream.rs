@@ -11,8 +11,10 @@ use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
-    Adjust, ApiError, ConsumerConfig, ConsumerLimits, Placement, Republish, ServerLimits, StreamConfig,
-    StreamSource, Strictness, SubjectTransform, code, consumer_check, parse_request, validate_update,
+    AckPolicy, Adjust, ApiError, Compression, ConsumerConfig, ConsumerLimits, DeliverPolicy, DiscardPolicy,
+    PersistMode, Placement, PriorityPolicy, ReplayPolicy, Republish, RetentionPolicy, ServerLimits,
+    StorageType, StreamConfig, StreamSource, Strictness, SubjectTransform, code, consumer_check,
+    parse_request, validate_update,
 };
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::topic::BORN_KEY;
@@ -34,11 +36,26 @@ const DURATIONS: [&str; 9] = [
     "priority_timeout",
 ];
 const SIZES: [&str; 2] = ["max_bytes", "max_msg_size"];
+/// The settings that take one of a few words.
+const CHOICES: [(&str, &[&str]); 9] = [
+    ("retention", RetentionPolicy::WORDS),
+    ("discard", DiscardPolicy::WORDS),
+    ("storage", StorageType::WORDS),
+    ("compression", Compression::WORDS),
+    ("persist_mode", PersistMode::WORDS),
+    ("deliver_policy", DeliverPolicy::WORDS),
+    ("ack_policy", AckPolicy::WORDS),
+    ("replay_policy", ReplayPolicy::WORDS),
+    ("priority_policy", PriorityPolicy::WORDS),
+];
+/// A bucket's history. Client libraries refuse to open a bucket in which it is below 1.
+const HISTORY: &str = "max_msgs_per_subject";
 /// The settings of a bucket, and those of its stream that they stand for.
-const BUCKET: [(&str, &str); 11] = [
+const BUCKET: [(&str, &str); 12] = [
     ("description", "description"),
-    ("history", "max_msgs_per_subject"),
+    ("history", HISTORY),
     ("ttl", "max_age"),
+    ("limit_marker_ttl", "subject_delete_marker_ttl"),
     ("max_bytes", "max_bytes"),
     ("max_value_size", "max_msg_size"),
     ("storage", "storage"),
@@ -48,8 +65,8 @@ const BUCKET: [(&str, &str); 11] = [
     ("metadata", "metadata"),
     ("duplicate_window", "duplicate_window"),
 ];
-/// Those that an object store lacks. Either limit would break its objects.
-const ONLY_OF_BUCKETS: [&str; 2] = ["history", "max_value_size"];
+/// Those that an object store lacks. A limit or a marker would break its objects.
+const ONLY_OF_BUCKETS: [&str; 3] = ["history", "max_value_size", "limit_marker_ttl"];
 /// The metadata that the server gives a standby. Without it, the stream would become an ordinary mirror.
 const OF_STANDBYS: [&str; 3] = [STANDBY_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
 
@@ -65,6 +82,9 @@ pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Valu
         let name = api_name(target, key)?;
         let value = api_value(name, value).map_err(|error| error.within(key))?;
         check_type(target, name, &value).map_err(|error| Invalid::at(key, error))?;
+        if matches!(target, Target::Bucket(_)) && name == HISTORY {
+            check_history_value(&value).map_err(|error| error.within(key))?;
+        }
         if settings.insert(name.to_owned(), value.clone()).is_some_and(|earlier| earlier != value) {
             return Err(Invalid::at(key, "it is set twice, differently"));
         }
@@ -97,6 +117,10 @@ fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
         _ if DURATIONS.contains(&name) => return units::nanoseconds(value),
         _ if SIZES.contains(&name) => return units::bytes(value),
         "metadata" => return metadata(value),
+        // As in the client libraries' settings of a bucket.
+        "compression" if value.is_boolean() => {
+            return Ok(json!(if *value == true { Compression::S2 } else { Compression::None }));
+        }
         "consumer_limits" => fields::<ConsumerLimits>(),
         "mirror" | "sources" => fields::<StreamSource>(),
         "placement" => fields::<Placement>(),
@@ -131,12 +155,37 @@ fn metadata(value: &Value) -> Result<Value, Invalid> {
 }
 
 /// The plan would refuse a wrong type too, but without the line of the setting.
-fn check_type(target: &Target, name: &str, value: &Value) -> serde_json::Result<()> {
-    match target {
+fn check_type(target: &Target, name: &str, value: &Value) -> Result<(), String> {
+    let parsed = match target {
         _ if value.is_null() => Ok(()),
         Target::Consumer { .. } => serde_json::from_value::<ConsumerConfig>(json!({name: value})).map(drop),
         _ => serde_json::from_value::<StreamConfig>(json!({name: value})).map(drop),
-    }
+    };
+    parsed.map_err(|error| match CHOICES.iter().find(|(own, _)| *own == name) {
+        Some((_, words)) => {
+            let more = if name == "compression" {
+                ", true, false; zstd is set with `options: {compression: zstd}`"
+            } else {
+                ""
+            };
+            format!("unknown value {value}; expected one of {}{more}", words.join(", "))
+        }
+        None => with_plain_types(&error.to_string()),
+    })
+}
+
+/// Replaces the name of a Rust type at the end of serde's error.
+fn with_plain_types(error: &str) -> String {
+    let Some((found, expected)) = error.rsplit_once(", expected ") else { return error.to_owned() };
+    let expected = match expected {
+        "i32" => "an integer below 2147483648",
+        "i64" => "an integer",
+        "u32" | "u64" => "an integer of 0 or more",
+        "a boolean" => "true or false",
+        "a sequence" => "a list, such as [a, b]",
+        other => other,
+    };
+    format!("{found}, expected {expected}")
 }
 
 pub(super) fn stream_of(target: &Target) -> String {
@@ -167,12 +216,15 @@ fn initial(target: &Target) -> Value {
 /// The configuration to request: the existing one with the file's settings.
 pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> Result<Value, Invalid> {
     let (mut config, settings) = (existing.unwrap_or_else(|| initial(target)), settings(target, spec)?);
+    check_history(&config, &settings).map_err(|error| error.within(HISTORY))?;
     let sets_window = settings.contains_key("duplicate_window");
+    let subjects = config["subjects"].clone();
     let mut role = config["metadata"].as_object().cloned().unwrap_or_default();
     role.retain(|key, _| OF_STANDBYS.contains(&key.as_str()) || key.starts_with("_levee."));
     for (name, value) in settings {
         config[name] = value;
     }
+    check_subjects(&subjects, &config)?;
     if !config["mirror"].is_null() {
         for (key, value) in role {
             if config["metadata"][&key].is_null() {
@@ -186,6 +238,37 @@ pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> 
         config["duplicate_window"] = max_age.into();
     }
     Ok(config)
+}
+
+/// A file can also change a bucket as the stream that it is.
+fn check_history(config: &Value, settings: &Map<String, Value>) -> Result<(), Invalid> {
+    let is_bucket = config["name"].as_str().is_some_and(|name| name.starts_with("KV_"));
+    match settings.get(HISTORY) {
+        Some(history) if is_bucket && config[HISTORY].as_i64() >= Some(1) => check_history_value(history),
+        _ => Ok(()),
+    }
+}
+
+fn check_history_value(history: &Value) -> Result<(), Invalid> {
+    if history.as_i64() >= Some(1) {
+        return Ok(());
+    }
+    Err(Invalid::new(format_args!(
+        "expected 1 or more, because clients cannot open a bucket with {history}; 1 keeps only the latest value"
+    )))
+}
+
+/// The server gives a stream without subjects its own name as one, unless it copies other streams.
+fn check_subjects(before: &Value, config: &Value) -> Result<(), Invalid> {
+    let copies = !config["mirror"].is_null() || !config["sources"][0].is_null();
+    if copies || !config["subjects"][0].is_null() || before[0].is_null() || *before == json!([config["name"]])
+    {
+        return Ok(());
+    }
+    let detail = format!(
+        "without any, the stream's name would replace {before}; list the subjects, or remove the line"
+    );
+    Err(Invalid::at("subjects", detail))
 }
 
 /// Creates or updates the target. It reads the configuration again, so that it does not undo what others changed since the plan.

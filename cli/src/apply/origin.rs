@@ -1,18 +1,33 @@
-//! Where a file describes something. The line is looked up only for an error, by parsing the text again.
+//! Where a file describes something. The text is parsed again only for the line of an error, or to tell `null` from no value.
 
+use std::cell::OnceCell;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::rc::Rc;
 
 use levee_events::Invalid;
-use serde_saphyr::granit_parser::{Event, Parser};
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 /// A YAML file, or one document of a JSON file.
 #[derive(Debug)]
 pub(super) struct Source {
-    pub(super) file: String,
+    file: String,
     /// The lines of the file before `text`.
-    pub(super) lines_before: usize,
-    pub(super) text: String,
+    lines_before: usize,
+    text: String,
+    /// The places without a value, by document and pointer.
+    omitted: OnceCell<BTreeSet<(usize, String)>>,
+}
+
+/// A key, a value or an element in a source.
+struct Node {
+    /// As in [`Origin`].
+    document: usize,
+    pointer: String,
+    line: usize,
+    /// Whether nothing is written there, which YAML reads as `null`.
+    is_omitted: bool,
 }
 
 /// A place in a source.
@@ -36,6 +51,37 @@ enum Next {
     /// The value of the key with this pointer.
     Value(String),
     Element(usize),
+}
+
+impl Source {
+    pub(super) fn new(file: &str, lines_before: usize, text: String) -> Rc<Self> {
+        Rc::new(Self { file: file.to_owned(), lines_before, text, omitted: OnceCell::new() })
+    }
+
+    /// The nodes in the order of the text. Aliases are not followed.
+    fn nodes(&self) -> impl Iterator<Item = Node> {
+        let (mut open, mut mappings) = (Vec::<Open>::new(), 0_usize);
+        Parser::new_from_str(&self.text).map_while(Result::ok).filter_map(move |(event, span)| {
+            let (text, inner) = match &event {
+                Event::Scalar { value, .. } => (&**value, None),
+                Event::Alias { .. } => ("", None),
+                Event::MappingStart { .. } => ("", Some(Next::Key)),
+                Event::SequenceStart { .. } => ("", Some(Next::Element(0))),
+                Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
+                    open.pop();
+                    return None;
+                }
+                _ => return None,
+            };
+            mappings += usize::from(open.is_empty() && matches!(inner, Some(Next::Key)));
+            let pointer = open.last_mut().map(|parent| parent.advance(text)).unwrap_or_default();
+            open.extend(inner.map(|next| Open { pointer: pointer.clone(), next }));
+            let is_omitted =
+                matches!(event, Event::Scalar { style: ScalarStyle::Plain { implicit: true, .. }, .. });
+            let line = self.lines_before + span.start.line();
+            Some(Node { document: mappings.checked_sub(1)?, pointer, line, is_omitted })
+        })
+    }
 }
 
 impl Origin {
@@ -63,7 +109,7 @@ impl Origin {
 
     /// Fails if a mapping in the source has a key twice. The JSON parser takes the last one without a word.
     pub(super) fn check_unique_keys(&self) -> anyhow::Result<()> {
-        let Source { file, lines_before, text } = &*self.source;
+        let Source { file, lines_before, text, .. } = &*self.source;
         let options = serde_saphyr::options! { with_snippet: false };
         match serde_saphyr::from_str_with_options::<serde_json::Value>(text, options) {
             Err(serde_saphyr::Error::DuplicateMappingKey { key, location }) => {
@@ -74,34 +120,26 @@ impl Origin {
         }
     }
 
-    /// The line of the deepest key or element on the way to the pointer. Aliases are not followed.
+    /// Whether no value is written here.
+    pub(super) fn is_omitted(&self) -> bool {
+        let omitted = self.source.omitted.get_or_init(|| {
+            self.source
+                .nodes()
+                .filter(|node| node.is_omitted)
+                .map(|node| (node.document, node.pointer))
+                .collect()
+        });
+        omitted.contains(&(self.document, self.pointer.clone()))
+    }
+
+    /// The line of the deepest key or element on the way to the pointer.
     fn line(&self) -> Option<usize> {
-        let (mut open, mut mappings, mut found) = (Vec::<Open>::new(), 0, None::<(usize, usize)>);
         let wanted = format!("{}/", self.pointer);
-        for (event, span) in Parser::new_from_str(&self.source.text).map_while(Result::ok) {
-            let (text, inner) = match &event {
-                Event::Scalar { value, .. } => (&**value, None),
-                Event::Alias { .. } => ("", None),
-                Event::MappingStart { .. } => ("", Some(Next::Key)),
-                Event::SequenceStart { .. } => ("", Some(Next::Element(0))),
-                Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
-                    open.pop();
-                    continue;
-                }
-                _ => continue,
-            };
-            mappings += usize::from(open.is_empty() && matches!(inner, Some(Next::Key)));
-            let pointer = open.last_mut().map(|parent| parent.advance(text)).unwrap_or_default();
-            let is_on_the_way = wanted.strip_prefix(&pointer).is_some_and(|rest| rest.starts_with('/'));
-            if mappings == self.document + 1
-                && is_on_the_way
-                && found.is_none_or(|(depth, _)| pointer.len() > depth)
-            {
-                found = Some((pointer.len(), span.start.line()));
-            }
-            open.extend(inner.map(|next| Open { pointer, next }));
-        }
-        found.map(|(_, line)| self.source.lines_before + line)
+        let on_the_way = self.source.nodes().filter(|node| {
+            node.document == self.document
+                && wanted.strip_prefix(&node.pointer).is_some_and(|rest| rest.starts_with('/'))
+        });
+        on_the_way.min_by_key(|node| Reverse(node.pointer.len())).map(|node| node.line)
     }
 }
 

@@ -347,6 +347,10 @@ macro_rules! json_words {
         }
 
         impl $name {
+            /// The JSON strings of all values.
+            #[doc(hidden)]
+            pub const WORDS: &'static [&'static str] = &[$($word,)*];
+
             /// The JSON string for this value.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
