@@ -118,7 +118,8 @@ impl Connection {
                 observer.observe(&event);
                 std::future::ready(())
             });
-            let client = Client::new(connect_with(options, servers).await?, prefix).with_denials(denials);
+            let connected = connect_with(options, servers).await.map_err(|error| self.blame_tls_files(error));
+            let client = Client::new(connected?, prefix).with_denials(denials);
             self.confirm_account(&client).await?;
             Ok(client)
         })
@@ -199,6 +200,20 @@ impl Connection {
         Ok(TlsFiles { authorities, client, first: self.tlsfirst || context.tls_first })
     }
 
+    /// Fails with the path of a TLS file that cannot be opened.
+    pub(crate) fn check_tls_files(&self) -> anyhow::Result<()> {
+        self.tls(&self.load_context()?)?.check()
+    }
+
+    /// Adds to a failure to connect that a TLS file cannot be read, which async-nats reports without the path. It is not
+    /// checked beforehand, because a connection without TLS needs none of the files.
+    fn blame_tls_files(&self, error: anyhow::Error) -> anyhow::Error {
+        match self.check_tls_files() {
+            Ok(()) => error,
+            Err(cause) => error.context(format!("{cause:#}")),
+        }
+    }
+
     /// A user and a password come before a credentials file, and that before an NKey. A token is sent beside any of them.
     fn credentials(&self, context: &Context) -> anyhow::Result<(Option<String>, Identity)> {
         let mut login = Login::new(given(self.user.as_ref()), given(self.password.as_ref()));
@@ -237,6 +252,25 @@ struct TlsFiles {
     /// A certificate and its private key.
     client: Option<(PathBuf, PathBuf)>,
     first: bool,
+}
+
+impl TlsFiles {
+    /// Fails with the path of the first file that cannot be opened.
+    fn check(&self) -> anyhow::Result<()> {
+        let (certificate, key) = self.client.as_ref().map(|(certificate, key)| (certificate, key)).unzip();
+        let files = [
+            (self.authorities.as_ref(), "--tlsca", "ca"),
+            (certificate, "--tlscert", "cert"),
+            (key, "--tlskey", "key"),
+        ];
+        for (path, flag, field) in files {
+            let Some(path) = path else { continue };
+            std::fs::File::open(path).with_context(|| {
+                format!("read {} (from {flag}, or `{field}` in the context)", path.display())
+            })?;
+        }
+        Ok(())
+    }
 }
 
 /// The user seed in an NKey file or a credentials file.

@@ -136,5 +136,10 @@ async fn a_client_without_the_authority_is_told_the_flag() -> Result<()> {
     let (dir, url) = (secured.cluster.dir(), secured.cluster.node(0).url());
 
     levee(dir, &["status", "-s", &url]).await?.refused("with --tlsca")?;
+    levee(dir, &["status", "-s", &url, "--tlsca", "gone.pem"])
+        .await?
+        .refused("read gone.pem (from --tlsca")?;
+    let certificate = ["status", "-s", &url, "--tlscert", "gone.crt", "--tlskey", "gone.key"];
+    levee(dir, &certificate).await?.refused("read gone.crt (from --tlscert")?;
     levee(dir, &["migrate", "--once", "--from", &url]).await?.refused("with --from-tlsca")
 }

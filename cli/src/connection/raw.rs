@@ -130,6 +130,7 @@ impl RawClient {
     }
 
     async fn secured(self, files: &TlsFiles, server: &ServerAddr) -> anyhow::Result<Self> {
+        files.check()?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(match &files.authorities {
             Some(path) => CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?,
