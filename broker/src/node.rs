@@ -105,6 +105,13 @@ impl Node {
         self.0.configuration_problems()
     }
 
+    /// A warning for each account that has streams, and that the active configuration lacks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_accounts(&self) -> Vec<String> {
+        self.0.missing_accounts()
+    }
+
     /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.
     pub async fn reload_requested(&self) -> ReloadRequest {
         self.0.reload_requested().await

@@ -808,6 +808,8 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="servers_partitioned", account="A", stream="S"}', values: 1x10}
       - {series: 'levee_problem{job="levee", instance="n1", kind="link_saturated", server="n3"}', values: 1x10}
       - {series: 'levee_problem{job="levee", instance="n2", kind="peer_refused", server="n2"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n3", kind="cluster_block_missing", server="n3"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="account_missing", account="A", server="n2"}', values: 1x10}
       - {series: 'levee_problem{job="levee", instance="n1", kind="memory_low", server="n1"}', values: 1x10}
       - {series: 'levee_problem{job="levee", instance="n3", kind="subjects_refused", server="n3"}', values: 1x10}
       - {series: 'levee_problem{job="levee", instance="n3", kind="connections_refused", server="n3"}', values: 1x10}
@@ -820,6 +822,8 @@ tests:
           - {labels: '{alertname="LeveeServersPartitioned", job="levee", instance="n1", server="n2"}', value: 1}
           - {labels: '{alertname="LeveeLinkSaturated", job="levee", instance="n1", server="n3"}', value: 1}
           - {labels: '{alertname="LeveePeerRefused", job="levee", instance="n2"}', value: 1}
+          - {labels: '{alertname="LeveeClusterBlockMissing", job="levee", instance="n3"}', value: 1}
+          - {labels: '{alertname="LeveeAccountMissing", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeMemoryLow", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeSubjectsRefused", job="levee", instance="n3"}', value: 1}
           - {labels: '{alertname="LeveeConnectionsRefused", job="levee", instance="n3"}', value: 1}

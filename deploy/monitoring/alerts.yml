@@ -32,6 +32,22 @@ groups:
           summary: "Server {{ $labels.instance }} and another server refuse each other, and may be separate clusters."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepeerrefused
 
+      - alert: LeveeClusterBlockMissing
+        expr: max by (job, instance) (levee_problem{kind="cluster_block_missing"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} belongs to a cluster, but its configuration has no cluster block."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclusterblockmissing
+
+      - alert: LeveeAccountMissing
+        expr: max by (job, account) (levee_problem{kind="account_missing"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Account {{ $labels.account }} has streams, but a server lacks the account or gives it no JetStream."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeaccountmissing
+
       - alert: LeveeServersPartitioned
         expr: |
           levee_member_connected == 0

@@ -2,8 +2,12 @@
 //!
 //! `levee status`, the console and the alerts all show this list. They [`merge`] the lists of several servers.
 
+#[doc(hidden)]
+pub mod condition;
 pub mod inferred;
 pub mod kinds;
+#[doc(hidden)]
+pub mod missing_account;
 #[doc(hidden)]
 pub mod readers;
 
@@ -16,6 +20,7 @@ use crate::is_default;
 
 /// A cause can quote the response of another system.
 const CAUSE_CHARS_MAX: usize = 500;
+const OMISSION: &str = " ... ";
 
 /// The report.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -118,11 +123,30 @@ impl Kind {
             kind: self.name.to_owned(),
             severity: self.severity,
             affected,
-            cause: cause.as_ref().chars().take(CAUSE_CHARS_MAX).collect(),
+            cause: shortened(cause.as_ref()),
             since: None,
             runbook: self.runbook.to_owned(),
         }
     }
+}
+
+/// Leaves out the middle of a long cause, because a chain of errors begins with what failed and ends with why.
+fn shortened(cause: &str) -> String {
+    let (length, kept) = (cause.chars().count(), (CAUSE_CHARS_MAX - OMISSION.len()) / 2);
+    if length <= CAUSE_CHARS_MAX {
+        return cause.to_owned();
+    }
+    cause.chars().take(kept).chain(OMISSION.chars()).chain(cause.chars().skip(length - kept)).collect()
+}
+
+/// A name or a value in a remedy. Clients choose these, and an operator pastes them into a shell.
+#[doc(hidden)]
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    if text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.,:=/".contains(c)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace(char::is_control, " ").replace('\'', r"'\''"))
 }
 
 impl Affected {
@@ -348,6 +372,16 @@ mod tests {
         let merged = merge([report(&[internal.clone(), own.clone()])]);
 
         assert_eq!(merged, [own, internal]);
+    }
+
+    #[test]
+    fn a_long_cause_keeps_its_beginning_and_its_end() {
+        let cause = format!("can not read /{}: permission denied", "ü".repeat(600));
+
+        let shown = SERVER_OFFLINE.of(Affected::default(), cause).cause;
+
+        assert!(shown.starts_with("can not read /ü") && shown.ends_with("ü: permission denied"), "{shown}");
+        assert!(shown.chars().count() <= CAUSE_CHARS_MAX);
     }
 
     #[test]

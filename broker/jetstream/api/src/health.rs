@@ -1,6 +1,7 @@
 //! Health checks of this node, or of a requested account, stream or consumer, and JetStream's part of the [`list()`] of
 //! problems.
 
+mod accounts;
 mod clients;
 mod dropped_options;
 mod fsync;
@@ -22,6 +23,8 @@ use levee_raft::Group;
 use levee_storage::SpaceClass;
 use serde::Serialize;
 
+#[doc(hidden)]
+pub use self::accounts::missing_accounts;
 pub use self::list::{is_quorum_at_risk, list};
 #[doc(hidden)]
 pub use self::writable::write_failure;

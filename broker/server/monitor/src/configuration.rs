@@ -1,7 +1,9 @@
 //! The problems of a server's configuration (broker/design/operations.md). The program reports those of its files, because
 //! only it can read them. The comparison with the other servers is here.
 
+mod cluster_block;
 mod differences;
+mod masking;
 mod peers;
 
 use std::sync::Arc;
@@ -10,6 +12,8 @@ use levee_config::Config;
 use levee_reports::problemz::{Affected, Problem, kinds};
 use parking_lot::Mutex;
 
+pub(crate) use self::cluster_block::explain_isolation;
+use self::masking::without_values;
 use crate::Monitor;
 
 /// The latest results of the checks that do not run for each list of problems.
@@ -19,6 +23,7 @@ pub struct ConfigurationProblems(Mutex<Latest>);
 #[derive(Default)]
 struct Latest {
     reload: Option<String>,
+    variables: Option<String>,
     restart: Option<String>,
     certificate: Option<String>,
     of_peers: Vec<Problem>,
@@ -29,6 +34,15 @@ impl ConfigurationProblems {
     pub fn set_reload_error(&self, error: Option<&str>) {
         self.0.lock().reload = error
             .map(|error| format!("a reload failed, so the old settings apply: {}", without_values(error)));
+    }
+
+    /// Records the environment variables whose new values a reload could not apply.
+    #[doc(hidden)]
+    pub fn set_outdated_variables(&self, names: &[&str]) {
+        self.0.lock().variables = (!names.is_empty()).then(|| {
+            let names = names.join(", ");
+            format!("a reload kept the old value of {names}: a changed environment variable needs a restart")
+        });
     }
 
     /// Records the error with which a start would fail now, if it would.
@@ -46,7 +60,7 @@ impl ConfigurationProblems {
         let unencrypted = config.unencrypted_passwords();
         let latest = self.0.lock();
         let own = [
-            (kinds::RELOAD_FAILED, &latest.reload),
+            (kinds::RELOAD_FAILED, if latest.reload.is_some() { &latest.reload } else { &latest.variables }),
             (kinds::RESTART_WILL_FAIL, &latest.restart),
             (kinds::CERTIFICATE_UNUSABLE, &latest.certificate),
             (kinds::PASSWORDS_UNENCRYPTED, &unencrypted),
@@ -64,42 +78,5 @@ impl Monitor {
     #[must_use]
     pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
         Arc::clone(&self.scraper.configuration)
-    }
-}
-
-/// The first line of an error, up to where it quotes the file. The monitoring port needs no login, and after a misplaced
-/// quote or `$`, the parser quotes a password.
-fn without_values(error: &str) -> String {
-    let line = error.lines().next().unwrap_or_default();
-    if let Some((setting, _)) = line.split_once(": old=") {
-        return format!("{setting}; that needs a restart");
-    }
-    let is_apostrophe = |at: usize| line[at..].starts_with('\'') && line[..at].ends_with(char::is_alphabetic);
-    match line.match_indices(['"', '\'']).find(|(at, _)| !is_apostrophe(*at)) {
-        Some((at, _)) => format!("{}... (see the log)", &line[..at]),
-        None => line.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_error_is_shown_without_the_values_of_the_file() {
-        for (error, shown) in [
-            (
-                "a:1:2: variable reference for 'ecret' on line 1",
-                "a:1:2: variable reference for ... (see the log)",
-            ),
-            ("a:1:2: unknown field \"secret\"", "a:1:2: unknown field ... (see the log)"),
-            (
-                "not supported for Websocket: old=a, new=b",
-                "not supported for Websocket; that needs a restart",
-            ),
-            ("can't specify both\nsecond", "can't specify both"),
-        ] {
-            assert_eq!(without_values(error), shown);
-        }
     }
 }

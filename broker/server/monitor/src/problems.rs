@@ -24,6 +24,7 @@ use self::log::ProblemLog;
 use self::readings::Readings;
 use self::trends::Trends;
 use super::Monitor;
+use crate::configuration::explain_isolation;
 
 /// The server also looks for problems by itself, so that their start is known without a reader. Between two looks it waits
 /// for a multiple of the time that the first took, within bounds.
@@ -128,7 +129,11 @@ impl Monitor {
             );
         }
         if let Some(jetstream) = &self.jetstream {
-            found.append(&mut health::list(jetstream, &active.config.levee));
+            let mut of_jetstream = health::list(jetstream, &active.config.levee);
+            if active.config.cluster.is_none() {
+                explain_isolation(jetstream, &mut of_jetstream);
+            }
+            found.append(&mut of_jetstream);
         }
         found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));
         let by_default = active.config.jetstream_by_default();

@@ -7,6 +7,7 @@ use levee_cluster::Credentials;
 use levee_config::account::Accounts;
 use levee_config::{ActiveConfig, Config, ConfigError};
 use levee_frontend::settings;
+use levee_jetstream::health;
 use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::ReloadRequest;
 
@@ -40,6 +41,14 @@ impl Node {
     #[must_use]
     pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
         Arc::clone(&self.configuration_problems)
+    }
+
+    /// A warning for each account that has streams, and that the active configuration lacks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_accounts(&self) -> Vec<String> {
+        let problems = self.jetstream.iter().flat_map(|jetstream| health::missing_accounts(jetstream));
+        problems.map(|problem| problem.cause).collect()
     }
 
     /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.

@@ -50,6 +50,10 @@ pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServe
 #[doc(hidden)]
 pub const PEER_REFUSED: Kind = error("peer_refused", "LeveePeerRefused");
 #[doc(hidden)]
+pub const CLUSTER_BLOCK_MISSING: Kind = error("cluster_block_missing", "LeveeClusterBlockMissing");
+#[doc(hidden)]
+pub const ACCOUNT_MISSING: Kind = error("account_missing", "LeveeAccountMissing");
+#[doc(hidden)]
 pub const STREAM_UNPROTECTED: Kind = warning("stream_unprotected", "LeveeStreamUnprotected");
 #[doc(hidden)]
 pub const CLIENTS_MISDIRECTED: Kind = warning("clients_misdirected", "LeveeClientsMisdirected");

@@ -29,6 +29,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::{internal, partitioned};
+use crate::health;
 
 /// A page of resources is closed at this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -262,11 +263,18 @@ async fn report(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&Done::OK))
 }
 
+/// A backup lists the accounts by their streams, so it learns here why it must leave one out.
 fn named_account(cx: &Context<'_>) -> Result<AccountName, ApiError> {
     let account = AccountName::parse(cx.request.account).ok();
-    account
-        .filter(|account| cx.jetstream.server.accounts().may_have_streams(account))
-        .ok_or_else(ApiError::not_enabled_for_account)
+    account.filter(|account| cx.jetstream.server.accounts().may_have_streams(account)).ok_or_else(|| {
+        let mut missing = health::missing_accounts(cx.jetstream).into_iter();
+        let mut error = ApiError::not_enabled_for_account();
+        if let Some(problem) = missing.find(|one| one.affected.account.as_deref() == Some(cx.request.account))
+        {
+            error.description = problem.text();
+        }
+        error
+    })
 }
 
 /// The parser's message could quote a secret.

@@ -39,7 +39,9 @@ fn stream(cx: &Context<'_>) -> Result<(AccountName, StreamName), ApiError> {
         "" => cx.account.clone(),
         named => AccountName::parse(named).map_err(|_| ApiError::account_not_found())?,
     };
-    if !cx.jetstream.server.accounts().exists(&account) {
+    // The streams of a removed account stay on disk, and must not keep a server from being drained.
+    let has_streams = || cx.jetstream.nodes.meta().read(|meta| meta.streams(&account).next().is_some());
+    if !cx.jetstream.server.accounts().exists(&account) && !has_streams() {
         return Err(ApiError::account_not_found());
     }
     let name = cx.stream()?;

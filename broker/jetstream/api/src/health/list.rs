@@ -42,6 +42,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     machines::add_disks(jetstream, &mut found);
     add_cluster(jetstream, config, &connectivity, &mut found);
     add_server(jetstream, &mut found);
+    found.extend(super::missing_accounts(jetstream));
     add_space(jetstream, &mut found);
     found.extend(memory::problem(&jetstream.host));
     add_replicas(jetstream, &connectivity, &mut found);

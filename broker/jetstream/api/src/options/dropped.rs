@@ -7,6 +7,7 @@ use levee_protocol::api::kept_options::Metadata;
 use levee_protocol::api::options::{PREFIX, Scope};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId};
 use levee_protocol::time::Timestamp;
+use levee_reports::problemz::shell_word;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -62,14 +63,6 @@ impl Dropped {
         }
         format!("levee option set {}", words.join(" "))
     }
-}
-
-/// Clients choose names and values, and an operator pastes them into a shell.
-fn shell_word(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.,:=".contains(c)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace(char::is_control, " ").replace('\'', r"'\''"))
 }
 
 /// The last day's requests that dropped a protection.

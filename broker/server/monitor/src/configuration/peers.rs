@@ -1,6 +1,6 @@
 //! Compares this server's configuration with those of its connected peers: the shared settings, and their certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use levee_cluster::rpc::{Proto, Rpc};
 use levee_cluster::{PeerView, RouteTls};
 use levee_config::{Config, LEVEE_VERSION};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::NodeId;
+use levee_protocol::ids::{AccountName, NodeId};
 use levee_reports::problemz::{Affected, Problem, kinds};
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
@@ -40,6 +40,9 @@ struct Summary {
     /// The certificates that the server's next route would present.
     #[prost(bytes = "vec", repeated, tag = "2")]
     chain: Vec<Vec<u8>>,
+    /// The accounts in its files. Empty in operator mode, where the servers exchange the accounts themselves.
+    #[prost(string, repeated, tag = "3")]
+    accounts: Vec<String>,
 }
 
 struct Comparison {
@@ -89,6 +92,8 @@ impl Comparison {
         let Ok(settings) = tasks::offload(move || current.shared_settings()).await else { return };
         self.own.lock().settings =
             settings.into_iter().map(|(name, value)| (name, u32::from(value))).collect();
+        let accounts = config.accounts.iter().filter(|_| config.operator.is_none());
+        self.own.lock().accounts = accounts.map(|account| account.name.to_string()).collect();
         self.summarized = Some(Arc::clone(config));
     }
 
@@ -124,6 +129,37 @@ impl Comparison {
         });
         refusals
             .chain(difference.map(|cause| kinds::SETTINGS_DIFFER.of(Affected::server(name), cause)))
+            .chain(self.lacking_accounts(config))
             .collect()
+    }
+
+    /// The accounts that only peers have. They get no grace period, because this server refuses their clients meanwhile.
+    fn lacking_accounts(&self, config: &Config) -> Vec<Problem> {
+        let own: BTreeSet<&str> = config.accounts.iter().map(|account| account.name.as_str()).collect();
+        let mut lacking = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for (peer, summary) in self.peers.values() {
+            for account in summary.accounts.iter().filter(|account| !own.contains(account.as_str())) {
+                lacking.entry(account).or_default().insert(&peer.name);
+            }
+        }
+        // An account with streams has a worse problem, which JetStream lists.
+        lacking.retain(|account, _| !self.has_streams(account));
+        let problems = lacking.into_iter().map(|(account, peers)| {
+            let peers = Vec::from_iter(peers).join(", ");
+            let cause = format!(
+                "account {account} is configured on {peers}, but not here; give all servers the same accounts, and reload"
+            );
+            let affected = Affected { account: Some(account.to_owned()), ..Affected::server(&self.monitor.name) };
+            kinds::SETTINGS_DIFFER.of(affected, cause)
+        });
+        problems.collect()
+    }
+
+    fn has_streams(&self, account: &str) -> bool {
+        self.monitor.jetstream.as_ref().zip(AccountName::parse(account).ok()).is_some_and(
+            |(jetstream, account)| {
+                jetstream.nodes.meta().read(|meta| meta.streams(&account).next().is_some())
+            },
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! `/jsz`: streams and what they use.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use levee_config::SyncInterval;
 use levee_config::account::Accounts;
@@ -54,7 +54,10 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         return Ok(Jsz { stats, server_id: server.id, now: server.now, disabled: true, ..Jsz::default() });
     };
 
-    let known = accounts_with_streams(&server);
+    let mut known = accounts_with_streams(&server);
+    if parameters.boolean("missing-accounts")? {
+        add_missing_accounts(&totals, &mut known);
+    }
     let account_details = lists_accounts.then(|| {
         let mut streams = by_account(replicas, detail);
         let usage = source.account_usage();
@@ -109,6 +112,18 @@ struct Detail {
 fn accounts_with_streams(server: &ServerFacts) -> Vec<(AccountName, AccountLimits)> {
     let has_streams = server.config.jetstream.is_some();
     Accounts::of(&server.config).with_streams().filter(|_| has_streams).collect()
+}
+
+/// Adds the accounts that have streams, and that the server lacks or gives no JetStream.
+fn add_missing_accounts(facts: &JetStreamFacts, known: &mut Vec<(AccountName, AccountLimits)>) {
+    let offline = facts.offline_streams.iter().map(|stream| stream.account.as_str());
+    let mut missing: BTreeSet<&str> =
+        facts.streams.iter().map(|stream| stream.account.as_str()).chain(offline).collect();
+    for (name, _) in known.iter() {
+        missing.remove(name.as_str());
+    }
+    let names = missing.into_iter().filter_map(|name| AccountName::parse(name).ok());
+    known.extend(names.map(|name| (name, AccountLimits::default())));
 }
 
 /// The counters that `/jsz` and `/varz` share.

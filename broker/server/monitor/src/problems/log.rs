@@ -8,7 +8,9 @@ use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 use tokio::time::Instant;
 
 /// No component logs these itself, or not on every port.
-const LOGGED_AT_ONCE: [Kind; 8] = [
+const LOGGED_AT_ONCE: [Kind; 10] = [
+    kinds::ACCOUNT_MISSING,
+    kinds::CLUSTER_BLOCK_MISSING,
     kinds::MEMORY_LOW,
     kinds::SUBJECTS_REFUSED,
     kinds::SERVERS_PARTITIONED,

@@ -70,6 +70,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("stream_leader_only", "stream-leader-only", Flag),
             ("raft", "raft", Flag),
             ("protocols", "protocols", Flag),
+            ("missing_accounts", "missing-accounts", Flag),
             ("offset", "offset", Integer),
             ("limit", "limit", Integer),
         ],
