@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::socket::Outcome;
-use crate::table::print;
+use crate::table::{print, printable};
 
 /// Less than systemd's timeout, so that this command gives the error.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,9 +36,12 @@ impl Reload {
         let response = tokio::time::timeout(TIMEOUT, socket::request(pid)).await;
         match response.context("the server has not responded, and may still reload")?? {
             Some(Outcome::Failed { cause }) => bail!("the server keeps its old settings: {cause}"),
-            Some(Outcome::Reloaded { variables }) => {
-                // systemd rereads the unit's EnvironmentFile for this command, but not for the server.
-                let changed = inputs::changed_variables(&variables).join(", ");
+            Some(Outcome::Reloaded { variables, warnings }) => {
+                for warning in &warnings {
+                    eprintln!("warning: {}", printable(warning));
+                }
+                let changed =
+                    inputs::changed_variables(&variables, &inputs::own_values(&variables)).join(", ");
                 ensure!(
                     changed.is_empty(),
                     "the server reloaded its file, but keeps the old value of {changed}: \

@@ -17,8 +17,8 @@ use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::logging::{FATAL, Logging, to_stderr};
-use crate::reload::inputs::{UsedVariables, Variables};
-use crate::reload::socket::ReloadSocket;
+use crate::reload::inputs::{Environment, UsedVariables};
+use crate::reload::socket::{Outcome, ReloadSocket};
 use crate::reload::watch::{Read, Watch};
 use crate::tuning::{self, Files};
 use crate::{help, protocols, systemd};
@@ -193,6 +193,7 @@ async fn run_node(
     watch.start(node.configuration_problems());
     systemd::ready();
 
+    let mut environment = Environment::default();
     let done = loop {
         // All branches are cancel safe: receiving a signal is, and `stopped` only watches.
         tokio::select! {
@@ -221,15 +222,22 @@ async fn run_node(
             _ = hangup.recv() => {
                 trapped("hangup");
                 // A signal has no response.
-                let _ = reload(&node, &mut files, logging, read);
+                let _ = reload(&node, &mut files, &mut environment, logging, read);
             }
             requester = reload_socket.requested() => {
                 tracing::info!("Reloading the configuration for `levee reload`");
-                requester.respond(reload(&node, &mut files, logging, read)).await;
+                let outcome = match reload(&node, &mut files, &mut environment, logging, read) {
+                    Ok(()) => {
+                        Outcome::Reloaded { variables: environment.used.clone(), warnings: node.missing_accounts() }
+                    }
+                    Err(cause) => Outcome::Failed { cause },
+                };
+                environment.wanted.extend(requester.respond(&outcome).await);
+                report_variables(&node, &environment);
             }
             request = node.reload_requested() => {
                 tracing::info!("Reloading the configuration on a system request");
-                request.respond(reload(&node, &mut files, logging, read).map(drop));
+                request.respond(reload(&node, &mut files, &mut environment, logging, read));
             }
             _ = reopen.recv() => {
                 trapped("user defined signal 1");
@@ -245,16 +253,30 @@ async fn run_node(
 }
 
 /// Reloads the configuration, and reports the outcome to the log, the list of problems and systemd.
-fn reload(node: &Node, files: &mut Files, logging: &Logging, read: &Read) -> Result<Variables, String> {
+fn reload(
+    node: &Node,
+    files: &mut Files,
+    environment: &mut Environment,
+    logging: &Logging,
+    read: &Read,
+) -> Result<(), String> {
     let used = UsedVariables::default();
     let outcome = systemd::reloading(|| apply(node, files, logging, read(&used)?));
     let error = outcome.err().map(|error| format!("{error:#}"));
     node.configuration_problems().set_reload_error(error.as_deref());
-    let Some(error) = error else { return Ok(used.0.into_inner()) };
+    let Some(error) = error else {
+        environment.used = used.0.into_inner();
+        report_variables(node, environment);
+        return Ok(());
+    };
     for problem in error.lines() {
         tracing::error!("Failed to reload server configuration: {problem}");
     }
     Err(error)
+}
+
+fn report_variables(node: &Node, environment: &Environment) {
+    node.configuration_problems().set_outdated_variables(&environment.outdated());
 }
 
 /// Nothing changes if the configuration changes a setting that is not reloadable.

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::place::Dir;
-use levee_tests::wait::PATIENCE;
+use levee_tests::wait::{PATIENCE, wait_until};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
 
 use crate::check::{check, expect};
@@ -42,7 +42,23 @@ async fn a_reload_fails_with_its_cause_and_the_problem_quotes_no_password() -> R
     ensure!(reload("authorization { token: $ecret }", "ping_max: 3").await?.stdout == "Reloaded.\n");
     ensure!(!node.monitoring("/problemz").await?.to_string().contains("reload_failed"));
 
-    reload("a: b", "a: $XDG_CONFIG_HOME").await?.refused("keeps the old value of XDG_CONFIG_HOME")
+    reload("ping_max: 3", "ping_mxa: 3").await?.refused("ping_mxa")?;
+    ensure!(node.monitoring("/problemz").await?.to_string().contains("ping_mxa"));
+    reload("ping_mxa: 3", "ping_max: 3").await?;
+
+    let is_listed = async || {
+        anyhow::Ok(
+            node.monitoring("/problemz").await?.to_string().contains("kept the old value of XDG_CONFIG_HOME"),
+        )
+    };
+    reload("a: b", "a: $XDG_CONFIG_HOME").await?.refused("keeps the old value of XDG_CONFIG_HOME")?;
+    wait_until("the variable is listed", PATIENCE, async || Ok(is_listed().await?.then_some(()))).await?;
+    // A signal does not bring the new value either.
+    cluster.reload(0, &[], "Reloaded server configuration").await?;
+    ensure!(is_listed().await?);
+
+    ensure!(reload("a: $XDG_CONFIG_HOME", "a: b").await?.code == 0 && !is_listed().await?);
+    Ok(())
 }
 
 #[tokio::test]

@@ -26,11 +26,32 @@ impl Source for UsedVariables {
     }
 }
 
-/// Those to which this process's environment gives another value.
-pub(super) fn changed_variables(used: &Variables) -> Vec<&str> {
-    let changed =
-        used.iter().filter(|(name, old)| Disk.variable(name).is_some_and(|new| digest(new) != **old));
+/// The values that this process's environment gives to the variables in `used`.
+pub(super) fn own_values(used: &Variables) -> Variables {
+    used.keys().filter_map(|name| Some((name.clone(), digest(Disk.variable(name)?)))).collect()
+}
+
+/// The variables in `used` that have another value in `wanted`.
+pub(super) fn changed_variables<'a>(used: &'a Variables, wanted: &Variables) -> Vec<&'a str> {
+    let changed = used.iter().filter(|(name, old)| wanted.get(*name).is_some_and(|new| new != *old));
     changed.map(|(name, _)| name.as_str()).collect()
+}
+
+/// The variables of a server, and the values that `levee reload` last had for them. systemd rereads the unit's
+/// EnvironmentFile for that command, but not for the server.
+#[derive(Default)]
+pub(crate) struct Environment {
+    /// By the last successful reload.
+    pub(crate) used: Variables,
+    /// A command that lacks a variable, like a signal, says nothing about it.
+    pub(crate) wanted: Variables,
+}
+
+impl Environment {
+    /// The variables whose new values need a restart.
+    pub(crate) fn outdated(&self) -> Vec<&str> {
+        changed_variables(&self.used, &self.wanted)
+    }
 }
 
 /// Reads like [`Disk`], and records the files.

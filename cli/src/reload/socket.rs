@@ -1,4 +1,5 @@
-//! The socket between `levee reload` and a server. A connection is the request, so the server reads nothing.
+//! The socket between `levee reload` and a server. A connection is the request. After a successful reload, the command
+//! replies with its own values of the variables that the server has used.
 //!
 //! It is an abstract Unix socket, which needs no writable directory and ends with its process. Such a socket has no
 //! permissions, so each side checks the other's credentials.
@@ -12,19 +13,25 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::inputs::Variables;
+use super::inputs::{self, Variables};
 
-const RESPONSE_BYTES_MAX: u64 = 16 << 20;
+const MESSAGE_BYTES_MAX: u64 = 16 << 20;
 /// The server handles no signal while it responds.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// The response. The command may be of a later release than the server, so the names are a format.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
-    Reloaded { variables: Variables },
-    Failed { cause: String },
+pub(crate) enum Outcome {
+    Reloaded {
+        variables: Variables,
+        #[serde(default)]
+        warnings: Vec<String>,
+    },
+    Failed {
+        cause: String,
+    },
 }
 
 /// The server's end.
@@ -60,26 +67,37 @@ impl ReloadSocket {
 pub(crate) struct Requester(UnixStream);
 
 impl Requester {
-    pub(crate) async fn respond(mut self, result: Result<Variables, String>) {
-        let outcome = match result {
-            Ok(variables) => Outcome::Reloaded { variables },
-            Err(cause) => Outcome::Failed { cause },
+    /// Returns the command's values of the variables. There are none if it was interrupted, or is of an earlier release.
+    pub(crate) async fn respond(mut self, outcome: &Outcome) -> Variables {
+        let (response, mut reply) = (serde_json::to_vec(outcome).expect("plain data encodes"), Vec::new());
+        let exchange = async {
+            self.0.write_all(&response).await?;
+            self.0.shutdown().await?;
+            (&mut self.0).take(MESSAGE_BYTES_MAX).read_to_end(&mut reply).await
         };
-        let response = serde_json::to_vec(&outcome).expect("plain data encodes");
-        // The command may have been interrupted.
-        let _ = tokio::time::timeout(WRITE_TIMEOUT, self.0.write_all(&response)).await;
+        // A failed exchange leaves no valid reply.
+        let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await;
+        serde_json::from_slice(&reply).unwrap_or_default()
     }
 }
 
 /// Requests a reload. `None` if that process has no such socket.
 pub(super) async fn request(pid: Pid) -> anyhow::Result<Option<Outcome>> {
-    let Ok(stream) = UnixStream::connect(address(pid)).await else { return Ok(None) };
+    let Ok(mut stream) = UnixStream::connect(address(pid)).await else { return Ok(None) };
     if stream.peer_cred()?.pid() != Some(pid.as_raw_nonzero().get()) {
         return Ok(None);
     }
     let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await.context("the server has stopped")?;
+    (&mut stream)
+        .take(MESSAGE_BYTES_MAX)
+        .read_to_end(&mut response)
+        .await
+        .context("the server has stopped")?;
     let outcome = serde_json::from_slice::<Outcome>(&response).ok();
+    if let Some(Outcome::Reloaded { variables, .. }) = &outcome {
+        // A server of an earlier release has closed the socket.
+        let _ = stream.write_all(&serde_json::to_vec(&inputs::own_values(variables))?).await;
+    }
     outcome.map(Some).context("the server gave no response; run this as its user, or as root")
 }
 
