@@ -29,13 +29,13 @@ const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// A server that does not respond makes each round slow, so none begins after this time.
 const ROUNDS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Show the health of a cluster: its problems, servers and unhealthy streams.
+/// Show the health of a cluster: its problems, its servers, and the streams that are down or at risk.
 ///
 /// With accounts configured, connect as a user of the system account. Exits with 3 if a problem loses data or blocks
 /// clients, or if a replica is missing or behind.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// List all streams with their leaders, not only the first unhealthy ones, and all Kafka topics and groups.
+    /// List all streams with their leaders, not only the first that are down or at risk, and all Kafka topics and groups.
     #[arg(long)]
     streams: bool,
     /// Print JSON, with all streams.
@@ -59,6 +59,7 @@ impl Status {
             print(&report::render(
                 &summary,
                 if self.streams { report::Streams::All } else { report::Streams::Unhealthy },
+                self.connection.context.as_deref().filter(|name| !name.is_empty()),
             ));
         }
         Ok(if summary.healthy { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
@@ -87,8 +88,10 @@ pub(crate) async fn summarize(client: &Client, servers: &[Responder]) -> Summary
 }
 
 async fn observe<'a>(client: &Client, server: &'a Responder) -> Observation<'a> {
-    let streams =
-        json!({"accounts": true, "streams": true, "config": true, "protocols": true, "limit": ALL_ACCOUNTS});
+    let streams = json!({
+        "accounts": true, "missing_accounts": true, "streams": true, "config": true, "protocols": true,
+        "limit": ALL_ACCOUNTS,
+    });
     let details = json!({"details": true, "problemz": true});
     let (jsz, healthz) =
         tokio::join!(server.report(client, "JSZ", &streams), server.report(client, "HEALTHZ", &details));

@@ -8,6 +8,7 @@ mod guide;
 mod help;
 mod init;
 mod json_fields;
+mod missing_account;
 mod mistakes;
 mod package;
 mod server;

@@ -28,6 +28,7 @@ async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
     ensure!(
         healthy["meta_leader"].is_string() && healthy["servers"][0]["version"] == env!("CARGO_PKG_VERSION")
     );
+    ensure!(column(&healthy, "streams", "condition") == json!(["working", "working"]), "{healthy:#}");
     let victim = leader(&client, "ONE").await?;
     ensure!(healthy["streams"][1]["leader"] == victim, "{healthy:#}");
 
@@ -37,6 +38,8 @@ async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
         let status = status(PROBLEMS).await?;
         let expected = json!([["all replicas are offline"], [format!("{victim} is offline")]]);
         ensure!(column(&status, "streams", "problems") == expected, "{status:#}");
+        ensure!(column(&status, "streams", "condition") == json!(["down", "at risk"]), "{status:#}");
+        ensure!(status["stream_conditions"] == json!({"working": 0, "at_risk": 1, "down": 1}), "{status:#}");
         ensure!(
             status["streams"][0]["name"] == "ONE" && status["servers"][dead]["online"] == false,
             "{status:#}"
@@ -49,6 +52,7 @@ async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
     let mut streams = text.lines().skip_while(|line| !line.starts_with("ACCOUNT"));
     ensure!(streams.nth(1).is_some_and(|line| line.contains("ONE")), "{text}");
     ensure!(text.contains("is UNHEALTHY") && text.contains("2 of 3 servers online"), "{text}");
+    ensure!(text.ends_with("1 stream at risk, 1 down.\n"), "{text}");
 
     cluster.kill(cluster.other_than(dead)?)?;
     wait_until("the status shows the lost quorum", PATIENCE, async || {

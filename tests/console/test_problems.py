@@ -25,7 +25,7 @@ from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
-JOBS |= {"application": 1, "replica": 3, "power": 1}
+JOBS |= {"application": 1, "replica": 3, "power": 1, "member": 3}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -805,6 +805,64 @@ async def mistakes_in_the_configuration(scraped, directory):
         node.config.write_text(correct[node])
         node.process.send_signal(signal.SIGHUP)
     await watcher.sees_end(*watcher.alerts)
+
+
+async def test_a_server_that_lacks_an_account_or_its_cluster_block_names_that(scraped):
+    watcher, *nodes = scraped("member", user="ops")
+    first, _, third = nodes
+    without_bank = re.sub(r" +BANK .*\n", "", ACCOUNTS)
+    for node in nodes:
+        node.configure(nodes, top=without_bank if node is third else ACCOUNTS)
+    await run(*nodes)
+    await watcher.sees(
+        settings_differ="member3: account BANK is configured on member1, member2, but not here"
+    )
+
+    ann, bob = await first.login("ann"), await first.login("bob")
+    for name, tag in (("NEAR", "az:1"), ("FAR", "az:3")):
+        await until(lambda name=name, tag=tag: creates(bob, name, placement={"tags": [tag]}))
+    await until(lambda: creates(ann, "SHARED", num_replicas=3))
+    await watcher.sees(account_missing="member3: account BANK is not configured")
+    conditions = {"FAR": "down", "NEAR": "at risk", "SHARED": "working"}
+    await watcher.until(lambda: shows_conditions(watcher, conditions), conditions)
+    printed, _ = await watcher.status()
+    assert printed.endswith("1 stream working, 1 at risk, 1 down.\n")
+    assert "no leader" not in printed and "for good" not in printed
+
+    third.kill()
+    third.configure([third], top=ACCOUNTS)
+    third.start()
+    conditions["NEAR"], conditions["SHARED"] = "working", "at risk"
+    await watcher.until(lambda: shows_conditions(watcher, conditions), conditions)
+    await logs(third, "problem cluster_block_missing")
+    alone = Watcher(watcher.prometheus, watcher.job, third, "ops")
+    await alone.sees(cluster_block_missing="member3: its configuration has no `cluster` block")
+    overview, _ = await alone.look()
+    listed = json.loads((await alone.status("--json"))[0])["problem_details"]
+    blaming = {"server_offline", "no_meta_leader", "stream_unavailable"}
+    assert blaming.isdisjoint(one["kind"] for one in overview + listed)
+
+    third.kill()
+    third.configure(nodes, top=ACCOUNTS)
+    await run(third)
+    watcher.alerts |= alone.alerts
+    await watcher.sees_end(*watcher.alerts)
+
+
+async def creates(api, name, **config):
+    """Whether a stream could be created. That fails until the servers that it needs have joined."""
+    body = {"endpoint": f"STREAM.CREATE.{name}", "body": {"name": name, **config}}
+    return (await api.request("POST", "jetstream", body)).status == 200
+
+
+async def shows_conditions(watcher, conditions):
+    """Whether `levee status` and the console give each stream this word, and count them alike."""
+    status = json.loads((await watcher.status("--json"))[0])
+    streams, overview = await watcher.api.get("streams"), await watcher.api.get("overview")
+    return status["stream_conditions"] == overview["stream_conditions"] and all(
+        {one["name"]: one["condition"] for one in listed} == conditions
+        for listed in (status["streams"], streams["items"])
+    )
 
 
 async def an_unreachable_cluster(scraped, tmp_path):

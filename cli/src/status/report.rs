@@ -6,6 +6,8 @@ use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::time::Timestamp;
+use levee_reports::problemz::condition::{Condition, Conditions};
+use levee_reports::problemz::missing_account::purge_command;
 use levee_reports::problemz::{self, Problem, Severity};
 
 use super::kafka;
@@ -26,15 +28,17 @@ pub(super) enum Streams {
     Unhealthy,
 }
 
-pub(super) fn render(summary: &Summary, listed: Streams) -> String {
+/// `context` is the one that the command was given, for the remedies that it prints.
+pub(super) fn render(summary: &Summary, listed: Streams, context: Option<&str>) -> String {
     let unhealthy = summary.streams.iter().filter(|stream| !stream.problems.is_empty()).count();
     let shown = match listed {
         Streams::All => summary.streams.len(),
         Streams::Unhealthy => unhealthy.min(UNHEALTHY_SHOWN_MAX),
     };
-    let mut text = problems(&summary.problem_details);
+    let mut text = problems(&summary.problem_details) + &purges(&summary.removed_accounts, context);
     if shown > 0 {
-        let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "FSYNC", "PROBLEMS"];
+        let header =
+            ["ACCOUNT", "STREAM", "CONDITION", "LEADER", "REPLICAS", "MESSAGES", "FSYNC", "PROBLEMS"];
         text += &table::render(
             header,
             summary.streams.iter().take(shown).flat_map(|stream| stream_rows(stream, listed)),
@@ -48,7 +52,7 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
     text += &table::render(header, summary.servers.iter().map(server_row));
     text.push('\n');
     text += &kafka::render(&summary.kafka, listed);
-    let _ = writeln!(text, "{}", printable(&verdict(summary, unhealthy)));
+    let _ = writeln!(text, "{}", printable(&verdict(summary)));
     text
 }
 
@@ -85,7 +89,18 @@ fn problem_row(problem: &Problem) -> [String; 5] {
     ]
 }
 
-fn verdict(summary: &Summary, unhealthy: usize) -> String {
+fn purges(accounts: &[String], context: Option<&str>) -> String {
+    if accounts.is_empty() {
+        return String::new();
+    }
+    let mut text = "If you removed an account on purpose, delete its streams for good:\n".to_owned();
+    for account in accounts.iter().take(UNHEALTHY_SHOWN_MAX) {
+        let _ = writeln!(text, "  {}", printable(&purge_command(account, context)));
+    }
+    text + "\n"
+}
+
+fn verdict(summary: &Summary) -> String {
     let online = summary.servers.iter().filter(|server| server.online).count();
     let mut facts = Vec::new();
     for severity in [Severity::Error, Severity::Warning] {
@@ -94,19 +109,28 @@ fn verdict(summary: &Summary, unhealthy: usize) -> String {
     }
     facts.push(format!("{online} of {} online", count(summary.servers.len() as u64, "server")));
     facts.extend(summary.meta_leader.iter().map(|leader| format!("meta leader {leader}")));
-    let streams = summary.streams.len();
-    facts.push(format!(
-        "{} of {} healthy",
-        HumanCount((streams - unhealthy) as u64),
-        count(streams as u64, "stream")
-    ));
+    facts.push(conditions(summary.stream_conditions));
     let subject =
         summary.cluster.as_ref().map_or_else(|| "The server".to_owned(), |name| format!("Cluster {name}"));
     format!("{subject} is {}: {}.", if summary.healthy { "healthy" } else { "UNHEALTHY" }, facts.join(", "))
 }
 
+/// Such as `2 streams working, 1 at risk, none down`. It never says `0 working`, because streams at risk serve too.
+fn conditions(Conditions { working, at_risk, down }: Conditions) -> String {
+    let counts = [(working, Condition::Working), (at_risk, Condition::AtRisk), (down, Condition::Down)];
+    let mut parts = Vec::new();
+    for (number, condition) in counts.into_iter().filter(|(number, _)| *number > 0) {
+        let number = if parts.is_empty() { count(number, "stream") } else { HumanCount(number).to_string() };
+        parts.push(format!("{number} {}", condition.name()));
+    }
+    if at_risk > 0 && down == 0 {
+        parts.push("none down".to_owned());
+    }
+    if parts.is_empty() { "no streams".to_owned() } else { parts.join(", ") }
+}
+
 /// The row of a stream, and below it those of its partitions.
-fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 7]> {
+fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 8]> {
     let partitions: Vec<&Stream> = match listed {
         Streams::All => stream.partitions.iter().collect(),
         Streams::Unhealthy => stream
@@ -120,12 +144,13 @@ fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 7]> {
     [stream_row(stream, stream.name.clone())].into_iter().chain(below).collect()
 }
 
-fn stream_row(stream: &Stream, name: String) -> [String; 7] {
+fn stream_row(stream: &Stream, name: String) -> [String; 8] {
     let leaders = stream.partitions.iter().chain([stream]).filter_map(|one| one.leader.as_deref());
     let leaders = Vec::from_iter(BTreeSet::from_iter(leaders));
     [
         stream.account.clone(),
         name,
+        stream.condition.name().to_owned(),
         if leaders.is_empty() { NONE.to_owned() } else { leaders.join(",") },
         Vec::from_iter(stream.replicas.iter().map(String::as_str)).join(","),
         stream.messages.map_or_else(|| NONE.to_owned(), |messages| HumanCount(messages).to_string()),

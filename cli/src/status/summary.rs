@@ -1,11 +1,14 @@
 //! Combines the servers' reports into one view of the cluster.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_kafka_wire::report as kafka;
 use levee_protocol::api::{StreamConfig, fsync};
 use levee_protocol::topic;
 use levee_reports::jsz::{self, OfflineStream};
+use levee_reports::problemz::condition::{Condition, Conditions};
+use levee_reports::problemz::missing_account::MissingAccounts;
 use levee_reports::problemz::{self, Affected, Problem, Problemz, inferred, kinds};
 use serde::Serialize;
 
@@ -25,9 +28,13 @@ pub(crate) struct Summary {
     pub(super) problem_details: Vec<Problem>,
     /// Sorted by name.
     pub(super) servers: Vec<Server>,
-    /// Those without a leader first, then the other unhealthy ones. Among equals, internal `$` streams come last.
+    /// Those without a leader first, then by their condition. Among equals, internal `$` streams come last.
     pub(super) streams: Vec<Stream>,
+    pub(super) stream_conditions: Conditions,
     pub(super) kafka: kafka::Report,
+    /// The accounts that have streams, and that no server has.
+    #[serde(skip)]
+    pub(super) removed_accounts: Vec<String>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -49,6 +56,8 @@ pub(super) struct Server {
 pub(super) struct Stream {
     pub(super) account: String,
     pub(super) name: String,
+    /// Of a partitioned stream: the worst of its own and its partitions'.
+    pub(super) condition: Condition,
     /// Of a partitioned stream: that of its first partition, if all have one.
     pub(super) leader: Option<String>,
     pub(super) replicas: BTreeSet<String>,
@@ -102,7 +111,9 @@ impl Summary {
         // What else did not respond to this command is unavailable, even if the servers have not noticed yet.
         let offline = servers.values().filter(|server| !server.online);
         let mut unseen: Vec<Problem> = offline.map(|server| inferred::server_offline(&server.name)).collect();
-        unseen.extend(streams.values().filter_map(|stream| stream.outage(&cut_off)));
+        let isolated = forget_isolated_leaders(&details, &mut streams);
+        let unexplained = streams.iter().filter(|(key, _)| !isolated.contains(*key));
+        unseen.extend(unexplained.filter_map(|(_, stream)| stream.outage(&cut_off)));
         if meta_leader.is_none() && metas().next().is_some() {
             unseen.push(inferred::no_meta_leader());
         }
@@ -113,7 +124,7 @@ impl Summary {
         for problem in details.iter().filter(|problem| problem.is_unhealthy()) {
             let Affected { account, stream, server, .. } = &problem.affected;
             if let (Some(account), Some(name)) = (account, stream) {
-                entry(&mut streams, account, name).problems.push(problem.cause.clone());
+                entry(&mut streams, account, name).add_problem(problem);
             } else if let Some(name) = server.as_ref().filter(|_| account.is_none()) {
                 let server = servers.entry(name.clone()).or_insert_with(|| Server::offline(name, &streams));
                 if server.online {
@@ -124,9 +135,10 @@ impl Summary {
                 problems.push(problem.text());
             }
         }
+        let removed_accounts = apply_missing_accounts(&details, observations, &servers, &mut streams);
         let mut streams: Vec<Stream> = with_partitions_inside(streams);
         streams.sort_by_key(|stream| {
-            (stream.leader.is_some(), stream.problems.is_empty(), stream.name.starts_with('$'))
+            (stream.leader.is_some(), Reverse(stream.condition), stream.name.starts_with('$'))
         });
         Self {
             healthy: !details.iter().any(Problem::is_unhealthy),
@@ -135,8 +147,10 @@ impl Summary {
             problems,
             problem_details: details,
             servers: servers.into_values().collect(),
+            stream_conditions: streams.iter().map(|stream| stream.condition).collect(),
             streams,
             kafka: kafka::Report::merge(observations.iter().filter_map(Observation::kafka)),
+            removed_accounts,
         }
     }
 }
@@ -176,6 +190,33 @@ fn overruled_by_leaders(seen: &Observation<'_>, streams: &Streams) -> Problemz {
         }
     }
     report
+}
+
+/// A server without a `cluster` block reports itself as the leader of all its streams. Returns those that it cannot lead.
+fn forget_isolated_leaders(details: &[Problem], streams: &mut Streams) -> BTreeSet<(String, String)> {
+    let isolated = details.iter().filter(|problem| problem.is(kinds::CLUSTER_BLOCK_MISSING));
+    let isolated: BTreeSet<_> = isolated.filter_map(|problem| problem.affected.stream_key()).collect();
+    for (account, name) in &isolated {
+        entry(streams, account, name).leader = None;
+    }
+    isolated
+}
+
+/// Gives the streams of missing accounts their problems. Returns the accounts that every server is known to lack.
+fn apply_missing_accounts(
+    details: &[Problem],
+    observations: &[Observation<'_>],
+    servers: &BTreeMap<String, Server>,
+    streams: &mut Streams,
+) -> Vec<String> {
+    let missing = MissingAccounts::among(details);
+    for stream in streams.values_mut() {
+        for effect in missing.effects(&stream.account, &stream.name, stream.leader.as_deref()) {
+            stream.add_problem(&effect);
+        }
+    }
+    let without_jetstream = observations.iter().filter(|seen| seen.jsz.disabled).count();
+    missing.on_all(servers.len().saturating_sub(without_jetstream)).map(str::to_owned).collect()
 }
 
 fn streams(observations: &[Observation<'_>]) -> Streams {
@@ -227,11 +268,17 @@ impl Stream {
         (self.leader, self.messages) = (Some(server.to_owned()), Some(messages));
     }
 
+    fn add_problem(&mut self, problem: &Problem) {
+        self.problems.push(problem.cause.clone());
+        self.condition = self.condition.max(Condition::of([problem]));
+    }
+
     fn with_totals(mut self) -> Self {
         let Some(first) = self.partitions.first() else { return self };
         let all = &self.partitions;
         self.leader = first.leader.clone().filter(|_| all.iter().all(|one| one.leader.is_some()));
         self.replicas.extend(all.iter().flat_map(|one| one.replicas.iter().cloned()));
+        self.condition = all.iter().map(|one| one.condition).fold(self.condition, Ord::max);
         self.fsync = all.iter().find_map(|one| one.fsync);
         self.messages = all.iter().map(|one| one.messages).sum();
         let unhealthy = all.iter().filter(|one| !one.problems.is_empty()).count();

@@ -15,6 +15,8 @@ use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamConfig, StreamSourceI
 use levee_protocol::feed::gap;
 use levee_protocol::ids::AccountName;
 use levee_reports::jsz;
+use levee_reports::problemz::condition::Condition;
+use levee_reports::problemz::missing_account::MissingAccounts;
 use levee_reports::problemz::{self, Affected, inferred, kinds};
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -113,6 +115,7 @@ pub(crate) struct StreamDocument {
     #[serde(flatten)]
     extras: Extras,
     rate: Option<f64>,
+    condition: Condition,
     problems: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_count: Option<u32>,
@@ -227,14 +230,21 @@ fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
 /// Gives each stream its problems. Those that no list covers are inferred from its report.
 fn add_problems(Lists { problems, servers }: Lists, inventory: &mut Inventory) {
     let cut_off = problemz::behind_broken_links(&problems);
+    let missing = MissingAccounts::among(&problems);
+    for stream in inventory.values_mut().filter(|stream| stream.partitions.is_empty()) {
+        stream.problems = missing.effects(&stream.account, &stream.name, Some(&stream.cluster.leader));
+    }
     for problem in problems {
         if let Some(stream) = problem.affected.stream_key().and_then(|key| inventory.get_mut(&key)) {
             stream.problems.push(problem);
         }
     }
     for stream in inventory.values_mut().filter(|stream| stream.partitions.is_empty()) {
-        // What is behind a broken link only seems to be down.
-        if stream.problems.iter().any(|problem| problem.is(kinds::SERVERS_PARTITIONED)) {
+        // Servers that this one is cut off from only seem to be down.
+        let is_cut_off = |problem: &problemz::Problem| {
+            problem.is(kinds::SERVERS_PARTITIONED) || problem.is(kinds::CLUSTER_BLOCK_MISSING)
+        };
+        if stream.problems.iter().any(is_cut_off) {
             continue;
         }
         let mut found = stream.unlisted_problems(&servers);
@@ -296,6 +306,11 @@ impl Stream {
         found
     }
 
+    /// The worst of its own condition and its partitions'.
+    pub(super) fn condition(&self, inventory: &Inventory) -> Condition {
+        Condition::of(self.parts(inventory).flat_map(|(_, part)| &part.problems).chain(&self.problems))
+    }
+
     pub(super) fn document(&self, inventory: &Inventory) -> StreamDocument {
         let of_partitions = self.parts(inventory).flat_map(|(index, part)| {
             part.problems.iter().map(move |problem| format!("partition {index}: {}", problem.cause))
@@ -312,6 +327,7 @@ impl Stream {
             sources: self.sources.clone(),
             extras: self.extras.clone().completed_by(self.config.as_ref()),
             rate: self.rate,
+            condition: self.condition(inventory),
             problems: problems.chain(of_partitions.take(PARTITION_PROBLEMS_MAX)).collect(),
             partition_count: self
                 .config

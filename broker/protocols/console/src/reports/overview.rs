@@ -8,6 +8,7 @@ use axum::extract::State;
 use levee_gateway::Problem;
 use levee_monitor::Monitor;
 use levee_protocol::time::Timestamp;
+use levee_reports::problemz::condition::Conditions;
 use levee_reports::problemz::{self, Affected, Severity, kinds};
 use serde::Serialize;
 
@@ -28,6 +29,8 @@ pub(crate) struct Overview {
     /// Errors first.
     problems: Vec<Finding>,
     problems_total: usize,
+    /// Of the streams that the viewer may see.
+    stream_conditions: Conditions,
     servers: Vec<Server>,
 }
 
@@ -77,6 +80,9 @@ pub(crate) async fn get(
     let found = with_inferred(lists, &servers, &inventory);
     let mut found: Vec<_> = found.into_iter().filter_map(|problem| scope.view_of(problem)).collect();
     problemz::normalize(&mut found);
+    let streams = inventory.values().filter(|stream| {
+        stream.partition_of().is_none() && scope.shows_stream(&stream.account, &stream.name)
+    });
     Ok(Json(Overview {
         now: console.monitor.clock.now(),
         scope: reach,
@@ -84,6 +90,7 @@ pub(crate) async fn get(
         meta_leader,
         problems: problemz::first_of_each_kind(&found, FINDINGS_PER_KIND_MAX).map(Finding::of).collect(),
         problems_total: found.len(),
+        stream_conditions: streams.map(|stream| stream.condition(&inventory)).collect(),
         servers,
     }))
 }

@@ -10,6 +10,7 @@ use levee_gateway::Problem;
 use levee_protocol::api::StreamState;
 use levee_protocol::api::consumer_policy::{DEAD_LETTER, DEFAULT_DEAD_LETTER};
 use levee_protocol::subject;
+use levee_reports::problemz::condition::Condition;
 use serde::Deserialize;
 
 use super::inventory::{self, Detail, Inventory, Stream, StreamDocument};
@@ -51,14 +52,15 @@ pub(crate) async fn list(
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<StreamDocument>>, Problem> {
     let key: fn(&Stream, &Inventory) -> f64 = match sort.trim_start_matches('-') {
-        // Those with an error come first, then those with a warning.
+        // The worst come first. Of the working streams, those with a warning do.
         "" => |stream, inventory| {
-            let with_partitions = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
-            let worst = with_partitions
-                .filter_map(|one| one.problems.first())
-                .map(|first| first.severity as u8)
-                .min();
-            worst.map_or(2.0, f64::from)
+            let mut with_partitions = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
+            match stream.condition(inventory) {
+                Condition::Down => 0.0,
+                Condition::AtRisk => 1.0,
+                Condition::Working if with_partitions.any(|one| !one.problems.is_empty()) => 2.0,
+                Condition::Working => 3.0,
+            }
         },
         "name" => |_, _| 0.0,
         "messages" => |stream, _| of_state(stream, |state| state.messages),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
 use levee_protocol::topic::{self, PartitionName, partition_name};
+use levee_reports::problemz::condition::Condition;
 use serde::Serialize;
 
 use super::{Inventory, Stream, StreamDocument};
@@ -18,6 +19,7 @@ pub(super) struct PartitionDocument {
     state: Option<StreamState>,
     cluster: ClusterInfo,
     rate: Option<f64>,
+    condition: Condition,
     problems: Vec<String>,
 }
 
@@ -103,6 +105,7 @@ impl Stream {
                 state: part.and_then(|part| part.state.clone()),
                 cluster: part.map(|part| part.cluster.clone()).unwrap_or_default(),
                 rate: part.and_then(|part| part.rate),
+                condition: part.map_or(Condition::Down, |part| part.condition(inventory)),
                 problems: part
                     .iter()
                     .flat_map(|part| &part.problems)

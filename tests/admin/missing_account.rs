@@ -1,0 +1,90 @@
+//! Streams whose account has left the configuration, and the two remedies that the commands print.
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::client::api_ok;
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip, tools};
+use serde_json::{Value, json};
+
+use crate::command::{Finished, PROBLEMS, create_stream, levee};
+use crate::package::shell;
+
+const ACCOUNTS: &str = "accounts { BILLING { users [{user: a, password: a}], jetstream: enabled }, \
+                        OPS { users [{user: ops, password: pw}] } }\nsystem_account: OPS\nno_auth_user: a";
+
+/// A server with the stream INVOICES, and the operator's context in `ops.json`.
+async fn with_invoices(extra: &str) -> Result<Cluster> {
+    let cluster = Cluster::with(Setup { extra: extra.to_owned(), ..Setup::default() }).await?;
+    create_stream(&cluster.client(0).await?, "INVOICES", 1).await?;
+    let context = json!({"url": cluster.node(0).url(), "user": "ops", "password": "pw"});
+    std::fs::write(cluster.dir().join("ops.json"), context.to_string())?;
+    Ok(cluster)
+}
+
+async fn reload(cluster: &Cluster, old: &str, new: &str) -> Result<Finished> {
+    cluster.reword(0, &[(old, new)])?;
+    levee(cluster.dir(), &["reload", &cluster.node(0).pid().context("it runs")?.to_string()]).await
+}
+
+async fn as_operator(cluster: &Cluster, arguments: &[&str]) -> Result<Finished> {
+    levee(cluster.dir(), &[arguments, &["--context", "ops.json"]].concat()).await
+}
+
+#[tokio::test]
+async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Result<()> {
+    let cluster = with_invoices(ACCOUNTS).await?;
+    std::fs::create_dir(cluster.dir().join("backups"))?;
+
+    let reloaded = reload(&cluster, "BILLING {", "FINANCE {").await?;
+    let status = as_operator(&cluster, &["status"]).await?;
+    let backup = as_operator(&cluster, &["backup", "create", "--to", "backups"]).await?;
+    cluster.node(0).logs("the problem", PATIENCE, "problem account_missing").await?;
+
+    assert_eq!([reloaded.code, status.code, backup.code], [0, PROBLEMS, PROBLEMS]);
+    for text in [&reloaded.stderr, &status.stdout, &backup.stdout, &cluster.node(0).log()] {
+        let parts =
+            ["its stream INVOICES", "add the account under this name", "nats server account purge BILLING"];
+        ensure!(parts.iter().all(|part| text.contains(part)), "{text}");
+    }
+    ensure!(status.stdout.ends_with("1 stream down.\n"), "{status:?}");
+
+    let disabled = reload(
+        &cluster,
+        "FINANCE { users [{user: a, password: a}], jetstream: enabled",
+        "BILLING { users [{user: a, password: a}] ",
+    )
+    .await?;
+    ensure!(disabled.stderr.contains("account BILLING has no JetStream"), "{disabled:?}");
+
+    let restored = reload(&cluster, "password: a}] ", "password: a}], jetstream: enabled").await?;
+    ensure!(restored.code == 0 && restored.stderr.is_empty(), "{restored:?}");
+    let info = api_ok(&cluster.client(0).await?, "STREAM.INFO.INVOICES", &Value::Null).await?;
+    assert_eq!(info["state"]["messages"], 1);
+    wait_until("the stream works", PATIENCE, async || {
+        let status = as_operator(&cluster, &["status"]).await?;
+        Ok((status.code == 0 && status.stdout.ends_with("1 stream working.\n")).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_printed_command_deletes_the_streams_from_before_the_accounts() -> Result<()> {
+    let Some(nats) = tools::nats_cli() else { return skip::missing("the purge", "it needs `nats`") };
+    let mut cluster = with_invoices("ping_max: 2").await?;
+    cluster.stop(0).await?;
+    cluster.reword(0, &[("ping_max: 2", ACCOUNTS)])?;
+    cluster.start(0)?;
+    cluster.ready().await?;
+
+    let status = as_operator(&cluster, &["status"]).await?.stdout;
+    ensure!(status.contains("remove the accounts again"), "{status}");
+    let printed = status.lines().find_map(|line| line.strip_prefix("  nats ")).context(status.clone())?;
+    shell(cluster.dir(), &format!("XDG_CONFIG_HOME=. '{}' {printed} --force", nats.display())).await?;
+
+    wait_until("the stream is gone", PATIENCE, async || {
+        let status = as_operator(&cluster, &["status"]).await?;
+        Ok((status.code == 0 && status.stdout.ends_with("no streams.\n")).then_some(()))
+    })
+    .await
+}
