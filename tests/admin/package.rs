@@ -58,11 +58,11 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
             &format!("Version: {}\n", env!("CARGO_PKG_VERSION").replace('-', "~"))[..],
         ),
         ("grep ^Depends: root/DEBIAN/control", "libc6 (>= "),
-        ("cat root/DEBIAN/conffiles", "/etc/levee/levee.conf"),
+        ("ls -m root/DEBIAN root/etc", "control, md5sums, postinst, postrm, prerm\n\nroot/etc:\nlevee"),
         ("grep 'install -d -o levee' root/DEBIAN/postinst", "/var/backups/levee"),
         ("cd root && md5sum --check DEBIAN/md5sums", "usr/bin/levee: OK"),
         ("nm root/usr/bin/levee", "no symbols"),
-        ("root/usr/bin/levee -t -c root/etc/levee/levee.conf", "is valid"),
+        ("root/usr/bin/levee -t -c root/usr/share/levee/levee.conf", "is valid"),
         ("zcat root/usr/share/man/man1/levee-server-drain.1.gz", r"\-\-dry\-run"),
         ("zcat root/usr/share/man/man1/levee-recover.1.gz", "Start every server that still works"),
         ("zcat root/usr/share/man/man1/levee-serve.1.gz", r"\-\-store_dir"),
@@ -101,6 +101,20 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
     let tarball = dir.join(shell(dir, "ls levee-*.tar.gz").await?.trim());
     let mut example = Command::new(in_repository("tests/admin/installed"));
     output(example.arg(tarball).env("LEVEE_NATS_CLI", nats)).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_upgrade_of_the_package_asks_nothing_and_keeps_the_name_and_the_edits() -> Result<()> {
+    const TEST: &str = "the package's upgrade";
+    let dir = Dir::new("upgraded")?;
+    if let Some(why) = network::unavailable() {
+        return skip::unprivileged(TEST, &why);
+    }
+    if shell(dir.path(), "hash dpkg-deb").await.is_err() {
+        return skip::missing(TEST, "it needs dpkg");
+    }
+
+    output(Command::new(in_repository("tests/admin/upgraded")).current_dir(dir.path())).await.map(drop)
 }
 
 const COMPOSE: &str = "package::the_configuration_of_the_compose_file_forms_a_cluster";
