@@ -7,7 +7,7 @@
 mod authority;
 mod directory;
 pub(crate) mod names;
-mod renewal;
+pub(crate) mod renewal;
 mod snippet;
 
 use std::collections::BTreeSet;

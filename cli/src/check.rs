@@ -12,7 +12,7 @@ mod tiering;
 
 use std::process::ExitCode;
 
-use levee_broker::config::{Config, Disk, Flags};
+use levee_broker::config::{Config, Disk, Flags, Source};
 use serde::Serialize;
 
 use crate::table::{self, print};
@@ -20,7 +20,8 @@ use crate::{EXIT_PROBLEMS, tuning};
 
 /// Test a configuration, its certificates and ports, the file limit, the clock, the disk and the object store before the first start.
 ///
-/// Run it as the server's user. Exits with 3 if a check fails; warnings do not change the exit code.
+/// Run it as the server's user. Exits with 3 if a check fails; warnings do not change the exit code. `levee config check` tests
+/// the files of `levee init` before they are copied to the servers.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Check {
     /// The server's configuration file. Without one, the defaults of `levee serve` are tested.
@@ -37,7 +38,7 @@ pub(crate) struct Check {
 /// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+pub(crate) enum Verdict {
     Ok,
     /// The server would run, but not as it should in production.
     Warning,
@@ -47,10 +48,10 @@ enum Verdict {
 
 /// The result of one check.
 #[derive(Debug, Serialize)]
-struct Finding {
-    check: &'static str,
-    result: Verdict,
-    detail: String,
+pub(crate) struct Finding {
+    pub(crate) check: &'static str,
+    pub(crate) result: Verdict,
+    pub(crate) detail: String,
 }
 
 /// What `--json` prints.
@@ -61,11 +62,11 @@ struct Document {
 }
 
 impl Verdict {
-    fn of(self, check: &'static str, detail: impl Into<String>) -> Finding {
+    pub(crate) fn of(self, check: &'static str, detail: impl Into<String>) -> Finding {
         Finding { check, result: self, detail: detail.into() }
     }
 
-    const fn label(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Warning => "warning",
@@ -122,6 +123,13 @@ impl Check {
         findings.extend(config.jetstream.iter().flat_map(encryption::check));
         findings
     }
+}
+
+/// The findings that follow from the files alone, and so hold on any machine.
+pub(crate) fn of_files(config: &Config, source: &dyn Source) -> Vec<Finding> {
+    let mut findings = configuration::check_settings(config);
+    findings.extend(certificate::check_files(config, source));
+    findings
 }
 
 /// The server raises its soft limit, so this tests the hard one. A systemd unit has its own.

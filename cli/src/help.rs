@@ -15,7 +15,7 @@ const COMMON_CONNECTION_FLAGS: [&str; 3] = ["server", "context", "account"];
 
 /// The headings of `levee --help`, and the commands under each.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Commands to run servers", &["dev", "init", "serve", "check", "certs"]),
+    ("Commands to run servers", &["dev", "init", "config", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
         &["apply", "export", "option", "redrive", "trace", "tier", "connect", "migrate"],
@@ -43,6 +43,16 @@ const EXAMPLES: &[&str] = &[
     "levee certs --force                            # renews all, with their names",
     "levee check -c /etc/levee/levee.conf",
     "levee completions bash > ~/.local/share/bash-completion/completions/levee",
+    "levee config add-account BILLING",
+    "levee config add-server n4=10.0.0.4",
+    "levee config add-user reports --account APP",
+    "levee config change-password app",
+    "levee config check --dir prod",
+    "levee config relink",
+    "levee config remove-account BILLING",
+    "levee config remove-server n3",
+    "levee config remove-user reports",
+    "levee config renew-certs",
     #[cfg(feature = "connect")]
     "levee connect -c connectors.yaml --check",
     "levee dev --sites 2",

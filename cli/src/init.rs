@@ -1,7 +1,8 @@
-//! `levee init`: writes the files of a new cluster. It connects to nothing.
+//! `levee init`: writes the files of a new cluster, which `levee config` changes later. It connects to nothing.
 //!
 //! ```text
-//!   DIR/SERVER/                  what goes into /etc/levee on that server
+//!   DIR/accounts.conf            the accounts and users of all servers
+//!   DIR/SERVER/                  what goes into /etc/levee on that server, with a link to accounts.conf
 //!   DIR/ops.json  DIR/app.json   contexts of the `nats` CLI
 //!   DIR/certs/                   the directory of `levee certs`, with the authority's key
 //! ```
@@ -19,23 +20,26 @@ use anyhow::{Context as _, bail, ensure};
 
 use crate::certs::names::{self, Server};
 use crate::certs::{self, Directory, Existing, Subject};
+use crate::config::directory::{ACCOUNTS, CERTS, CONFIGURATION, link_accounts};
+use crate::config::{contexts, password};
 use crate::table::print;
 
-const SERVERS_MAX: usize = 100;
+pub(crate) const DEFAULT_NAME: &str = "prod";
+pub(crate) const SERVERS_MAX: usize = 100;
 /// The directory or the certificate of a server with such a name would take the place of another file.
-const RESERVED_NAMES: [&str; 4] = ["ca", "certs", "app.json", "ops.json"];
+const RESERVED_NAMES: [&str; 5] = ["ca", "certs", "app.json", "ops.json", ACCOUNTS];
 
 /// Write the configurations, certificates and logins of a new cluster.
 ///
 /// Each server gets a directory to copy to its /etc/levee. Every port uses TLS, and the passwords are random. The command connects
-/// to nothing and overwrites nothing.
+/// to nothing and overwrites nothing. `levee config` changes the files later.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Init {
     /// A server's name, and its own IP address or host name. Further hosts are added to its certificate.
     #[arg(required = true, value_name = "NAME=HOST[,HOST...]", value_parser = server)]
     servers: Vec<Server>,
     /// The cluster's name.
-    #[arg(long, default_value = "prod", value_parser = cluster_name)]
+    #[arg(long, default_value = DEFAULT_NAME, value_parser = cluster_name)]
     name: String,
     /// The directory to create. [default: the cluster's name]
     #[arg(long)]
@@ -84,30 +88,26 @@ impl Init {
     fn fill(&self, dir: &Path) -> anyhow::Result<()> {
         let subject = |server: &Server| Subject::new(certs::DEFAULT_SITE, &server.name, server.hosts.clone());
         let subjects: Vec<Subject> = self.servers.iter().map(subject).collect();
-        let certificates = Directory::new(&dir.join("certs"))?;
+        let certificates = Directory::new(&dir.join(CERTS))?;
         certificates.issue(&subjects, certs::DEFAULT_DAYS, Existing::Refuse)?;
         let authority = certificates.authority().certificate;
-        let authority_path = authority.to_str().context("a context needs a path in UTF-8; change --dir")?;
 
-        let passwords = templates::Passwords { app: password(), ops: password() };
-        for (user, password) in [("app", &passwords.app), ("ops", &passwords.ops)] {
-            let context = serde_json::json!({
-                "description": format!("{user} in cluster {}", self.name),
-                "url": templates::client_urls(&self.servers),
-                "user": user,
-                "password": password,
-                "ca": authority_path,
-            });
+        let (app, ops) = (password::random(), password::random());
+        for (user, password) in [("app", &app), ("ops", &ops)] {
+            let urls = templates::client_urls(&self.servers);
+            let context = contexts::new(dir, &self.name, &urls, contexts::Login { user, password })?;
             write_private(&dir.join(format!("{user}.json")), &format!("{context:#}\n"))?;
         }
+        let passwords = templates::Passwords { app, ops: password::hash(&ops)? };
+        write_private(&dir.join(ACCOUNTS), &templates::accounts(&passwords))?;
         for (server, subject) in self.servers.iter().zip(&subjects) {
             let (own, pair) = (dir.join(&server.name), certificates.pair(subject));
             create_private(&own).with_context(|| format!("can not create {}", own.display()))?;
             write_private(
-                &own.join("levee.conf"),
+                &own.join(CONFIGURATION),
                 &templates::configuration(&self.name, server, &self.servers),
             )?;
-            write_private(&own.join("accounts.conf"), &templates::accounts(&passwords))?;
+            link_accounts(&own)?;
             for file in [&authority, &pair.certificate, &pair.key] {
                 let pem =
                     fs::read_to_string(file).with_context(|| format!("can not read {}", file.display()))?;
@@ -119,7 +119,7 @@ impl Init {
 }
 
 /// The result has a first host, which can be dialed.
-fn server(text: &str) -> Result<Server, String> {
+pub(crate) fn server(text: &str) -> Result<Server, String> {
     let server = names::server(text)?;
     if server.hosts.first().is_none_or(|host| host.starts_with('*')) {
         return Err("a server needs a name and its address, as in n1=10.0.0.1".to_owned());
@@ -134,16 +134,11 @@ fn cluster_name(text: &str) -> Result<String, String> {
     names::site(text).map_err(|rule| rule.replacen("a site", "a cluster name", 1))
 }
 
-/// 128 bits from a cryptographic generator that the operating system seeds.
-fn password() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
-fn create_private(dir: &Path) -> std::io::Result<()> {
+pub(crate) fn create_private(dir: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(dir)
 }
 
 fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
-    certs::write(path, text, 0o600, Existing::Refuse)
+    certs::write(path, text.as_bytes(), 0o600, Existing::Refuse)
         .with_context(|| format!("can not write {}", path.display()))
 }

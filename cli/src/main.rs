@@ -9,6 +9,7 @@ mod backup;
 mod certs;
 mod check;
 mod command_line;
+mod config;
 #[cfg(feature = "connect")]
 mod connect;
 mod connection;
@@ -90,6 +91,7 @@ enum Command {
     /// Write a certificate authority and server certificates for cluster routes and links.
     Certs(Box<certs::Certs>),
     Init(Box<init::Init>),
+    Config(Box<config::Config>),
     /// Run connectors for Kafka, Postgres and Redis.
     #[cfg(feature = "connect")]
     Connect(Box<connect::Connect>),
@@ -207,6 +209,7 @@ fn run_command() -> ExitCode {
         Some(Command::Backup(backup)) => backup.run(),
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Init(init)) => init.run(),
+        Some(Command::Config(config)) => config.run(),
         Some(Command::Check(check)) => check.run(),
         Some(Command::Completions(completions)) => completions.run(),
         Some(Command::ManPages(pages)) => pages.run(),

@@ -29,7 +29,7 @@ async fn secrets_are_random_private_and_never_overwritten() -> Result<()> {
         }
     }
 
-    assert_eq!(shell(dir, "find prod -perm /077 ! -name '*.pem' ! -name certs ! -name main").await?, "");
+    assert_eq!(shell(dir, "find -L prod -perm /077 ! -name '*.pem' ! -name certs ! -name main").await?, "");
     assert_eq!(files_containing(dir, &fs::read_to_string(dir.join("prod/certs/ca.key"))?)?.len(), 1);
     let digests = async || shell(dir, "find . -type f | sort | xargs sha256sum").await;
     let before = digests().await?;

@@ -3,6 +3,7 @@
 mod certs;
 mod check;
 mod command;
+mod config;
 mod configuration;
 mod guide;
 mod help;

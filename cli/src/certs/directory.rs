@@ -23,7 +23,7 @@ pub(crate) enum Existing {
 /// The outcome of [`Directory::issue`].
 pub(crate) struct Issued {
     pub(super) is_new_authority: bool,
-    pub(super) not_after: OffsetDateTime,
+    pub(crate) not_after: OffsetDateTime,
     /// All sites that have certificates in the directory.
     pub(super) sites: BTreeSet<String>,
 }
@@ -174,17 +174,18 @@ impl Pair {
     fn write(&self, pem: &Pem, existing: Existing) -> anyhow::Result<()> {
         for (path, text, mode) in [(&self.key, &pem.key, 0o600), (&self.certificate, &pem.certificate, 0o644)]
         {
-            write(path, text, mode, existing).with_context(|| format!("can not write {}", path.display()))?;
+            write(path, text.as_bytes(), mode, existing)
+                .with_context(|| format!("can not write {}", path.display()))?;
         }
         Ok(())
     }
 }
 
 /// The file has its mode from the start. A replacement is atomic, because a running server may read the file at any time.
-pub(crate) fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> std::io::Result<()> {
+pub(crate) fn write(path: &Path, content: &[u8], mode: u32, existing: Existing) -> std::io::Result<()> {
     let create = |path: &Path| {
         let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(content)?;
         file.sync_all()
     };
     path.parent().map_or(Ok(()), fs::create_dir_all)?;

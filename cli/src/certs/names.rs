@@ -88,14 +88,14 @@ pub(crate) fn server(text: &str) -> Result<Server, String> {
     Ok(Server { name: server_name(name)?, hosts })
 }
 
-pub(super) fn server_name(text: &str) -> Result<String, String> {
+pub(crate) fn server_name(text: &str) -> Result<String, String> {
     if !is_dns_name(text) {
         return Err(format!("the server name {text:?} has to be a DNS name: {NAME_RULE}"));
     }
     Ok(text.to_owned())
 }
 
-pub(super) fn host(text: &str) -> Result<String, String> {
+pub(crate) fn host(text: &str) -> Result<String, String> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         if ip.is_unspecified() {
             return Err(format!("{ip} can not be dialed: name the addresses that other servers use"));

@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 
 use levee_broker::config::is_loopback;
 use levee_broker::config::tls::Tls;
-use levee_broker::config::{Config, Disk, Listen};
+use levee_broker::config::{Config, Disk, Listen, Source};
 use levee_broker::net::certificate::Certificate;
 use levee_broker::runtime::clock::Clock;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -49,6 +49,20 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     faults.retain(|fault| !matches!(fault.reason, Reason::LacksHost(_)));
     findings.extend(faults.iter().map(|fault| Verdict::Warning.of(CHECK, fault.to_string())));
     findings
+}
+
+/// Like [`check`], for the files of a server on another machine, whose own addresses are unknown.
+pub(super) fn check_files(config: &Config, source: &dyn Source) -> Vec<Finding> {
+    let now = Clock::system().now();
+    let expiries = ports(config).into_iter().filter_map(|port| {
+        let keys = port.tls.read(source).and_then(|files| port.tls.keys(&files)).ok()?;
+        Some(expiry(port.purpose, keys.not_after?, now))
+    });
+    let faults = handshake::faults(config, source).into_iter().map(|fault| {
+        let verdict = if fault.is_certain() { Verdict::Failed } else { Verdict::Warning };
+        verdict.of(CHECK, fault.to_string())
+    });
+    expiries.chain(faults).collect()
 }
 
 pub(super) fn ports(config: &Config) -> Vec<Port<'_>> {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use serde::Deserialize;
 
+use crate::config::contexts::{AUTHORITY, is_authority_of_init};
+
 /// The settings in a context file that Levee's commands use. An empty string means "not set".
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -56,11 +58,21 @@ impl Context {
             }
             read => read.with_context(|| format!("context file {}", path.display()))?,
         };
-        let context: Self =
+        let mut context: Self =
             serde_json::from_slice(&text).with_context(|| format!("context file {}", path.display()))?;
         // A direct connection could reach a different server than the proxy does.
         ensure!(context.socks_proxy.is_empty(), "context {name:?} has a SOCKS proxy, which is not supported");
+        context.follow_moved_authority(&path);
         Ok(context)
+    }
+
+    /// `levee init` names its authority by an absolute path, because the `nats` CLI knows no paths relative to a context. If that
+    /// file is gone, the directory has moved, and the authority with it.
+    fn follow_moved_authority(&mut self, context_file: &Path) {
+        let beside = context_file.with_file_name(AUTHORITY);
+        if is_authority_of_init(&self.ca) && !expand_path(&self.ca).exists() && beside.exists() {
+            self.ca = beside.display().to_string();
+        }
     }
 }
 

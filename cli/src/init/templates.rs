@@ -1,14 +1,14 @@
 //! The texts that `levee init` writes and prints. Their paths are those of the Debian package.
 
-use std::net::IpAddr;
 use std::path::Path;
 
 use crate::certs::names::Server;
+use crate::config::address::{CLIENT_PORT, CLUSTER_PORT, bracketed, to_bind};
+use crate::config::steps;
 
-const CLIENT_PORT: u16 = 4222;
-const CLUSTER_PORT: u16 = 6222;
 const MONITORING_PORT: u16 = 8222;
 
+/// As they are written in `accounts.conf`.
 pub(super) struct Passwords {
     pub(super) app: String,
     pub(super) ops: String,
@@ -20,8 +20,7 @@ pub(super) fn configuration(cluster: &str, server: &Server, all: &[Server]) -> S
         all.iter().map(|other| format!("\"nats://{}:{CLUSTER_PORT}\"", self::host(other))).collect();
     let routes = routes.join(", ");
     let files = format!(r#"cert_file: "/etc/levee/{name}.pem", key_file: "/etc/levee/{name}.key""#);
-    // On the machine itself, its host name often resolves to a loopback address.
-    let bound = if server.hosts[0].parse::<IpAddr>().is_ok() { host.as_str() } else { "0.0.0.0" };
+    let bound = bracketed(to_bind(&server.hosts[0]));
     format!(
         r#"# All keys: /usr/share/doc/levee/configuration.md
 server_name: "{name}"
@@ -60,7 +59,8 @@ lame_duck_grace_period: "5s"
 
 pub(super) fn accounts(Passwords { app, ops }: &Passwords) -> String {
     format!(
-        r#"# Keep this file equal on all servers.
+        r#"# The accounts of all servers. Change them with `levee config`, which keeps what you edit by hand.
+# The first password of app is not hashed, so that Kafka clients can log in with SCRAM.
 accounts {{
   APP {{ users [{{ user: app, password: "{app}" }}], jetstream: enabled }}
   OPS {{ users [{{ user: ops, password: "{ops}" }}] }}
@@ -77,30 +77,31 @@ pub(super) fn client_urls(servers: &[Server]) -> String {
 }
 
 pub(super) fn next_steps(dir: &Path, servers: &[Server]) -> String {
-    let (dir, name, host) = (dir.components().as_path().display(), &servers[0].name, host(&servers[0]));
+    let starts: String =
+        servers.iter().map(|server| steps::start(dir, &server.name, &server.hosts[0])).collect();
+    let [shown, ops, app] =
+        [dir.to_owned(), dir.join("ops.json"), dir.join("app.json")].map(|path| steps::path(&path));
+    let (host, flag) = (host(&servers[0]), steps::dir_flag(dir));
     let warning = if servers.len() < 3 {
         "\nWith fewer than three servers, any failure stops the streams.\n"
     } else {
         ""
     };
     format!(
-        "Created {dir}. Keep it private: it has the passwords and the CA's key.
+        "Created {shown}. Keep it private: it has the passwords and the CA's key.
 
-Copy each server's directory to that server, and mount its data volume, if any,
-at /var/lib/levee. Then run there, as here for {dir}/{name}:
-  sudo install -m 0640 -g levee -t /etc/levee {name}/* && rm -r {name}
-  sudo touch /var/lib/levee/.levee-store
-  sudo systemctl enable levee && sudo systemctl restart levee
-
-Operators:     levee status --context {dir}/ops.json
-Applications:  nats --context {dir}/app.json stream ls
-Console:       https://{host}:{MONITORING_PORT}/console, with the login in {dir}/ops.json
+On each server, install the package and mount the data volume, if any, at
+/var/lib/levee. Then copy the files, and start the servers:
+{starts}
+Operators:     levee status --context {ops}
+Applications:  nats --context {app} stream ls
+Console:       https://{host}:{MONITORING_PORT}/console, with the login in {ops}
+After edits:   levee config check{flag}
 {warning}"
     )
 }
 
 /// The server's address as it is written before a port.
 fn host(server: &Server) -> String {
-    let host = &server.hosts[0];
-    if host.contains(':') { format!("[{host}]") } else { host.clone() }
+    bracketed(&server.hosts[0])
 }

@@ -1,0 +1,61 @@
+//! The shell lines that put the directory's files into effect. They are for the Debian package, and must work as printed.
+
+use std::path::{Path, PathBuf};
+
+use super::address::bracketed;
+use super::directory::ClusterDir;
+use super::load::INSTALLED;
+use crate::init::DEFAULT_NAME;
+
+/// The lines for all servers. The `added` one starts first, so that the others have no route that leads nowhere.
+pub(super) fn all(dir: &ClusterDir, added: Option<&str>) -> String {
+    let (mut starts, mut reloads) = (String::new(), String::new());
+    for server in &dir.servers {
+        if Some(server.name.as_str()) == added {
+            starts = format!(
+                "On {}, install the package and mount the data volume, if any, at /var/lib/levee.\n\
+                 Then copy its files, and start it:\n{}\n",
+                server.name,
+                start(dir.root(), &server.name, &server.host)
+            );
+        } else {
+            reloads += &copy(dir.root(), &server.name, &server.host, "sudo systemctl reload levee");
+        }
+    }
+    let which = if added.is_some() { "other servers" } else { "servers" };
+    format!("{starts}Copy the files to the {which}, and reload them:\n{reloads}")
+}
+
+pub(crate) fn start(dir: &Path, name: &str, host: &str) -> String {
+    let then = "sudo touch /var/lib/levee/.levee-store && sudo systemctl enable levee && sudo systemctl restart levee";
+    copy(dir, name, host, then)
+}
+
+/// What a `levee config` command needs to find this directory.
+pub(crate) fn dir_flag(dir: &Path) -> String {
+    if dir == Path::new(DEFAULT_NAME) { String::new() } else { format!(" --dir {}", path(dir)) }
+}
+
+/// A path as one word, which is neither a flag nor, for `scp`, another machine.
+pub(crate) fn path(path: &Path) -> String {
+    let text = path.components().collect::<PathBuf>().display().to_string();
+    let is_ambiguous = path.is_relative() && (text.starts_with('-') || text.contains(':'));
+    word(&if is_ambiguous { format!("./{text}") } else { text })
+}
+
+/// A server's name is a DNS name, which needs no quotes.
+fn copy(dir: &Path, name: &str, host: &str, then: &str) -> String {
+    format!(
+        "  scp -qr {} {} && ssh -qt {} 'sudo install -m 0640 -g levee -t {INSTALLED} {name}/* && rm -r {name} && {then}'\n",
+        path(&dir.join(name)),
+        word(&format!("{}:", bracketed(host))),
+        word(host)
+    )
+}
+
+fn word(text: &str) -> String {
+    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:@".contains(&byte)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
