@@ -28,7 +28,7 @@ use levee_replica::stream::forwarder::Forwarder;
 use levee_replica::stream::no_responders::reject_acks;
 use levee_replica::stream::remote_info::ReachableRpc;
 use levee_router::{
-    Arrival, ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink, no_responders,
+    Arrival, ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink, WorkerView, no_responders,
 };
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
@@ -329,6 +329,10 @@ impl Services for Proxy {
 
     fn is_worker(&self, cid: u64) -> bool {
         self.pulls.is_worker(cid)
+    }
+
+    fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
+        self.pulls.visit_workers(visit);
     }
 
     fn on_disconnect(&self, cid: u64) {

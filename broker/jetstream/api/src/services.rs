@@ -12,7 +12,7 @@ use levee_protocol::subject::has_empty_token;
 use levee_replica::consumer::subjects::addressee;
 use levee_replica::stream::StreamHost;
 use levee_replica::stream::no_responders::reject_acks;
-use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Services, Sink};
+use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Services, Sink, WorkerView};
 
 use crate::JetStream;
 use crate::api::{self, RequestLimiter};
@@ -129,6 +129,10 @@ impl Services for StreamServices {
 
     fn is_worker(&self, cid: u64) -> bool {
         self.jetstream.host.pulls().is_worker(cid)
+    }
+
+    fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
+        self.jetstream.host.pulls().visit_workers(visit);
     }
 
     fn on_disconnect(&self, cid: u64) {

@@ -73,6 +73,8 @@ use self::interest::LocalInterest;
 use self::leaf::announcer::Source;
 pub use self::no_responders::no_responders;
 use self::services::ServiceRegistry;
+#[doc(hidden)]
+pub use self::services::WorkerView;
 pub use self::services::{Resolved, Services};
 pub use self::sink::{
     Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, RequestOrigin, Sink, SinkId,

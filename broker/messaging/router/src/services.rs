@@ -3,6 +3,7 @@
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
 
@@ -67,6 +68,26 @@ pub trait Services: Any + Send + Sync {
     fn is_worker(&self, _cid: u64) -> bool {
         false
     }
+
+    /// Visits each consumer from which an open session has pulled, once for each such session.
+    #[doc(hidden)]
+    fn visit_workers(&self, _visit: &mut dyn FnMut(WorkerView<'_>)) {}
+}
+
+/// A session that has pulled from a consumer.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct WorkerView<'a> {
+    /// The session's number.
+    pub cid: u64,
+    /// Its account.
+    pub account: &'a AccountName,
+    /// The consumer's stream.
+    pub stream: &'a str,
+    /// The consumer.
+    pub consumer: &'a str,
+    /// The time since its last pull request or ack.
+    pub idle: Duration,
 }
 
 /// The sinks of a publish.
@@ -174,6 +195,12 @@ impl ServiceRegistry {
 
     pub(super) fn is_worker(&self, cid: u64) -> bool {
         self.entries().any(|entry| entry.services.is_worker(cid))
+    }
+
+    /// See [`Services::visit_workers`].
+    #[doc(hidden)]
+    pub fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
+        self.entries().for_each(|entry| entry.services.visit_workers(visit));
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

@@ -8,13 +8,15 @@
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, StreamName};
 use levee_protocol::topic::PartitionName;
-use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, MessageRef};
+use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, MessageRef, WorkerView};
+use levee_runtime::clock;
 use parking_lot::Mutex;
 
 use super::Pulls;
@@ -49,7 +51,6 @@ pub(super) struct Workers {
 
 #[derive(Default)]
 struct Worker {
-    pulls: u64,
     /// Whether it has pulled, or has sent a progress ack.
     is_worker: bool,
     /// By the hash of their names, so that a lookup allocates nothing.
@@ -60,7 +61,7 @@ struct Pulled {
     account: AccountName,
     stream: StreamName,
     consumer: ConsumerName,
-    /// The value of [`Worker::pulls`] at the last pull.
+    /// The [`clock::ticks`] of the last pull or ack.
     used: u64,
     /// The hash of the reply subject of the last request that the connection has sent itself.
     reply: Option<u64>,
@@ -110,13 +111,13 @@ impl Workers {
             return None;
         }
         let (key, reply) = (self.key(from, (stream, consumer)), reply.map(|it| self.hasher.hash_one(it)));
+        let used = clock::ticks();
         let mut by_cid = self.shard(from.cid).lock();
         let worker = by_cid.entry(from.cid).or_default();
         update(worker);
-        let Worker { pulls, consumers, .. } = worker;
-        *pulls += 1;
+        let consumers = &mut worker.consumers;
         if let Some(pulled) = consumers.get_mut(&key) {
-            pulled.used = *pulls;
+            pulled.used = used;
             pulled.reply = reply.or(pulled.reply);
         } else {
             let (stream, consumer) = (StreamName::parse(stream).ok()?, ConsumerName::parse(consumer).ok()?);
@@ -124,8 +125,7 @@ impl Workers {
                 let oldest = *consumers.iter().min_by_key(|(_, pulled)| pulled.used)?.0;
                 consumers.remove(&oldest);
             }
-            consumers
-                .insert(key, Pulled { account: from.account.clone(), stream, consumer, used: *pulls, reply });
+            consumers.insert(key, Pulled { account: from.account.clone(), stream, consumer, used, reply });
         }
         Some(self.offset + from.cid)
     }
@@ -136,6 +136,26 @@ impl Pulls {
     #[doc(hidden)]
     pub fn is_worker(&self, cid: u64) -> bool {
         self.workers.shard(cid).lock().get(&cid).is_some_and(|worker| worker.is_worker)
+    }
+
+    /// Visits each consumer that an open connection has used. `visit` runs under a lock that pulls take.
+    #[doc(hidden)]
+    pub fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
+        let now = clock::ticks();
+        for shard in &self.workers.shards {
+            for (&cid, worker) in &*shard.lock() {
+                for Pulled { account, stream, consumer, used, .. } in worker.consumers.values() {
+                    let idle = Duration::from_nanos(now.saturating_sub(*used));
+                    visit(WorkerView {
+                        cid,
+                        account,
+                        stream: stream.as_str(),
+                        consumer: consumer.as_str(),
+                        idle,
+                    });
+                }
+            }
+        }
     }
 
     /// Whether a request's connection is known to have closed.
