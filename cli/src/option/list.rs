@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use levee_client::Client;
-use levee_protocol::api::consumer_policy::{ConsumerDefaults, MAX_DELIVER};
+use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::kept_options::{Metadata, keeps, options_of};
 use levee_protocol::api::options::{INTERNAL, Scope};
 use levee_protocol::api::stream_metadata::is_topic_config;
-use levee_protocol::api::{AckPolicy, ConsumerConfig, StreamConfig, call};
+use levee_protocol::api::{ConsumerConfig, StreamConfig, call};
 use levee_protocol::feature_level::FeatureLevel;
 use serde::Serialize;
 use serde_json::json;
@@ -70,9 +70,9 @@ async fn of_one(owner: &Owner) -> anyhow::Result<(Vec<Row>, String)> {
                 None
             }
         };
-        of_consumer(&serde_json::from_value(config)?, defaults.as_ref())
+        serde_json::from_value::<ConsumerConfig>(config)?.options_in_effect(defaults.as_ref())
     } else {
-        settings(&metadata, "stream")
+        of_stream(&metadata)
     };
     let rows = rows(&owner.stream, owner.consumer.as_deref(), &settings);
     let lines = rows.iter().map(|row| {
@@ -96,7 +96,7 @@ async fn of_all(client: &Client) -> anyhow::Result<(Vec<Row>, String)> {
         // Servers list partitions. What these have in common appears once, under the name of their stream.
         let (whole, is_first) = (stream.whole_name(), stream.partition().is_none_or(|own| own.index == 0));
         if is_first {
-            all.extend(rows(whole, None, &settings(&stream.metadata, "stream")).into_iter().filter(is_set));
+            all.extend(rows(whole, None, &of_stream(&stream.metadata)).into_iter().filter(is_set));
         }
         if info.state.consumer_count == 0 {
             continue;
@@ -109,7 +109,7 @@ async fn of_all(client: &Client) -> anyhow::Result<(Vec<Row>, String)> {
                 None => stream.name.as_str(),
             };
             let name = if config.is_durable() { &config.durable_name } else { &config.name };
-            let settings = of_consumer(&config, defaults.as_ref());
+            let settings = config.options_in_effect(defaults.as_ref());
             all.extend(rows(owner, Some(name), &settings).into_iter().filter(is_set));
         }
     }
@@ -140,17 +140,8 @@ async fn defaults_of(
     (*has_level == Some(true)).then_some(defaults)
 }
 
-fn of_consumer(config: &ConsumerConfig, defaults: Option<&ConsumerDefaults>) -> Settings {
-    let mut all = settings(&config.in_effect(defaults).metadata, "stream");
-    if config.max_deliver > 0 && config.ack_policy == AckPolicy::Explicit {
-        all.insert(MAX_DELIVER.to_owned(), (config.max_deliver.to_string(), "field"));
-    }
-    all.extend(settings(&config.metadata, "consumer"));
-    all
-}
-
-fn settings(metadata: &Metadata, source: &'static str) -> Settings {
-    options_of(metadata).into_iter().map(|(key, value)| (key, (value, source))).collect()
+fn of_stream(metadata: &Metadata) -> Settings {
+    options_of(metadata).into_iter().map(|(key, value)| (key, (value, "stream"))).collect()
 }
 
 /// A row for each option, and then one for each other `levee.` key.

@@ -3,9 +3,10 @@
 //! The result is never stored or shown as the consumer's configuration, which libraries compare with the one that they declare.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use crate::api::consumer_extension::{self, DISCONNECT_GRACE, NAK_DELAYS};
-use crate::api::kept_options::Metadata;
+use crate::api::kept_options::{Metadata, options_of};
 use crate::api::options::{PREFIX, Scope};
 use crate::api::site::resources::MQTT_PREFIX;
 use crate::api::{AckPolicy, ApiError, ConsumerConfig, StreamConfig};
@@ -56,6 +57,24 @@ impl ConsumerConfig {
             config.to_mut().max_deliver = limit;
         }
         config
+    }
+
+    /// The options in effect by key, each with its value and its source: `consumer`, `field` or `stream`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn options_in_effect(
+        &self,
+        defaults: Option<&ConsumerDefaults>,
+    ) -> BTreeMap<String, (String, &'static str)> {
+        let from = |metadata: &Metadata, source| {
+            options_of(metadata).into_iter().map(move |(key, value)| (key, (value, source)))
+        };
+        let mut all: BTreeMap<_, _> = from(&self.in_effect(defaults).metadata, "stream").collect();
+        if self.max_deliver > 0 && self.ack_policy == AckPolicy::Explicit {
+            all.insert(MAX_DELIVER.to_owned(), (self.max_deliver.to_string(), "field"));
+        }
+        all.extend(from(&self.metadata, "consumer"));
+        all
     }
 
     fn inherits(&self, key: &str) -> bool {
