@@ -40,11 +40,16 @@ pub(crate) async fn post(_: User, body: Body) -> Result<Json<Value>, Problem> {
     Ok(Json(json!({ "matches": matches })))
 }
 
+/// The `filters` of a request, within the limits of a trigger.
+pub(crate) fn parse(filters: &[Value]) -> Result<Filter, Invalid> {
+    Filter::parse(filters)
+        .and_then(|filter| filter.check_size().map(|()| filter))
+        .map_err(|invalid| invalid.within("filters"))
+}
+
 impl Test {
     fn run(&self) -> Result<Vec<bool>, Problem> {
-        let filter = Filter::parse(&self.filters)
-            .and_then(|filter| filter.check_size().map(|()| filter))
-            .map_err(|invalid| invalid.within("filters"))?;
+        let filter = parse(&self.filters)?;
         // One budget for all events, so that a request is bounded like a delivery.
         let budget = Budget::for_event(BODY_BYTES_MAX);
         let outcomes = self.events.iter().enumerate().map(|(at, sample)| {

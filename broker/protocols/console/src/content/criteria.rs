@@ -1,11 +1,23 @@
-//! What a search looks for in the headers and payload of a message. ASCII letters match in either case.
+//! What a search looks for in the headers and payload of a message.
 
+use levee_events::budget::Budget;
+use levee_events::codec::stored;
+use levee_events::filter::{Candidate, Filter};
 use levee_gateway::Problem;
+use levee_protocol::record::Record;
+use levee_protocol::topic::PartitionName;
 use levee_protocol::wire::headers::HeaderBlock;
-use memchr::memmem::Finder;
 use serde::Deserialize;
+use serde_json::Value;
+
+use super::text::Text;
 
 const TEXT_BYTES_MAX: usize = 1024;
+const FILTERS_BYTES_MAX: usize = 2048;
+/// The work that filters may spend on a message, and on each of its bytes. It is far below a trigger's limit, because a scan
+/// checks its deadline only between fetches.
+const WORK_PER_MESSAGE: usize = 32 << 10;
+const WORK_PER_BYTE: usize = 64;
 
 /// The query parameters of a search. An empty one matches everything.
 #[derive(Default, Deserialize)]
@@ -17,54 +29,107 @@ pub(crate) struct Wanted {
     header: String,
     /// A part of that header's value, or of any header's.
     value: String,
+    /// The filters of a trigger, as JSON.
+    filters: String,
+    /// The stream that a dead letter is from.
+    dead_stream: String,
+    /// The consumer that a dead letter is from.
+    dead_consumer: String,
 }
 
 #[derive(Clone)]
 pub(super) struct Criteria {
-    payload: Finder<'static>,
+    payload: Text,
     header: String,
-    value: Finder<'static>,
-    /// Reused for the text that is searched, in lowercase.
-    lowercase: Vec<u8>,
+    value: Text,
+    filter: Option<Filter>,
+    dead_stream: String,
+    dead_consumer: String,
 }
 
 impl Criteria {
     /// `None` if every message matches.
-    pub(super) fn of(Wanted { payload, header, value }: Wanted) -> Result<Option<Self>, Problem> {
-        let texts = [("payload", &payload), ("header", &header), ("value", &value)];
-        if let Some((name, _)) = texts.iter().find(|(_, text)| text.len() > TEXT_BYTES_MAX) {
-            return Err(Problem::bad_request(format_args!(
-                "{name}: expected at most {TEXT_BYTES_MAX} bytes"
-            )));
+    pub(super) fn of(wanted: Wanted) -> Result<Option<Self>, Problem> {
+        let Wanted { payload, header, value, filters, dead_stream, dead_consumer } = wanted;
+        let texts = [
+            ("payload", &payload, TEXT_BYTES_MAX),
+            ("header", &header, TEXT_BYTES_MAX),
+            ("value", &value, TEXT_BYTES_MAX),
+            ("filters", &filters, FILTERS_BYTES_MAX),
+            ("dead_stream", &dead_stream, TEXT_BYTES_MAX),
+            ("dead_consumer", &dead_consumer, TEXT_BYTES_MAX),
+        ];
+        if let Some((name, _, bytes_max)) = texts.iter().find(|(_, text, bytes_max)| text.len() > *bytes_max)
+        {
+            return Err(Problem::bad_request(format_args!("{name}: expected at most {bytes_max} bytes")));
         }
         if header.contains(':') {
             return Err(Problem::bad_request("header: a name has no colon; give the rest as the value"));
         }
-        if texts.iter().all(|(_, text)| text.is_empty()) {
+        if texts.iter().all(|(_, text, _)| text.is_empty()) {
             return Ok(None);
         }
-        let finder = |text: &str| Finder::new(&text.to_ascii_lowercase()).into_owned();
-        Ok(Some(Self { payload: finder(&payload), header, value: finder(&value), lowercase: Vec::new() }))
+        let filter = (!filters.is_empty()).then(|| parse_filters(&filters)).transpose()?;
+        let (payload, value) = (Text::new(&payload), Text::new(&value));
+        Ok(Some(Self { payload, header, value, filter, dead_stream, dead_consumer }))
     }
 
-    pub(super) fn matches(&mut self, header_block: &[u8], payload: &[u8]) -> bool {
-        let Self { header, value, lowercase, .. } = self;
-        let is_any_header = header.is_empty();
-        let has_header = (is_any_header && value.needle().is_empty())
-            || HeaderBlock(header_block).iter().any(|(name, text)| {
-                (is_any_header || name.eq_ignore_ascii_case(header.as_bytes()))
-                    && contains(text, value, lowercase)
-            });
-        has_header && contains(payload, &self.payload, &mut self.lowercase)
+    /// The records of `stream` that match.
+    pub(super) fn select<'a>(
+        &mut self,
+        stream: &str,
+        records: Vec<&'a Record>,
+    ) -> Result<Vec<&'a Record>, Problem> {
+        let mut selected = Vec::new();
+        for record in records {
+            if self.has_origin(&record.header)
+                && self.has_header(&record.header)
+                && self.payload.is_in(&record.payload)
+                && self.passes_filter(stream, record)?
+            {
+                selected.push(record);
+            }
+        }
+        Ok(selected)
+    }
+
+    fn has_origin(&self, headers: &[u8]) -> bool {
+        let header = |name| HeaderBlock(headers).get_str(name);
+        let is_stream = |name: &str| {
+            name == self.dead_stream
+                || PartitionName::parse(name).is_some_and(|part| part.stream == self.dead_stream)
+        };
+        (self.dead_stream.is_empty() || header("Levee-Dead-Stream").is_some_and(is_stream))
+            && (self.dead_consumer.is_empty() || header("Levee-Dead-Consumer") == Some(&self.dead_consumer))
+    }
+
+    fn has_header(&mut self, headers: &[u8]) -> bool {
+        let is_any_header = self.header.is_empty();
+        (is_any_header && self.value.is_empty())
+            || HeaderBlock(headers).iter().any(|(name, text)| {
+                (is_any_header || name.eq_ignore_ascii_case(self.header.as_bytes())) && self.value.is_in(text)
+            })
+    }
+
+    /// A message that is no CloudEvent is wrapped in one, as for a trigger.
+    fn passes_filter(&self, stream: &str, record: &Record) -> Result<bool, Problem> {
+        let Some(filter) = &self.filter else { return Ok(true) };
+        let Record { seq, timestamp, subject, header, payload } = record;
+        let subject = str::from_utf8(subject).unwrap_or_default();
+        let event =
+            stored::Message { stream, seq: seq.0, time: *timestamp, subject, header, payload }.to_event(None);
+        let budget = Budget::new(WORK_PER_MESSAGE + WORK_PER_BYTE * (header.len() + payload.len()));
+        filter.evaluate(&Candidate::new(&event, subject), &budget).map_err(|_| {
+            Problem::bad_request(format_args!(
+                "filters: they take too much work on message {} of {stream}; use fewer values or shorter wildcards",
+                seq.0
+            ))
+        })
     }
 }
 
-fn contains(text: &[u8], part: &Finder<'_>, lowercase: &mut Vec<u8>) -> bool {
-    if part.needle().is_empty() {
-        return true;
-    }
-    lowercase.clear();
-    lowercase.extend_from_slice(text);
-    lowercase.make_ascii_lowercase();
-    part.find(lowercase).is_some()
+fn parse_filters(text: &str) -> Result<Filter, Problem> {
+    let filters: Vec<Value> =
+        serde_json::from_str(text).map_err(|error| Problem::bad_request(format_args!("filters: {error}")))?;
+    Ok(crate::filter::parse(&filters)?)
 }

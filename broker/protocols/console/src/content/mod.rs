@@ -11,6 +11,7 @@ pub(crate) mod publish;
 pub(crate) mod redrive;
 mod scan;
 mod subjects;
+mod text;
 pub(crate) mod watch;
 
 use std::sync::Arc;

@@ -49,7 +49,7 @@ impl Scan {
             let page = self
                 .fetch(FetchRequest { from: self.found.next, wait_ms, ..FetchRequest::default() })
                 .await?;
-            if let Some(last) = self.take(&page, Direction::Forward) {
+            if let Some(last) = self.take(&page, Direction::Forward)? {
                 self.found.next = last + 1;
                 return Ok(());
             }
@@ -73,7 +73,7 @@ impl Scan {
                 self.found.next = page.last_seq;
             } else if page.through < until {
                 width = (width.min(until - from + 1) / 2).max(1);
-            } else if let Some(last) = self.take(&page, Direction::Backward) {
+            } else if let Some(last) = self.take(&page, Direction::Backward)? {
                 self.found.next = last - 1;
                 return Ok(());
             } else {
@@ -97,11 +97,11 @@ impl Scan {
     }
 
     /// Adds the messages of a fetch. Returns the sequence of the last one if the page is now full.
-    fn take(&mut self, page: &Page, direction: Direction) -> Option<u64> {
+    fn take(&mut self, page: &Page, direction: Direction) -> Result<Option<u64>, Problem> {
         let records = page.entries.iter().map(|entry| &entry.record);
         let mut records: Vec<_> = records.filter(|record| !self.client.is_denied(&record.subject)).collect();
         if let Some(criteria) = &mut self.criteria {
-            records.retain(|record| criteria.matches(&record.header, &record.payload));
+            records = criteria.select(&self.source.stream, records)?;
         }
         if direction == Direction::Backward {
             records.reverse();
@@ -113,6 +113,6 @@ impl Scan {
                 .into_iter()
                 .map(|record| Message::of(record, PREVIEW_BYTES).within(self.topic.as_ref(), record)),
         );
-        messages.get(self.limit - 1).map(|last| last.seq)
+        Ok(messages.get(self.limit - 1).map(|last| last.seq))
     }
 }
