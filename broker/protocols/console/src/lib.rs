@@ -6,7 +6,7 @@
 //! | `routes`, `assets` | the routes and the checks that all of them share; the pages that `web/` builds into `dist/` |
 //! | `access` | logins, and who a request is from |
 //! | `input` | queries and bodies, with their limits |
-//! | `reports` | servers, streams, consumers, clients, leaf links, other clusters and accounts, from monitoring data, and their last hour |
+//! | `reports` | servers, streams, consumers and their workers, settings, clients, leaf links, other clusters, accounts and users, from monitoring data, and their last hour |
 //! | `content` | messages, keys and objects, read and written as the user; searches, and watches of core subjects |
 //! | `bridge` | requests to the JetStream API, the gateway and the system account, sent as the user |
 //! | `slots` | each account's share of searches and watches |

@@ -15,8 +15,8 @@ use crate::access::login;
 use crate::console::{Console, forbidden};
 use crate::content::{keys, messages, objects, publish, redrive, watch};
 use crate::reports::{
-    accounts, backup, clients, clusters, consumers, history, kafka, kafka_group, leaves, overview, streams,
-    subscriptions, transactions,
+    accounts, backup, clients, clusters, consumers, history, kafka, kafka_group, leaves, overview, settings,
+    streams, subscriptions, transactions, users, workers,
 };
 use crate::{assets, bridge, filter};
 
@@ -47,6 +47,8 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/streams", get(streams::list))
         .route("/stream", get(streams::get))
         .route("/consumers", get(consumers::list))
+        .route("/workers", get(workers::list))
+        .route("/settings", get(settings::get))
         .route("/clients", get(clients::list))
         .route("/subscriptions", get(subscriptions::list))
         .route("/kafka/topics", get(kafka::topics))
@@ -59,6 +61,7 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/leaves", get(leaves::list))
         .route("/clusters", get(clusters::list))
         .route("/accounts", get(accounts::list))
+        .route("/users", get(users::list))
         .route("/backup", get(backup::get))
         .route("/history/servers", get(history::servers))
         .route("/history/stream", get(history::stream))

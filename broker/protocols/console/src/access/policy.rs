@@ -152,7 +152,7 @@ impl Policy {
     }
 
     /// The name with which a user's NATS clients log in. A token or a JWT has none.
-    pub(super) fn user_name<'a>(&self, client: &'a Client) -> Option<&'a str> {
+    pub(crate) fn user_name<'a>(&self, client: &'a Client) -> Option<&'a str> {
         let auth = self.authenticator.config();
         Some(client.identity.user.as_str())
             .filter(|name| !name.is_empty() && auth.token.is_none() && auth.operator.is_none())

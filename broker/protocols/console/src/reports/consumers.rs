@@ -8,6 +8,7 @@ use axum::extract::State;
 use futures::future::join_all;
 use levee_gateway::{Problem, Source};
 use levee_protocol::api::ConsumerInfo;
+use levee_protocol::api::consumer_policy::{ConsumerDefaults, DEAD_LETTER};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::extras::Losses;
 use super::inventory::{self, Detail, Inventory, Stream, partitioned};
-use super::{Report, Scope};
+use super::{Report, Scope, streams, workers};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
 
@@ -29,6 +30,15 @@ pub(crate) struct Options {
     stream: String,
     account: String,
     sort: String,
+}
+
+/// The query that names one consumer. Its account defaults to the viewer's own.
+#[derive(Deserialize)]
+pub(crate) struct Name {
+    stream: String,
+    consumer: String,
+    #[serde(default)]
+    account: String,
 }
 
 /// A consumer as the API shows it.
@@ -45,6 +55,10 @@ pub(crate) struct Consumer {
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
     losses: Option<Losses>,
+    /// Where its dead letters are, if it has any and the viewer sees that stream.
+    dead_letter_stream: Option<String>,
+    /// `None` if that is not known.
+    has_worker: Option<bool>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -91,11 +105,30 @@ pub(crate) async fn list(
     }
     let Listing { total, items } = paging.page(consumers);
     let mut documents = Vec::new();
-    for (stream, consumer) in items {
+    for (stream, consumer) in &items {
         documents.push(document(&console, &scope, &inventory, stream, consumer));
     }
-    let items = join_all(documents).await;
+    let (documents, presences) =
+        tokio::join!(join_all(documents), workers::presences(&console, scope.reach(), &inventory, &items));
+    let items = documents
+        .into_iter()
+        .zip(presences?)
+        .map(|(one, has_worker)| Consumer { has_worker, ..one })
+        .collect();
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
+}
+
+/// One consumer that the viewer sees, with its stream.
+pub(super) fn find<'a>(
+    scope: &Scope,
+    inventory: &'a Inventory,
+    Name { stream, consumer: name, account }: Name,
+) -> Result<(&'a Stream, &'a ConsumerInfo), Problem> {
+    inventory
+        .get(&(scope.account_or_own(account), stream))
+        .filter(|stream| scope.shows_consumer(&stream.account, &stream.name, &name))
+        .and_then(|stream| Some((stream, stream.consumers.iter().find(|consumer| consumer.name == name)?)))
+        .ok_or_else(|| Problem::not_found("consumer", &name))
 }
 
 impl Options {
@@ -138,15 +171,28 @@ async fn document(
     let oldest = found.iter().map(|(oldest, _)| *oldest).min_by_key(|oldest| oldest.time);
     let unacked = found.iter().filter(|(_, is_unacked)| *is_unacked).map(|(oldest, _)| *oldest);
     let age = oldest.map(|oldest| consumer.ts.since(oldest.time).to_std().as_secs_f64());
+    let losses = stream.extras.losses.get(&consumer.name).copied();
+    let dead_letter_stream = losses
+        .and_then(|_| dead_letter_stream(inventory, stream, consumer))
+        .filter(|name| scope.shows_stream(&stream.account, name));
     Consumer {
         info: consumer.clone(),
         account: stream.account.clone(),
         spanning: !stream.partitions.is_empty(),
         lag: lag(consumer),
         lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
-        losses: stream.extras.losses.get(&consumer.name).copied(),
+        losses,
+        dead_letter_stream,
+        has_worker: None,
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),
     }
+}
+
+fn dead_letter_stream(inventory: &Inventory, stream: &Stream, consumer: &ConsumerInfo) -> Option<String> {
+    let defaults = stream.config.as_ref().and_then(ConsumerDefaults::of);
+    let config = consumer.config.as_ref()?.in_effect(defaults.as_ref());
+    let found = streams::capturing(inventory, &stream.account, config.metadata.get(DEAD_LETTER)?)?;
+    Some(found.name.clone())
 }
 
 /// The first message that is unacknowledged, or else undelivered.

@@ -39,8 +39,11 @@ pub(super) struct Part<T> {
 impl<T: DeserializeOwned + Send + 'static> Part<T> {
     /// The parts of all servers within reach, joined in no particular order.
     pub(super) async fn of_all(console: &Console, reach: Reach, query: Query) -> Result<Self, Problem> {
-        let parts = ask_all::<Self>(console, reach, query).await?;
+        ask_all(console, reach, query).await.map(Self::joined)
+    }
+
+    pub(super) fn joined(parts: Vec<Self>) -> Self {
         let total = parts.iter().map(|part| part.total).sum();
-        Ok(Self { total, first: parts.into_iter().flat_map(|part| part.first).collect() })
+        Self { total, first: parts.into_iter().flat_map(|part| part.first).collect() }
     }
 }

@@ -16,10 +16,13 @@ mod merged;
 pub(crate) mod overview;
 mod problems;
 mod server;
+pub(crate) mod settings;
 pub(crate) mod streams;
 pub(crate) mod subscriptions;
 pub(crate) mod transactions;
+pub(crate) mod users;
 mod vitals;
+pub(crate) mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -153,6 +156,7 @@ enum Query {
     PartitionHistory(history::Target),
     Level,
     Transactions(transactions::Selection),
+    Workers { targets: Vec<workers::Target>, count: usize },
 }
 
 impl Query {
@@ -162,6 +166,7 @@ impl Query {
             Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
             Self::PartitionHistory(_) => FeatureLevel::V4,
             Self::Level | Self::Transactions(_) => FeatureLevel::V5,
+            Self::Workers { .. } => FeatureLevel::V7,
             _ => FeatureLevel::V3,
         }
     }
@@ -203,6 +208,9 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         Query::Accounts { only } => serde_json::to_vec(&accounts::local_traffic(monitor, only.as_deref())),
         Query::Kafka => serde_json::to_vec(&monitor.protocol_reports().get(levee_kafka_wire::report::KEY)),
         Query::Transactions(selection) => serde_json::to_vec(&transactions::local_holds(monitor, selection)),
+        Query::Workers { targets, count } => {
+            serde_json::to_vec(&workers::local_workers(monitor, targets, *count))
+        }
         Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
         Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
         Query::PartitionHistory(target) => {

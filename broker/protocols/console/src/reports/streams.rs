@@ -22,6 +22,7 @@ use crate::input::{Listing, Paging, Params};
 #[serde(default)]
 pub(crate) struct Options {
     kind: Kind,
+    server: String,
     sort: String,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct Name {
 pub(crate) async fn list(
     State(console): State<Arc<Console>>,
     scope: Scope,
-    Params(Options { kind, sort }): Params<Options>,
+    Params(Options { kind, server, sort }): Params<Options>,
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<StreamDocument>>, Problem> {
     let key: fn(&Stream, &Inventory) -> f64 = match sort.trim_start_matches('-') {
@@ -76,6 +77,7 @@ pub(crate) async fn list(
         stream.partition_of().is_none()
             && scope.shows_stream(&stream.account, &stream.name)
             && kind.includes(stream, &dead_letters)
+            && (server.is_empty() || has_replica_on(stream, &inventory, &server))
             && (search.matches(&stream.name) || subjects(stream).any(|subject| search.matches(subject)))
     };
     let mut streams: Vec<_> =
@@ -117,10 +119,7 @@ impl Kind {
             Self::Tiered => stream.extras.tier.is_some(),
             Self::Dead => {
                 let mut targets = dead_letters.iter().filter(|(account, _)| *account == stream.account);
-                let captures = |target: &str| {
-                    subjects(stream).any(|own| subject::matches(own.as_bytes(), target.as_bytes()))
-                };
-                stream.name.starts_with("DEAD_") || targets.any(|(_, target)| captures(target))
+                stream.name.starts_with("DEAD_") || targets.any(|(_, target)| captures(stream, target))
             }
         }
     }
@@ -128,6 +127,25 @@ impl Kind {
 
 fn of_state(stream: &Stream, field: fn(&StreamState) -> u64) -> f64 {
     stream.state.as_ref().map_or(0, field) as f64
+}
+
+/// Whether the stream or one of its partitions has a replica on this server.
+fn has_replica_on(stream: &Stream, inventory: &Inventory, server: &str) -> bool {
+    let mut groups = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
+    groups.any(|Stream { cluster, .. }| {
+        cluster.leader == server || cluster.replicas.iter().any(|replica| replica.name == server)
+    })
+}
+
+/// The stream or partitioned stream that stores messages with this subject.
+pub(super) fn capturing<'a>(inventory: &'a Inventory, account: &str, target: &str) -> Option<&'a Stream> {
+    inventory.values().find(|stream| {
+        stream.account == account && stream.partition_of().is_none() && captures(stream, target)
+    })
+}
+
+fn captures(stream: &Stream, target: &str) -> bool {
+    subjects(stream).any(|own| subject::matches(own.as_bytes(), target.as_bytes()))
 }
 
 fn subjects(stream: &Stream) -> impl Iterator<Item = &str> {
