@@ -31,6 +31,11 @@ def fact(page, label):
     return page.locator(f"dt:has(:text-is('{label}')) + dd")
 
 
+def setting(page, label):
+    """The value and the source of a setting."""
+    return rows(page, "Settings").filter(has=page.get_by_text(label, exact=True)).locator("td + td")
+
+
 def region(page, name):
     return page.get_by_role("region", name=name, exact=True)
 

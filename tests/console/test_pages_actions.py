@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from nats.js.errors import KeyNotFoundError, ObjectNotFoundError
-from pages import act, button, fact, fill, first_column, go, log_in, region, rows, submit
+from pages import act, button, fact, fill, first_column, go, log_in, region, rows, setting, submit
 from playwright.async_api import expect
 from servers import ACCOUNTS, Node
 from support.harness import LEVEE, free_port, until
@@ -28,8 +28,9 @@ async def test_an_edit_keeps_what_the_form_does_not_know(node, page):
     await node.api.jetstream("STREAM.UPDATE.S", before)
     await submit(page, {"Maximum age": "365d", "Description": "orders"}, confirm="S")
 
-    await expect(fact(page, "Maximum age")).to_have_text("365 d")
+    await expect(setting(page, "Maximum age")).to_have_text(["365 d", "Stream"])
     assert await config() == {**before, "max_age": 365 * 86_400 * 10**9, "description": "orders"}
+    await button(page, "JSON").click()
     await expect(region(page, "Configuration as JSON")).to_contain_text(str(2**62 + 1))
 
 

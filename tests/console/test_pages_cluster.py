@@ -50,7 +50,7 @@ async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats)
     await page.get_by_role("link", name="LeveeServerDown").first.click()
     await expect(region(page, "Runbook")).to_contain_text("levee status")
     await go(page, "Streams")
-    await expect(rows(page, "Streams")).to_contain_text(["Degraded"])
+    await expect(rows(page, "Streams")).to_contain_text(["At risk"])
 
 
 async def test_a_dead_letter_of_a_trigger_is_redriven(start, page, sink):

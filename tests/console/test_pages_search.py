@@ -94,6 +94,91 @@ async def test_a_search_finds_headers_and_payloads_and_exports_them_whole(node, 
     assert lines[0]["headers"] == [["Tenant", "acme"]]
 
 
+async def test_a_text_is_found_in_any_case_and_behind_the_escapes_of_json(node):
+    await node.api.create_stream("S", "s")
+    escaped = json.dumps({"name": "Müller 🌊", "path": 'a/"b"'}).replace("/", "\\/")
+    for payload in [escaped, "MÜLLER", r'"M\\u00fcller"', "Muller \\ud83c \\u+0fc \\"]:
+        await node.api.publish("s", payload)
+
+    for text, seqs in {"Müller": [1, 2], "LER 🌊": [1], 'a/"b"': [1], "u00fc": [1, 3], "ü": [1, 2]}.items():
+        found = await node.api.get("messages", stream="S", payload=text)
+        assert [message["seq"] for message in found["messages"]] == seqs, text
+
+
+async def test_messages_are_filtered_by_their_fields(node, page):
+    await node.api.create_stream("S", "s")
+    orders = [
+        {"total": 100, "customer": {"lastName": "Müller"}, "id": 2**63 + 1, "paid": True},
+        {
+            "total": 100.5,
+            "customer": {"lastName": "O'Neil*"},
+            "id": 2**63,
+            "line_items": [{"n": 1}, {"n": -3}],
+        },
+        {"total": "120"},
+    ]
+    for payload in [*map(json.dumps, orders), "total > 100"]:
+        await node.api.publish("s", payload)
+    event = {"ce-specversion": "1.0", "ce-id": "1", "ce-source": "/shop", "ce-type": "paid"}
+    await node.api.publish("s", '{"total": 5000000000}', headers=list(event.items()))
+    await page.goto(node.console + "#/messages/S?from=all")
+
+    async def search(condition):
+        await fill(page, {"Fields match": condition})
+        await button(page, "Search").click()
+
+    # No two neighbors have the same result, so each check waits for its own.
+    for condition, seqs in {
+        "total > 100": "25",
+        "total>=100 and total<100.25": "1",
+        "customer.lastName = 'O''Neil*'": "2",
+        "customer.lastName LIKE 'Mü%' OR total = \"120\"": "13",
+        "customer.lastName LIKE '%*'": "2",
+        f"id = {2**63 + 1}": "1",
+        "line_items.n < -2": "2",
+        "total != 100": "235",
+        "total NOT IN (100, 100.5)": "35",
+        "NOT EXISTS total OR (paid = true AND total IN (1, 100))": "14",
+        json.dumps({"cesql": "type = 'paid'"}): "5",
+    }.items():
+        await search(condition)
+        await expect(first_column(page, "Messages"), condition).to_have_text(list(seqs))
+    for condition, error in {
+        "total >": "needs a number at its end",
+        "name = Müller": "a text in quotes, true, false or null at character 8",
+        "a = 1 AND b = 2 OR c = 3": "Use parentheses",
+        '{"regex": "x"}': "the dialects are",
+    }.items():
+        await search(condition)
+        await expect(page.get_by_role("alert")).to_contain_text(error)
+
+    await node.api.publish("s", json.dumps({"text": "a" * 10_000}))
+    costly = json.dumps([{"data": {"text": [{"wildcard": "*" + "a" * 200 + "b"}]}}])
+    refusal = await node.api.get("messages", 400, stream="S", filters=costly)
+    assert "too much work on message 6" in refusal["detail"]
+
+
+async def test_a_long_search_pauses(node, page, nats):
+    await node.api.create_stream("S", "s")
+    client = await nats(node)
+    for _ in range(200):
+        await client.publish("s", b"needle")
+    await client.jetstream().publish("s", b"needle", timeout=60)
+    status, held = page.get_by_role("status", name="Search"), asyncio.Queue()
+    await page.route(lambda url: "payload=needle" in url, held.put_nowait, times=1)
+    await page.goto(node.console + "#/messages/S?payload=needle")
+    first = await asyncio.wait_for(held.get(), 60)
+
+    await page.evaluate(
+        "() => { const now = performance.now.bind(performance); performance.now = () => now() + 30000 }"
+    )
+    await first.continue_()
+
+    await expect(status).to_contain_text("Paused after 30 s: 200 matches")
+    await button(page, "Continue").click()
+    await expect(status).to_have_text("Finished: 201 matches")
+
+
 async def test_a_search_is_canceled_continues_and_stops_at_its_limit(node, page, nats):
     await node.api.create_stream("S", "s")
     client = await nats(node)

@@ -44,7 +44,7 @@ async def test_a_partitioned_stream_is_one_row_and_is_browsed_whole(start, page,
 
     await page.goto(node.console + "#/streams")
     await expect(rows(page, "Streams")).to_have_count(1)
-    await expect(rows(page, "Streams").locator("td")).to_contain_text(["S", "Healthy", "60", "3 partitions"])
+    await expect(rows(page, "Streams").locator("td")).to_contain_text(["S", "Working", "60", "3 partitions"])
     await page.get_by_role("link", name="S", exact=True).click()
     await expect(rows(page, "Partitions")).to_have_count(3)
     await page.get_by_role("link", name="1 consumers").click()

@@ -56,6 +56,9 @@ export interface Selection {
   subject?: string;
   /** Adds their keys and offsets. */
   keys?: "true";
+  /** Only the dead letters of this consumer. */
+  dead_stream?: string;
+  dead_consumer?: string;
 }
 
 export interface Scan extends Selection {

@@ -25,6 +25,7 @@ export interface ServerReport extends Counters {
   id: string;
   version: string;
   zone: string | null;
+  tags: string[];
   start: string;
   connections: number;
   leaders: number;
@@ -44,7 +45,9 @@ export interface Server {
 
 export interface Problem {
   severity: "error" | "warning";
+  kind: string;
   text: string;
+  server: string | null;
   account: string | null;
   stream: string | null;
   since: string | null;
@@ -58,5 +61,7 @@ export interface OverviewReport {
   meta_leader: string | null;
   problems: Problem[];
   problems_total: number;
+  /** A server of an earlier release sends none. */
+  stream_conditions?: { working: number; at_risk: number; down: number };
   servers: Server[];
 }

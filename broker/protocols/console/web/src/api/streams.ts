@@ -25,6 +25,14 @@ export interface StreamConfig {
   [other: string]: unknown;
 }
 
+export interface ConsumerLimits {
+  max_ack_pending?: Int;
+  inactive_threshold?: Int;
+}
+
+/** The words of `levee status`. */
+export type Condition = "working" | "at risk" | "down";
+
 export interface Replica {
   name: string;
   current: boolean;
@@ -71,13 +79,18 @@ export interface Stream {
     error?: string;
   } | null;
   rate: number | null;
+  /** A server of an earlier release sends none. */
+  condition?: Condition;
   problems: string[];
   /** Only a partitioned stream has these, and a list leaves out the partitions. */
   partition_count?: number;
   partitions?: Partition[];
 }
 
-export interface Partition extends Pick<Stream, "name" | "state" | "cluster" | "rate" | "problems"> {
+export interface Partition extends Pick<
+  Stream,
+  "name" | "state" | "cluster" | "rate" | "condition" | "problems"
+> {
   index: number;
 }
 
@@ -117,6 +130,9 @@ export interface Consumer {
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
   /** Since its leader's server started. Recent ones are listed as a problem. */
   losses?: { unread: Int; dead_letters: Int; is_recent: boolean } | null;
+  dead_letter_stream?: string | null;
+  /** Null if that is not known. */
+  has_worker?: boolean | null;
 }
 
 export function subjectsOf({ filter_subject, filter_subjects }: ConsumerConfig): string[] {

@@ -9,6 +9,8 @@ import type { Column } from "../components/Table";
 import { Clipped } from "../components/Text";
 import { bytes, count, NONE } from "../lib/format";
 import type { Int } from "../lib/json";
+import { href } from "../lib/router";
+import { Users } from "./Users";
 
 /** A negative limit is none. */
 type Limits = Record<"max_streams" | "max_storage" | "max_memory", Int>;
@@ -38,9 +40,7 @@ const COLUMNS: Column<Account>[] = [
     cell: ({ name, label, system }) => (
       <>
         <span class="inline">
-          <b class="clipped">
-            <Clipped value={label ?? name} />
-          </b>
+          <Clipped value={label ?? name} href={href(["accounts", name])} />
           {system && <Badge tone="info">System</Badge>}
         </span>
         {label !== null && (
@@ -100,7 +100,11 @@ function usage({ limits, tiers }: Account, used: Int, key: keyof Limits, format:
   );
 }
 
-export function Accounts() {
+export function Accounts({ path: [account] }: { path: string[] }) {
+  return account === undefined ? <AccountList /> : <Users account={account} />;
+}
+
+function AccountList() {
   const isAnonymous = useSession().access === "anonymous";
   return (
     <Page title="Accounts">

@@ -8,6 +8,7 @@ import { FormDialog } from "../components/Dialog";
 import { Search } from "../components/Field";
 import { Badge, Card, Page } from "../components/Page";
 import { PagedList } from "../components/PagedList";
+import { ServerLink } from "../components/ServerLink";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped, Text, Time } from "../components/Text";
@@ -15,7 +16,7 @@ import { address, bytes, count, NONE, roundTrip } from "../lib/format";
 import type { Int } from "../lib/json";
 import { href, useRoute } from "../lib/router";
 
-interface Client {
+export interface Client {
   server: string;
   server_id: string;
   cid: Int;
@@ -49,6 +50,45 @@ const addressOf = ({ ip, port }: Client) => address(ip, port);
 const linkOf = (client: Client) =>
   href(["clients", client.server_id, String(client.cid)], { name: nameOf(client) });
 
+export const keyOf = ({ server_id, cid }: Client) => `${server_id} ${cid}`;
+
+export const CLIENT: Column<Client> = {
+  title: "Client",
+  kind: "fill",
+  cell: (client) => (
+    <>
+      <span class="inline">
+        <Clipped value={nameOf(client)} href={linkOf(client)} />
+        {client.type === "mqtt" && <Badge>MQTT</Badge>}
+        {client.slow && (
+          <Badge tone="warn" title="It reads more slowly than the server sends.">
+            Slow
+          </Badge>
+        )}
+      </span>
+      <small>
+        <Clipped value={[addressOf(client), client.lang, client.version].filter(Boolean).join(" ")} />
+      </small>
+    </>
+  ),
+};
+export const SERVER: Column<Client> = {
+  title: "Server",
+  optional: true,
+  cell: ({ server }) => <ServerLink name={server} />,
+};
+export const USER: Column<Client> = {
+  title: "User",
+  optional: true,
+  cell: ({ authorized_user }) => <Clipped value={authorized_user ?? NONE} />,
+};
+export const CONNECTED: Column<Client> = {
+  title: "Connected",
+  kind: "number",
+  optional: true,
+  cell: ({ start }) => <Time relative value={start} />,
+};
+
 export function Clients({ path: [server_id, cid] }: { path: string[] }) {
   return server_id === undefined || cid === undefined ? (
     <ClientList />
@@ -58,36 +98,27 @@ export function Clients({ path: [server_id, cid] }: { path: string[] }) {
 }
 
 function ClientList() {
+  return (
+    <Page title="Clients">
+      <div class="card">
+        <header>
+          <Search label="Search names, users and addresses" />
+        </header>
+        <ClientTable />
+      </div>
+    </Page>
+  );
+}
+
+/** The clients of all servers, or of one. */
+export function ClientTable({ server }: { server?: string }) {
   const session = useSession();
   const refusal = !session.may_disconnect && "This needs a user of the system account.";
   const columns: Column<Client>[] = [
-    {
-      title: "Client",
-      kind: "fill",
-      cell: (client) => (
-        <>
-          <span class="inline">
-            <Clipped value={nameOf(client)} href={linkOf(client)} />
-            {client.type === "mqtt" && <Badge>MQTT</Badge>}
-            {client.slow && (
-              <Badge tone="warn" title="It reads more slowly than the server sends.">
-                Slow
-              </Badge>
-            )}
-          </span>
-          <small>
-            <Clipped value={[addressOf(client), client.lang, client.version].filter(Boolean).join(" ")} />
-          </small>
-        </>
-      ),
-    },
-    { title: "Server", optional: true, cell: ({ server }) => <Clipped value={server} /> },
+    CLIENT,
+    ...(server === undefined ? [SERVER] : []),
     ...accountColumn<Client>(session),
-    {
-      title: "User",
-      optional: true,
-      cell: ({ authorized_user }) => <Clipped value={authorized_user ?? NONE} />,
-    },
+    USER,
     { title: "Pending", kind: "number", cell: ({ pending_bytes }) => bytes(pending_bytes) },
     {
       title: "RTT",
@@ -103,12 +134,7 @@ function ClientList() {
     },
     { title: "Published", kind: "number", optional: true, cell: ({ in_msgs }) => count(in_msgs) },
     { title: "Received", kind: "number", optional: true, cell: ({ out_msgs }) => count(out_msgs) },
-    {
-      title: "Connected",
-      kind: "number",
-      optional: true,
-      cell: ({ start }) => <Time relative value={start} />,
-    },
+    CONNECTED,
     {
       title: "Actions",
       kind: "actions",
@@ -125,20 +151,14 @@ function ClientList() {
     },
   ];
   return (
-    <Page title="Clients">
-      <div class="card">
-        <header>
-          <Search label="Search names, users and addresses" />
-        </header>
-        <PagedList
-          label="Clients"
-          route="clients"
-          columns={columns}
-          rowKey={({ server_id, cid }) => `${server_id} ${cid}`}
-          empty={<Empty title="No clients are connected" />}
-        />
-      </div>
-    </Page>
+    <PagedList
+      label="Clients"
+      route="clients"
+      params={{ server }}
+      columns={columns}
+      rowKey={keyOf}
+      empty={<Empty title="No clients are connected" />}
+    />
   );
 }
 

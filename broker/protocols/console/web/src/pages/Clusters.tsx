@@ -3,6 +3,7 @@
 import { Search } from "../components/Field";
 import { Badge, Page } from "../components/Page";
 import { PagedList } from "../components/PagedList";
+import { ServerLink } from "../components/ServerLink";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped, Text } from "../components/Text";
@@ -32,7 +33,7 @@ const COLUMNS: Column<Cluster>[] = [
       </>
     ),
   },
-  { title: "Server", cell: ({ server }) => <Clipped value={server} /> },
+  { title: "Server", cell: ({ server }) => <ServerLink name={server} /> },
   {
     title: "Status",
     cell: ({ outbound }) => <Badge tone={outbound ? "good" : "bad"}>{outbound ? "Connected" : "Down"}</Badge>,

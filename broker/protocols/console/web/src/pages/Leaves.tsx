@@ -5,6 +5,7 @@ import { accountColumn } from "../components/accountColumn";
 import { Search } from "../components/Field";
 import { Badge, Page } from "../components/Page";
 import { PagedList } from "../components/PagedList";
+import { ServerLink } from "../components/ServerLink";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped } from "../components/Text";
@@ -42,7 +43,7 @@ export function Leaves() {
       ),
     },
     { title: "Its role", cell: ({ is_spoke }) => <Badge>{is_spoke ? "Hub" : "Leaf"}</Badge> },
-    { title: "Server", cell: ({ server }) => <Clipped value={server} /> },
+    { title: "Server", cell: ({ server }) => <ServerLink name={server} /> },
     ...accountColumn<Link>(useSession()),
     { title: "RTT", kind: "number", cell: ({ rtt }) => roundTrip(rtt) },
     {

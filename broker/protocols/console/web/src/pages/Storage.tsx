@@ -7,6 +7,7 @@ import { accountColumn } from "../components/accountColumn";
 import { Search } from "../components/Field";
 import { Badge, Card, Page, type Tone } from "../components/Page";
 import { PagedList } from "../components/PagedList";
+import { ServerLink } from "../components/ServerLink";
 import { Empty, Loaded, Notice } from "../components/States";
 import { type Column, Table } from "../components/Table";
 import { Clipped, Text, Time } from "../components/Text";
@@ -90,7 +91,7 @@ const ACCESS: Partial<Record<string, [Tone, string]>> = {
 };
 
 const SERVER_COLUMNS: Column<TierServer>[] = [
-  { title: "Server", cell: ({ name }) => <Clipped value={name} /> },
+  { title: "Server", cell: ({ name }) => <ServerLink name={name} /> },
   {
     title: "Access",
     cell: ({ access }) => {

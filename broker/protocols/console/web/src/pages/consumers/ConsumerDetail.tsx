@@ -2,19 +2,19 @@ import { find } from "../../api/client";
 import { useSession } from "../../api/session";
 import { type Consumer, streamLink, subjectsOf } from "../../api/streams";
 import { Action } from "../../components/Action";
-import { CopyButton, Json } from "../../components/Code";
 import { Card, Facts, Figures, Page } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { Text, Time } from "../../components/Text";
 import { count, isTime, NONE, seconds } from "../../lib/format";
-import { toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
 import { HeldBack } from "../kafka/Transactions";
 import { ConsumerCharts } from "../streams/history";
 import { EditConsumerForm } from "./ConsumerForm";
+import { ConsumerSettings } from "./ConsumerSettings";
 import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
 import { ConsumerStatus, OldestUnacked } from "./status";
+import { Workers } from "./Workers";
 
 export function ConsumerDetail({ stream, name }: { stream: string; name: string }) {
   const { account } = useRoute().params;
@@ -103,6 +103,7 @@ function Details({ consumer }: { consumer: Consumer }) {
           ["Redelivered", count(consumer.num_redelivered)],
         ]}
       />
+      <Workers consumer={consumer} />
       <ConsumerCharts consumer={consumer} />
       <div class="columns">
         <Card title="Summary">
@@ -137,9 +138,7 @@ function Details({ consumer }: { consumer: Consumer }) {
             ]}
           />
         </Card>
-        <Card title="Configuration" actions={<CopyButton text={toJson(config, 2)} />}>
-          <Json label="Configuration as JSON" text={toJson(config)} />
-        </Card>
+        <ConsumerSettings consumer={consumer} />
       </div>
     </>
   );

@@ -5,8 +5,9 @@ import { useSession } from "../../api/session";
 import { type Consumer, parsePartition, storingStream } from "../../api/streams";
 import { Badge } from "../../components/Page";
 import { Time } from "../../components/Text";
-import { count, NONE } from "../../lib/format";
+import { count, NONE, plural } from "../../lib/format";
 import { href } from "../../lib/router";
+import { deadLettersLink } from "./deadLetters";
 
 /** A consumer counts as behind once its oldest unfinished message is this old. */
 const BEHIND_SECONDS = 60;
@@ -14,6 +15,8 @@ const BEHIND_SECONDS = 60;
 export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
   const { unread = 0, dead_letters = 0, is_recent } = consumer.losses ?? {};
   const tone = is_recent ? "warn" : "neutral";
+  const link = deadLettersLink(useSession(), consumer);
+  const letters = plural(dead_letters, "dead letter");
   return (
     <>
       <Progress consumer={consumer} />{" "}
@@ -24,7 +27,7 @@ export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
       )}{" "}
       {dead_letters > 0 && (
         <Badge tone={tone} title="The count includes dead letters that have been redriven since.">
-          {`${count(dead_letters)} dead ${dead_letters > 1 ? "letters" : "letter"}`}
+          {link ? <a href={link}>{letters}</a> : letters}
         </Badge>
       )}
     </>
@@ -32,12 +35,19 @@ export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
 }
 
 function Progress({
-  consumer: { losses, paused, lag, lag_seconds, num_ack_pending, config },
+  consumer: { losses, paused, lag, lag_seconds, num_ack_pending, has_worker, config },
 }: {
   consumer: Consumer;
 }) {
   const ackLimit = config.max_ack_pending ?? 0;
   if (paused) return <Badge tone="info">Paused</Badge>;
+  if (has_worker === false) {
+    return (
+      <Badge tone={lag > 0 ? "warn" : "neutral"} title="No connected client takes its messages.">
+        No worker
+      </Badge>
+    );
+  }
   if (ackLimit > 0 && num_ack_pending >= ackLimit && lag > num_ack_pending) {
     return (
       <Badge

@@ -2,8 +2,10 @@
 
 import { useState } from "preact/hooks";
 
+import { readRefusal } from "../../api/access";
 import { post } from "../../api/client";
-import { header, type Message } from "../../api/messages";
+import { header, type Message, type Selection } from "../../api/messages";
+import { useSession } from "../../api/session";
 import { storingStream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
@@ -12,12 +14,12 @@ import { Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
 import type { Column } from "../../components/Table";
-import { Clipped, Time } from "../../components/Text";
+import { Clipped, Text, Time } from "../../components/Text";
 import { fromBase64, toText } from "../../lib/bytes";
 import { NONE, plural } from "../../lib/format";
 import type { Int } from "../../lib/json";
 import { refresh } from "../../lib/query";
-import { href, useRoute } from "../../lib/router";
+import { href, hrefWith, useRoute } from "../../lib/router";
 import { MessageTable, PARTITION, SEQUENCE } from "../messages/MessageList";
 import { MessagePanel } from "../messages/MessagePanel";
 import { LeftOut, SlicePager, useSlice } from "../messages/paging";
@@ -61,8 +63,20 @@ export function DeadLetters({ stream }: { stream: string | undefined }) {
 }
 
 function Letters({ stream }: { stream: string }) {
-  const { seq, partition } = useRoute().params;
-  const query = useSlice({ stream }, POLL_MS);
+  const { seq, partition, account, dead_stream, dead_consumer } = useRoute().params;
+  const refusal = readRefusal(useSession(), account);
+  if (refusal) return <Empty title="Not permitted">{refusal}</Empty>;
+  return (
+    <div class="split">
+      <LetterList selection={{ stream, dead_stream, dead_consumer }} />
+      {seq !== undefined && <MessagePanel stream={storingStream(stream, partition)} seq={seq} />}
+    </div>
+  );
+}
+
+function LetterList({ selection }: { selection: Selection }) {
+  const { stream, dead_stream, dead_consumer } = selection;
+  const query = useSlice(selection, POLL_MS);
   const letters = query.data?.messages ?? [];
   const columns: Column<Message>[] = [
     ...(letters[0]?.partition === undefined ? [] : [PARTITION]),
@@ -100,34 +114,52 @@ function Letters({ stream }: { stream: string }) {
     },
   ];
   return (
-    <div class="split">
-      <Card
-        title={stream}
-        actions={
-          letters.length > 1 && (
-            <Action
-              kind="small"
-              dialog={<RedriveDialog stream={stream} letters={letters} />}
-            >{`Redrive these ${letters.length}`}</Action>
-          )
-        }
-      >
-        <Loaded query={query}>
-          {(slice) => (
-            <>
-              <LeftOut partitions={slice.unavailable} />
-              {slice.messages.length > 0 ? (
-                <MessageTable label="Dead letters" columns={columns} messages={slice.messages} />
-              ) : (
-                <Empty title="No dead letters" />
-              )}
-              <SlicePager slice={slice} />
-            </>
-          )}
-        </Loaded>
-      </Card>
-      {seq !== undefined && <MessagePanel stream={storingStream(stream, partition)} seq={seq} />}
-    </div>
+    <Card
+      title={stream}
+      actions={
+        letters.length > 1 && (
+          <Action
+            kind="small"
+            dialog={<RedriveDialog stream={stream} letters={letters} />}
+          >{`Redrive these ${letters.length}`}</Action>
+        )
+      }
+    >
+      {dead_stream && dead_consumer && (
+        <header>
+          <span>
+            Only those of the consumer{" "}
+            <b>
+              <Text value={dead_consumer} />
+            </b>{" "}
+            of <Text value={dead_stream} />.
+          </span>
+          <a
+            href={hrefWith({
+              dead_stream: undefined,
+              dead_consumer: undefined,
+              from: undefined,
+              before: undefined,
+            })}
+          >
+            Show all
+          </a>
+        </header>
+      )}
+      <Loaded query={query}>
+        {(slice) => (
+          <>
+            <LeftOut partitions={slice.unavailable} />
+            {slice.messages.length > 0 ? (
+              <MessageTable label="Dead letters" columns={columns} messages={slice.messages} />
+            ) : (
+              <Empty title="No dead letters" />
+            )}
+            <SlicePager slice={slice} />
+          </>
+        )}
+      </Loaded>
+    </Card>
   );
 }
 

@@ -5,6 +5,7 @@ import { get } from "../../api/client";
 import { type Partition, sum, type Topic } from "../../api/kafka";
 import { useSession } from "../../api/session";
 import { Badge, Figures, Page, Tabs } from "../../components/Page";
+import { ServerLink } from "../../components/ServerLink";
 import { Empty, Loaded } from "../../components/States";
 import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "../../components/Table";
 import { Clipped, Text } from "../../components/Text";
@@ -132,7 +133,7 @@ function Partitions({ topic: { partitions, partition_count, scope } }: { topic: 
         ) : leader === null ? (
           <Badge tone="bad">None</Badge>
         ) : (
-          <Clipped value={leader} />
+          <ServerLink name={leader} />
         ),
     },
     { title: "Start offset", kind: "number", optional: true, cell: (one) => count(one.start_offset) },

@@ -29,6 +29,7 @@ const TIME_STARTS = { newest: STARTS.newest, oldest: STARTS.oldest, time: STARTS
 type Start = keyof typeof STARTS;
 const NO_SEARCH = {
   payload: undefined,
+  where: undefined,
   header: undefined,
   value: undefined,
   until: undefined,
@@ -77,8 +78,8 @@ interface BrowserProps {
   details: Stream | undefined;
 }
 
-function modeOf({ payload, header, value, live }: Route["params"]): "search" | "live" | "page" {
-  if ((payload ?? header ?? value) !== undefined) return "search";
+function modeOf({ payload, where, header, value, live }: Route["params"]): "search" | "live" | "page" {
+  if ((payload ?? where ?? header ?? value) !== undefined) return "search";
   return live === undefined ? "page" : "live";
 }
 
@@ -104,10 +105,10 @@ export function Browser({ stream, details, isTopic = false }: BrowserProps & { i
   const refusal = readRefusal(useSession(), params.account);
   const [submissions, setSubmissions] = useState(0);
   if (refusal) return <Empty title="Not permitted">{refusal}</Empty>;
-  const { subject, payload, header, value, from, until, only, partition = only, seq } = params;
+  const { subject, payload, where, header, value, from, until, only, partition = only, seq } = params;
   const keysIn = (partition?: string) => (isTopic || partition !== undefined ? "true" : undefined);
   const selection: Selection = { stream: storingStream(stream, only), subject, keys: keysIn(only) };
-  const search = { ...selection, payload, header, value, from, until };
+  const search = { ...selection, payload, where, header, value, from, until };
   const mode = modeOf(params);
   const repeat = () => {
     setSubmissions(submissions + 1);
@@ -117,7 +118,7 @@ export function Browser({ stream, details, isTopic = false }: BrowserProps & { i
     <>
       <RoleNotice stream={details} />
       <Filters
-        key={JSON.stringify([from, only, subject, payload, header, value])}
+        key={JSON.stringify([from, only, subject, payload, where, header, value])}
         params={params}
         partitions={details?.partition_count}
         isTopic={isTopic}
@@ -162,9 +163,10 @@ function Filters({
   const { from, live } = params;
   const [subject, setSubject] = useState(params.subject ?? "");
   const [payload, setPayload] = useState(params.payload ?? "");
+  const [where, setWhere] = useState(params.where ?? "");
   const [header, setHeader] = useState(params.header ?? "");
   const [value, setValue] = useState(params.value ?? "");
-  const isSearch = payload + header.trim() + value !== "";
+  const isSearch = payload + where.trim() + header.trim() + value !== "";
   const [only, setOnly] = useState(params.only);
   const [start, setStart] = useState(startOf(from));
   // The URL always has a sequence, which is one more than the offset.
@@ -190,6 +192,7 @@ function Filters({
       only,
       subject: subject.trim(),
       payload,
+      where: where.trim(),
       header: header.trim(),
       value,
       from: starts[start],
@@ -203,6 +206,7 @@ function Filters({
     <form class="toolbar" aria-label="Filter" onSubmit={apply}>
       <Input label="Subject" placeholder="all, or as orders.*" value={subject} onChange={setSubject} />
       <Input label="Payload contains" value={payload} onChange={setPayload} />
+      <Input label="Fields match" placeholder="such as total > 100" value={where} onChange={setWhere} />
       <Input label="Header name" placeholder="any" value={header} onChange={setHeader} />
       <Input label="Header value contains" value={value} onChange={setValue} />
       <PartitionSelect count={partitions} value={only} onChange={selectPartition} />

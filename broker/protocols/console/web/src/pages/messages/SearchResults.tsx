@@ -1,4 +1,4 @@
-/** A search by header or payload. The server scans for a second at a time, so the search ends when the page stops asking. */
+/** A search by header, payload or field. The server scans for a second at a time, so the search ends when the page stops asking. */
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
@@ -14,7 +14,9 @@ import {
 } from "../../api/messages";
 import { Empty, Notice } from "../../components/States";
 import { PAGE_ROWS, Pager, turnPage, useOffset } from "../../components/Table";
+import { toFilters } from "../../lib/condition";
 import { count } from "../../lib/format";
+import { toJson } from "../../lib/json";
 import { asError, pause } from "../../lib/query";
 import type { Params } from "../../lib/router";
 import { ExportButton } from "./ExportButton";
@@ -23,10 +25,15 @@ import { LeftOut } from "./paging";
 
 /** A search stops at this many, which bounds the page's memory. */
 const MATCHES_MAX = 1_000;
+/** A search pauses after this time, so that a forgotten tab does not read all of a large stream. */
+const RUN_MS_MAX = 30_000;
 const BUSY_RETRY_MS = 500;
+const EXAMPLE = "total > 99.5 AND customer.name LIKE 'M%'";
 
 export interface SearchRequest extends Selection {
   payload?: string;
+  /** A condition on the fields of the payload. */
+  where?: string;
   header?: string;
   value?: string;
   /** Without it, the search goes from the newest message to the oldest. */
@@ -59,6 +66,7 @@ export function SearchResults({ request }: { request: SearchRequest }) {
     isComplete: false,
   });
   const [isRunning, setRunning] = useState(true);
+  const [isCanceled, setCanceled] = useState(false);
   const [error, setError] = useState<Error>();
   const latest = useRef({ request, progress });
   latest.current = { request, progress };
@@ -77,7 +85,12 @@ export function SearchResults({ request }: { request: SearchRequest }) {
   const { matches, next, isComplete } = progress;
   const isFull = !isComplete && matches.length >= MATCHES_MAX;
   const share = isComplete ? 1 : progress.share;
-  const state = isRunning ? "Searching" : isFull ? "Stopped at the limit" : error ? "Failed" : "Canceled";
+  const stop = isCanceled ? "Canceled" : `Paused after ${RUN_MS_MAX / 1000} s`;
+  const state = isRunning ? "Searching" : isFull ? "Stopped at the limit" : error ? "Failed" : stop;
+  const toggle = () => {
+    setCanceled(isRunning);
+    setRunning(!isRunning);
+  };
   const found = `${count(matches.length)} ${matches.length === 1 ? "match" : "matches"}`;
   const rest: Params = { [request.from === undefined ? "until" : "from"]: next, offset: undefined };
   return (
@@ -93,9 +106,7 @@ export function SearchResults({ request }: { request: SearchRequest }) {
           {isFull ? (
             <button onClick={() => turnPage(rest)}>Search the rest</button>
           ) : (
-            !isComplete && (
-              <button onClick={() => setRunning(!isRunning)}>{isRunning ? "Cancel" : "Continue"}</button>
-            )
+            !isComplete && <button onClick={toggle}>{isRunning ? "Cancel" : "Continue"}</button>
           )}
           <ExportButton messages={matches} stream={request.stream} />
         </div>
@@ -105,7 +116,14 @@ export function SearchResults({ request }: { request: SearchRequest }) {
       {matches.length > 0 ? (
         <MessageTable messages={matches.slice(offset, offset + PAGE_ROWS)} />
       ) : (
-        <Empty title={isComplete ? "No message matches" : "No matches so far"} />
+        <Empty title={isComplete ? "No message matches" : "No matches so far"}>
+          {request.where !== undefined && (
+            <>
+              A condition compares the fields of JSON payloads, as in <code>{EXAMPLE}</code>. It also takes
+              OR, NOT, IN (…) and EXISTS, or a trigger’s filters as JSON.
+            </>
+          )}
+        </Empty>
       )}
       {matches.length > 0 && <Pager total={matches.length} />}
     </>
@@ -113,15 +131,18 @@ export function SearchResults({ request }: { request: SearchRequest }) {
 }
 
 async function search(
-  { from, until, ...criteria }: SearchRequest,
+  { from, until, where, ...criteria }: SearchRequest,
   progress: Progress,
   report: (progress: Progress) => void,
   signal: AbortSignal,
 ): Promise<void> {
   const isForward = from !== undefined;
-  while (!progress.isComplete && progress.matches.length < MATCHES_MAX) {
+  const filters = where && toJson(toFilters(where));
+  const deadline = performance.now() + RUN_MS_MAX;
+  while (!progress.isComplete && progress.matches.length < MATCHES_MAX && performance.now() < deadline) {
     const params = {
       ...criteria,
+      filters,
       from: progress.next ?? from ?? until,
       direction: isForward ? "forward" : "backward",
       limit: Math.min(LIST_LIMIT_MAX, MATCHES_MAX - progress.matches.length),

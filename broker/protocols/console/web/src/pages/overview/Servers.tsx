@@ -4,6 +4,7 @@ import { useSession } from "../../api/session";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
 import { Badge, Card, Meter } from "../../components/Page";
+import { ServerLink } from "../../components/ServerLink";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Text } from "../../components/Text";
 import { bytes, count, localTime, NONE, seconds } from "../../lib/format";
@@ -20,32 +21,9 @@ export function Servers({
   report: OverviewReport;
   cpu: Map<string, number>;
 }) {
-  const { operator } = useSession();
-  const refusal = !operator
-    ? "This needs a user of the system account."
-    : servers.length < 2 && "There is no other server.";
   const columns: Column<Server>[] = [
-    {
-      title: "Server",
-      cell: ({ name }) => (
-        <b>
-          <Clipped value={name} />
-        </b>
-      ),
-    },
-    {
-      title: "Status",
-      cell: ({ name, online }) => (
-        <span class="inline">
-          <Badge tone={online ? "good" : "bad"}>{online ? "Online" : "Offline"}</Badge>
-          {name === meta_leader && (
-            <span class="optional">
-              <Badge tone="info">Meta leader</Badge>
-            </span>
-          )}
-        </span>
-      ),
-    },
+    { title: "Server", cell: ({ name }) => <ServerLink name={name} /> },
+    { title: "Status", cell: (server) => <ServerStatus server={server} metaLeader={meta_leader} /> },
     { title: "Zone", optional: true, cell: ({ report }) => <Clipped value={report?.zone ?? NONE} /> },
     {
       title: "Version",
@@ -87,11 +65,7 @@ export function Servers({
     {
       title: "Actions",
       kind: "actions",
-      cell: ({ name }) => (
-        <Action kind="small" label={`Drain ${name}`} refusal={refusal} dialog={<DrainDialog name={name} />}>
-          Drain
-        </Action>
-      ),
+      cell: ({ name }) => <DrainAction kind="small" name={name} servers={servers.length} />,
     },
   ];
   const note = scope === "server" && servers.length > 1 && (
@@ -102,6 +76,37 @@ export function Servers({
     <Card title="Servers" actions={note}>
       <Table label="Servers" columns={columns} rows={offlineFirst} rowKey={({ name }) => name} />
     </Card>
+  );
+}
+
+export function ServerStatus({
+  server: { name, online },
+  metaLeader,
+}: {
+  server: Server;
+  metaLeader: string | null;
+}) {
+  return (
+    <span class="inline">
+      <Badge tone={online ? "good" : "bad"}>{online ? "Online" : "Offline"}</Badge>
+      {name === metaLeader && (
+        <span class="optional">
+          <Badge tone="info">Meta leader</Badge>
+        </span>
+      )}
+    </span>
+  );
+}
+
+/** `servers` is their number in the cluster. */
+export function DrainAction({ name, servers, kind }: { name: string; servers: number; kind?: "small" }) {
+  const refusal = !useSession().operator
+    ? "This needs a user of the system account."
+    : servers < 2 && "There is no other server.";
+  return (
+    <Action kind={kind} label={`Drain ${name}`} refusal={refusal} dialog={<DrainDialog name={name} />}>
+      Drain
+    </Action>
   );
 }
 
@@ -118,7 +123,7 @@ function Disk({ server }: { server: Server }) {
   );
 }
 
-function Cpu({ server: { report }, busy }: { server: Server; busy: number | undefined }) {
+export function Cpu({ server: { report }, busy }: { server: Server; busy: number | undefined }) {
   if (busy === undefined) return <>{NONE}</>;
   return (
     <span title={`100% is one core. The server has ${count(report?.cores ?? undefined)}.`}>

@@ -20,19 +20,20 @@ export interface History {
   cpu: Map<string, number>;
 }
 
-/** Adds a report to the history. */
+/** Adds a report to the history of all servers, or of the `only` one. */
 export async function record(
   known: History | undefined,
   report: OverviewReport,
   signal: AbortSignal,
+  only?: string,
 ): Promise<History> {
   const time = secondsOf(report);
   const isCurrent = known && time - (known.points.at(-1)?.time ?? 0) < GAP_SECONDS;
-  const { latest: earlier, points } = isCurrent ? known : await load(signal);
+  const { latest: earlier, points } = isCurrent ? known : await load(signal, only);
   const history: History = { latest: new Map(), points: [], cpu: new Map() };
   const pairs = [];
   for (const { name, report: after } of report.servers) {
-    if (!after) continue;
+    if (!after || name !== (only ?? name)) continue;
     history.latest.set(runOf(name, after.start), after);
     const before = earlier.get(runOf(name, after.start));
     if (!before || elapsed({ before, after }) <= 0) continue;
@@ -47,7 +48,7 @@ export async function record(
   return history;
 }
 
-async function load(signal: AbortSignal): Promise<Omit<History, "cpu">> {
+async function load(signal: AbortSignal, only?: string): Promise<Omit<History, "cpu">> {
   const { servers } = await get<{ servers: ServerHistory[] }>("history/servers", {}, signal).catch(
     // The overview matters more than its charts, which then start now.
     () => ({ servers: [] }),
@@ -55,7 +56,7 @@ async function load(signal: AbortSignal): Promise<Omit<History, "cpu">> {
   const latest = new Map<string, Counters>();
   // All servers sample at the start of the same intervals.
   const byInterval = new Map<number, Pair[]>();
-  for (const { name, start, points } of servers) {
+  for (const { name, start, points } of servers.filter(({ name }) => name === (only ?? name))) {
     points.forEach((after, at) => {
       latest.set(runOf(name, start), after);
       const before = points[at - 1];

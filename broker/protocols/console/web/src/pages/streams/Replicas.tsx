@@ -2,6 +2,7 @@
 
 import type { Replica, Stream } from "../../api/streams";
 import { Badge, type Tone } from "../../components/Page";
+import { ServerLink, serverLink } from "../../components/ServerLink";
 import { Empty } from "../../components/States";
 import { type Column, Table } from "../../components/Table";
 import { Clipped } from "../../components/Text";
@@ -26,7 +27,10 @@ export function ReplicaBadges({ stream }: { stream: Pick<Stream, "cluster"> }) {
       {rows(stream).map(({ name, role, tone, lag }) => (
         <span key={name} class="inline">
           <Badge tone={tone} title={lag ? `${role}, ${count(lag)} entries behind` : role}>
-            <Clipped value={role === "Behind" && lag ? `${name} −${count(lag)}` : name} />
+            <Clipped
+              href={serverLink(name)}
+              value={role === "Behind" && lag ? `${name} −${count(lag)}` : name}
+            />
           </Badge>
           <span class="visually-hidden">{role}</span>
         </span>
@@ -36,7 +40,7 @@ export function ReplicaBadges({ stream }: { stream: Pick<Stream, "cluster"> }) {
 }
 
 const COLUMNS: Column<Row>[] = [
-  { title: "Server", kind: "fill", cell: ({ name }) => <Clipped value={name} /> },
+  { title: "Server", kind: "fill", cell: ({ name }) => <ServerLink name={name} /> },
   { title: "State", cell: ({ role, tone }) => <Badge tone={tone}>{role}</Badge> },
   {
     title: "Lag (entries)",

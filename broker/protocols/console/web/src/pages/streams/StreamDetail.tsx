@@ -3,23 +3,24 @@ import { get } from "../../api/client";
 import { useSession } from "../../api/session";
 import { parsePartition, type Source, type Stream } from "../../api/streams";
 import { Action } from "../../components/Action";
-import { CopyButton, Json } from "../../components/Code";
 import { Badge, Card, Facts, Figures, Page } from "../../components/Page";
 import { Loaded, Notice } from "../../components/States";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Text, Time } from "../../components/Text";
-import { ago, bytes, count, nanos, NONE, plural, rate } from "../../lib/format";
-import { type Int, toJson } from "../../lib/json";
+import { ago, bytes, count, NONE, plural, rate } from "../../lib/format";
+import type { Int } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { DeadLetterLinks } from "../consumers/deadLetters";
 import { HeldBack } from "../kafka/Transactions";
 import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
 import { StreamCharts } from "./history";
 import { Partitions } from "./Partitions";
 import { ReplicaTable } from "./Replicas";
 import { frozenReason, RoleBadge, RoleNotice } from "./role";
-import { FsyncBadge } from "./status";
+import { FsyncBadge, StreamStatus } from "./status";
 import { StreamForm } from "./StreamForm";
+import { StreamSettings } from "./StreamSettings";
 
 export function StreamDetail({ name }: { name: string }) {
   const { account } = useRoute().params;
@@ -40,6 +41,7 @@ export function StreamDetail({ name }: { name: string }) {
               <Text value={account} />
             </Badge>
           )}
+          {query.data && <StreamStatus stream={query.data} />}
           <RoleBadge stream={query.data} />
           <FsyncBadge stream={query.data} />
         </>
@@ -108,8 +110,6 @@ function Details({ stream }: { stream: Stream }) {
   const { state, config, tier, partitions } = stream;
   const sources = stream.mirror ? [stream.mirror] : stream.sources;
   const consumers = href(["consumers", stream.name], { account: accountParam(session, stream.account) });
-  const limit = (value: Int | undefined, format: (value: Int) => string) =>
-    value !== undefined && value > 0 ? format(value) : "unlimited";
   const position = (seq: Int | undefined, time: string | undefined) =>
     !state?.messages ? (
       NONE
@@ -128,10 +128,11 @@ function Details({ stream }: { stream: Stream }) {
       <RoleNotice stream={stream} />
       <HeldBack stream={stream.name} />
       {stream.problems.map((problem) => (
-        <Notice key={problem} tone="warn">
+        <Notice key={problem} tone={stream.condition === "down" ? "bad" : "warn"}>
           {problem}
         </Notice>
       ))}
+      {stream.problems.length > 0 && <DeadLetterLinks account={stream.account} stream={stream.name} />}
       <Figures
         entries={[
           ["Messages", count(state?.messages)],
@@ -198,25 +199,12 @@ function Details({ stream }: { stream: Stream }) {
                 ],
                 ["First message", position(state?.first_seq, state?.first_ts)],
                 ["Last message", position(state?.last_seq, state?.last_ts)],
-                ["Retention", config.retention],
-                ["Storage", config.storage],
-                ["Maximum age", limit(config.max_age, nanos)],
-                [
-                  partitions ? "Maximum size of each partition" : "Maximum size",
-                  limit(config.max_bytes, bytes),
-                ],
-                [
-                  partitions ? "Maximum messages in each partition" : "Maximum messages",
-                  limit(config.max_msgs, count),
-                ],
                 ["Created", <Time key="time" value={stream.created} />],
               ]}
             />
           </Card>
         </div>
-        <Card title="Configuration" actions={<CopyButton text={toJson(config, 2)} />}>
-          <Json label="Configuration as JSON" text={toJson(config)} />
-        </Card>
+        <StreamSettings stream={stream} />
       </div>
     </>
   );

@@ -23,8 +23,37 @@ export function Streams({ path: [name] }: { path: string[] }) {
 }
 
 function StreamList() {
-  const session = useSession();
   const { kind = "all" } = useRoute().params;
+  return (
+    <Page
+      title="Streams"
+      actions={
+        <Action kind="primary" dialog={<StreamForm />}>
+          Create stream
+        </Action>
+      }
+    >
+      <div class="card">
+        <header>
+          <Search label="Search names and subjects" />
+          <div class="actions">
+            <Segments<string>
+              label="Kind"
+              value={kind}
+              options={KINDS}
+              onChange={(kind) => replaceParams({ kind, offset: undefined })}
+            />
+          </div>
+        </header>
+        <StreamTable kind={kind} />
+      </div>
+    </Page>
+  );
+}
+
+/** With `server`, only the streams that have a replica there. */
+export function StreamTable({ kind, server }: { kind?: string; server?: string }) {
+  const session = useSession();
   const columns: Column<Stream>[] = [
     {
       title: "Name",
@@ -87,39 +116,15 @@ function StreamList() {
     },
   ];
   return (
-    <Page
-      title="Streams"
-      actions={
-        <Action kind="primary" dialog={<StreamForm />}>
-          Create stream
-        </Action>
+    <PagedList
+      label="Streams"
+      route="streams"
+      params={{ kind, server }}
+      columns={columns}
+      rowKey={({ account, name }) => `${account} ${name}`}
+      empty={
+        <Empty title="No streams">A stream stores the messages that clients publish to its subjects.</Empty>
       }
-    >
-      <div class="card">
-        <header>
-          <Search label="Search names and subjects" />
-          <div class="actions">
-            <Segments<string>
-              label="Kind"
-              value={kind}
-              options={KINDS}
-              onChange={(kind) => replaceParams({ kind, offset: undefined })}
-            />
-          </div>
-        </header>
-        <PagedList
-          label="Streams"
-          route="streams"
-          params={{ kind }}
-          columns={columns}
-          rowKey={({ account, name }) => `${account} ${name}`}
-          empty={
-            <Empty title="No streams">
-              A stream stores the messages that clients publish to its subjects.
-            </Empty>
-          }
-        />
-      </div>
-    </Page>
+    />
   );
 }

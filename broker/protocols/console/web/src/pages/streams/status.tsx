@@ -1,25 +1,38 @@
-import type { Stream } from "../../api/streams";
-import { Badge } from "../../components/Page";
+import type { Condition, Stream } from "../../api/streams";
+import { Badge, type Tone } from "../../components/Page";
+import { plural } from "../../lib/format";
+import { visible } from "../../lib/invisible";
+
+const TONES: Record<Condition, Tone> = { working: "good", "at risk": "warn", down: "bad" };
 
 export function StreamStatus({
-  stream: { problems, cluster, partition_count },
+  stream: { condition, problems },
 }: {
-  stream: Pick<Stream, "problems" | "cluster" | "partition_count">;
+  stream: Pick<Stream, "condition" | "problems">;
 }) {
-  if (problems.length === 0) return <Badge tone="good">Healthy</Badge>;
-  // Each partition has a leader of its own.
-  const lacksLeader = partition_count === undefined && !cluster?.leader;
+  if (!condition) return null;
+  const title = problems.map(visible).join("\n");
   return (
-    <Badge tone={lacksLeader ? "bad" : "warn"} title={problems.join("\n")}>
-      {lacksLeader ? "No leader" : "Degraded"}
-    </Badge>
+    <span class="inline">
+      <Badge tone={TONES[condition]} title={title}>
+        {condition.charAt(0).toUpperCase() + condition.slice(1)}
+      </Badge>
+      {condition === "working" && problems.length > 0 && (
+        <Badge tone="warn" title={title}>
+          {plural(problems.length, "warning")}
+        </Badge>
+      )}
+    </span>
   );
 }
 
-/** Marks a stream that acknowledges publishes before they are synced. A standby only keeps the option for its promotion. */
+/** Whether it acknowledges publishes before they are synced. A standby only keeps the option for its promotion. */
+export function syncsInBackground({ config }: Stream): boolean {
+  return config.metadata?.["levee.fsync"] === "background" && !config.mirror && config.storage !== "memory";
+}
+
 export function FsyncBadge({ stream }: { stream: Stream | undefined }) {
-  if (stream?.config.metadata?.["levee.fsync"] !== "background") return null;
-  if (stream.config.mirror || stream.config.storage === "memory") return null;
+  if (!stream || !syncsInBackground(stream)) return null;
   return (
     <Badge
       tone="info"
