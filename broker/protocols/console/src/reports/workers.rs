@@ -1,6 +1,6 @@
 //! `/workers`: the clients that work on a consumer. A consumer's leader does not know them, so each server reports its own.
 //!
-//! A worker of a pull consumer is an open connection that has pulled from it, and one of a push consumer subscribes to its deliver
+//! A worker of a pull consumer is an open connection that has pulled or acked, and one of a push consumer subscribes to its deliver
 //! subject. Workers behind a leaf link, in another cluster or in another account are known only by their effect on the consumer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +45,8 @@ pub(super) struct Target {
 pub(crate) struct Worker {
     #[serde(flatten)]
     client: Client,
-    /// The time since its last pull request or progress ack. `None` for a push consumer.
-    last_pull_seconds: Option<f64>,
+    /// The time since its last pull request or ack. `None` for a push consumer.
+    idle_seconds: Option<f64>,
 }
 
 pub(crate) async fn list(
@@ -169,8 +169,8 @@ pub(super) fn local_workers(monitor: &Monitor, targets: &[Target], count: usize)
             by_cid = target.subscribers(monitor).into_iter().map(|cid| (cid, None)).collect();
         }
         let workers = connections.iter().filter_map(|one| {
-            let last_pull_seconds = by_cid.get(&one.cid)?.map(|idle| idle.as_secs_f64());
-            Some(Worker { client: Client::of(monitor, one), last_pull_seconds })
+            let idle_seconds = by_cid.get(&one.cid)?.map(|idle| idle.as_secs_f64());
+            Some(Worker { client: Client::of(monitor, one), idle_seconds })
         });
         Part { total: by_cid.len(), first: workers.take(count).collect() }
     });

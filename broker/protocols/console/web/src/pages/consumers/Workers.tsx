@@ -11,12 +11,12 @@ import { ago, isTime } from "../../lib/format";
 import { href } from "../../lib/router";
 import { type Client, CLIENT, CONNECTED, keyOf, SERVER, USER } from "../Clients";
 
-type Worker = Client & { last_pull_seconds: number | null };
+type Worker = Client & { idle_seconds: number | null };
 
-const LAST_PULL: Column<Worker> = {
-  title: "Last pull",
+const IDLE: Column<Worker> = {
+  title: "Last pull or ack",
   kind: "number",
-  cell: ({ last_pull_seconds }) => ago(last_pull_seconds ?? 0),
+  cell: ({ idle_seconds }) => ago(idle_seconds ?? 0),
 };
 
 export function Workers({ consumer }: { consumer: Consumer }) {
@@ -31,7 +31,7 @@ export function Workers({ consumer }: { consumer: Consumer }) {
         label="Workers"
         route="workers"
         params={{ account, stream: stream_name, consumer: name }}
-        columns={[CLIENT, SERVER, USER, CONNECTED, ...(config.deliver_subject ? [] : [LAST_PULL])]}
+        columns={[CLIENT, SERVER, USER, CONNECTED, ...(config.deliver_subject ? [] : [IDLE])]}
         rowKey={keyOf}
         empty={<NoneListed consumer={consumer} />}
       />
