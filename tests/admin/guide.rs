@@ -1,156 +1,201 @@
-//! Runs the lines of `bare-metal.md` as they are printed. Each machine has its own network namespace, `/etc` and `/var/lib`. The
-//! script `stand-in` replaces the build, apt, SSH, sudo and systemd; `package` and `systemd` test the package and the unit.
-
-use std::fs::{self, File};
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+//! Follows `bare-metal.md` and the tasks of the first month. The commands and their output are read from the manual.
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::network::{self, Network};
-use levee_tests::place::Dir;
-use levee_tests::program::Program;
+use levee_tests::network;
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{skip, spawn, tools};
+use levee_tests::{skip, tools};
 use serde_json::Value;
 
-use crate::package::{in_repository, shell};
+use crate::machines::{Machines, OPERATOR, SERVERS};
+use crate::manual::{self, Step};
 
-const TEST: &str = "guide::the_printed_lines_set_up_three_machines";
-const SERVERS: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
-const OPERATOR: &str = "10.0.0.9";
+const GUIDE: &str = "bare-metal.md";
+const SETUP: [&str; 4] =
+    ["1. Install", "2. Write the configuration", "3. Copy it, and start", "4. Publish, and open the console"];
+/// What a reader changes in the manual's examples once there is a fourth server.
+const WITH_N4: [(&str, &str); 3] =
+    [("in 1 2 3;", "in 1 2 3 4;"), ("3 of 3", "4 of 4"), ("n2, n3.", "n2, n3, n4.")];
 
 #[tokio::test]
 async fn the_printed_lines_set_up_three_machines() -> Result<()> {
-    let Some(nats) = tools::nats_cli() else { return skip::missing(TEST, "it needs `nats`") };
-    if !network::is_within() {
-        return tokio::task::spawn_blocking(|| network::run_within(TEST)).await?;
-    }
-    let guide = fs::read_to_string(in_repository("deploy/docs/bare-metal.md"))?;
-    let lines: Vec<&str> = guide.split("```\n").skip(1).step_by(2).flat_map(str::lines).collect();
-    let quoted = |start: &str| {
-        guide
-            .split('`')
-            .find(|text| text.starts_with(start))
-            .with_context(|| format!("no `{start}` in the guide"))
+    let Some(mut operator) = Operator::start("guide::the_printed_lines_set_up_three_machines").await? else {
+        return Ok(());
     };
-    assert_eq!(lines.len(), 10);
-    let network = Network::new(4)?;
-    let mut machines = Machines::new(&network, nats).await?;
+    let (guide, mut lines) = (manual::page(GUIDE)?, 0);
 
-    let mut printed = String::new();
-    for line in &lines {
-        if line.starts_with("levee status") {
-            machines.start_servers().await?;
-            machines.await_status(line, [quoted("Cluster prod")?, quoted("3 of 3")?]).await?;
-        } else {
-            printed = machines.run(OPERATOR, line).await?;
-        }
+    for heading in SETUP {
+        lines += operator.follow(GUIDE, heading, &[]).await?;
     }
 
-    let (console, password) = (quoted("https://10.")?, printed.trim().trim_end_matches(','));
+    assert_eq!(lines, 10);
+    let console =
+        guide.split('`').find(|text| text.starts_with("https://10.")).context("the console's URL")?;
+    let password = operator.password("ops").await?;
     let login = format!(
-        r#"curl -fsS --noproxy '*' --cacert prod/certs/ca.pem -H 'levee-console: 1' -d '{{"user": "ops", {password}}}' {console}/api/session"#
+        r#"curl -fsS --cacert prod/certs/ca.pem -H 'levee-console: 1' -d '{{"user": "ops", "password": "{password}"}}' {console}/api/session"#
     );
-    machines.prints(&login, "token").await?;
-    machines.prints("levee export --context prod/ops.json --account APP", "ORDERS").await?;
-
-    let copy = lines.iter().find(|line| line.contains("scp -r")).context("the line that copies")?;
-    let key = machines.run(SERVERS[2], "cat /etc/levee/n3.key").await?;
-    machines.run(OPERATOR, &format!("{}; {copy}", quoted("levee certs")?)).await?;
-    ensure!(machines.run(SERVERS[2], "cat /etc/levee/n3.key").await? != key, "the certificate is renewed");
-    Ok(())
+    ensure!(operator.run(&login).await?.contains("token"));
+    operator.follow(GUIDE, "Run the commands of other pages", &[]).await?;
+    operator.follow(GUIDE, "Change a setting", &[]).await?;
+    operator.follow("security.md", "Give a new application its own account", &[]).await?;
+    operator.follow(GUIDE, "Move or share the directory", &[]).await?;
+    operator.check_stopped_server().await
 }
 
-struct Machines {
-    dir: Dir,
-    nats: PathBuf,
-    servers: Vec<Child>,
-}
+#[tokio::test]
+async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
+    let Some(mut operator) =
+        Operator::start("guide::the_first_month_needs_only_the_commands_of_the_manual").await?
+    else {
+        return Ok(());
+    };
+    for heading in SETUP {
+        operator.follow(GUIDE, heading, &[]).await?;
+    }
 
-impl Machines {
-    async fn new(network: &Network, nats: PathBuf) -> Result<Self> {
-        let machines = Self { dir: Dir::new("guide")?, nats, servers: Vec::new() };
-        let (dir, stand_in) = (machines.dir.path(), in_repository("tests/admin/stand-in"));
-        link(Program::subject()?.path(), &dir.join("bin"), &["levee"])?;
-        link(&stand_in, &dir.join("bin"), &["on", "apt", "scp", "ssh", "sudo", "systemctl"])?;
-        link(&stand_in, &dir.join(OPERATOR).join("home/levee/deploy"), &["package", "nats-cli"])?;
-        // These hosts have mount namespaces too.
-        let hosts = network.hosts_that_share("machines", &dir.join("hosts"))?;
-        for (address, host) in SERVERS.into_iter().chain([OPERATOR]).zip(hosts) {
-            let prepare = format!(
-                "umask 022; mkdir -p {address}/{{etc,lib,home}}; cp /etc/{{hosts,passwd,ld.so.cache}} {address}/etc\n\
-                 ip route add {address} via {}",
-                host.address
-            );
-            shell(dir, &prepare).await?;
-            fs::write(dir.join(address).join("within"), host.within.join("\n"))?;
-            machines.run(address, &format!("ip address add {address} dev eth0")).await?;
+    operator.follow("security.md", "Give a new application its own account", &[]).await?;
+    operator.follow("security.md", "Add a user", &[]).await?;
+    let old = [("app", operator.password("app").await?), ("reports", operator.password("reports").await?)];
+    operator.follow("security.md", "Change a password", &[]).await?;
+    operator.follow("security.md", "Remove a user", &[]).await?;
+    operator.follow("cluster.md", "Adding a server", &[]).await?;
+    for server in SERVERS {
+        let ask = format!("nats --context prod/app.json --server tls://{server}:4222 stream ls --names");
+        assert_eq!(operator.run(&ask).await?.trim(), "ORDERS");
+        for (user, password) in &old {
+            let refusal = operator.run(&format!("! {ask} --user {user} --password {password}")).await?;
+            ensure!(refusal.contains("Authorization Violation"), "{user} on {server}: {refusal}");
         }
-        Ok(machines)
     }
 
-    fn command(&self, address: &str, line: &str) -> Command {
-        let bin = self.dir.path().join("bin");
-        let mut command = Command::new(bin.join("on"));
-        command.args([address, line]).env("MACHINES", self.dir.path()).env("LEVEE_NATS_CLI", &self.nats);
-        command.env("PATH", format!("{}:/usr/bin:/usr/sbin:/bin:/sbin", bin.display()));
-        command
+    let before = operator.certificates().await?;
+    operator.follow("security.md", "Renew the certificates", &WITH_N4).await?;
+    ensure!(
+        operator.certificates().await?.iter().all(|new| !before.contains(new)),
+        "an old certificate is in use"
+    );
+    operator.follow("cluster.md", "Stopping and restarting", &WITH_N4).await?;
+    operator.lose_disk(SERVERS[2]).await?;
+    operator.follow("cluster.md", "A server that lost its directory", &[]).await?;
+
+    let contents = [("401 messages in 2 streams of 1 account", "1 message in 2 streams of 2 accounts")];
+    let backup = steps("backup.md", "Back up", &contents)?;
+    let created =
+        backup.iter().position(|step| step.command == "levee backup create").context("no backup")?;
+    operator.perform(&backup[..=created]).await?;
+    for server in SERVERS {
+        operator.lose_disk(server).await?;
+        operator.machines.run(server, "rm /etc/levee/*").await?;
+    }
+    operator.follow("backup.md", "Restore a cluster", &WITH_N4).await?;
+    ensure!(operator.run("nats --context prod/app.json stream get ORDERS 1").await?.contains("order 1"));
+
+    operator.follow("cluster.md", "A server that will not return", &[]).await?;
+    operator.follow("security.md", "Remove an account", &[]).await?;
+    operator.perform(&steps(GUIDE, SETUP[2], &[])?[2..]).await
+}
+
+/// The steps of a task, after the reader's replacements.
+fn steps(page: &str, heading: &str, replacements: &[(&str, &str)]) -> Result<Vec<Step>> {
+    let text = manual::section(page, heading)?;
+    manual::steps(&replacements.iter().fold(text, |text, (old, new)| text.replace(old, new)))
+}
+
+struct Operator {
+    machines: Machines,
+    /// The lines that have changed the PATH. Other variables last only for their task.
+    profile: String,
+}
+
+impl Operator {
+    /// `None` if the test is skipped, or has run in a private network of its own.
+    async fn start(test: &'static str) -> Result<Option<Self>> {
+        let Some(nats) = tools::nats_cli() else {
+            return skip::missing(test, "it needs `nats`").map(|()| None);
+        };
+        if !network::is_within() {
+            return tokio::task::spawn_blocking(move || network::run_within(test)).await?.map(|()| None);
+        }
+        Ok(Some(Self { machines: Machines::new(nats).await?, profile: String::new() }))
     }
 
-    async fn run(&self, address: &str, line: &str) -> Result<String> {
-        tools::output(&mut self.command(address, line).into()).await
+    /// Returns the number of commands.
+    async fn follow(&mut self, page: &str, heading: &str, replacements: &[(&str, &str)]) -> Result<usize> {
+        let steps = steps(page, heading, replacements)?;
+        self.perform(&steps).await.with_context(|| format!("{page}, {heading}"))?;
+        Ok(steps.len())
     }
 
-    async fn prints(&self, line: &str, text: &str) -> Result<()> {
-        wait_until(line, PATIENCE, async || {
-            let printed = self.run(OPERATOR, line).await?;
-            ensure!(printed.contains(text), "{printed}");
-            Ok(Some(()))
-        })
-        .await
-    }
-
-    /// The status may warn only that the disk of the machine that runs the test is filling.
-    async fn await_status(&self, line: &str, texts: [&str; 2]) -> Result<()> {
-        wait_until(line, PATIENCE, async || {
-            let printed = self.run(OPERATOR, line).await?;
-            let mut warnings = printed.lines().filter(|row| row.starts_with("warning"));
-            ensure!(warnings.all(|row| row.contains("LeveeDiskFilling")), "{printed}");
-            ensure!(texts.iter().all(|text| printed.contains(text)), "{printed}");
-            Ok(Some(()))
-        })
-        .await
-    }
-
-    /// Starts one after another with the unit's command, and waits for each as `systemctl` does.
-    async fn start_servers(&mut self) -> Result<()> {
-        self.check_configuration().await?;
-        let unit = fs::read_to_string(in_repository("deploy/debian/levee.service"))?;
-        let start =
-            unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/")).context("ExecStart")?;
-        for address in SERVERS {
-            let dir = self.dir.path().join(address);
-            ensure!(
-                dir.join("enabled").exists() && dir.join("started").exists(),
-                "{address} was not started"
-            );
-            let command = self.command(address, &format!("exec {start}"));
-            self.servers.push(spawn::start(&command, Some(File::create(dir.join("log"))?))?);
-            wait_until("the server is ready", PATIENCE, async || {
-                let log = fs::read_to_string(dir.join("log"))?;
-                ensure!(log.contains("Server is ready"), "{log}");
-                Ok(Some(()))
-            })
-            .await?;
+    async fn perform(&mut self, steps: &[Step]) -> Result<()> {
+        let mut variables = String::new();
+        for step in steps {
+            let script = format!("{variables}{}\n", step.command);
+            if step.command.starts_with("export PATH=") {
+                self.profile += &script;
+            } else if step.command.starts_with("export ") {
+                variables = script;
+            } else if ["levee status", "levee upgrade status", "curl "]
+                .iter()
+                .any(|query| step.command.starts_with(query))
+            {
+                self.await_output(step, &script).await?;
+            } else {
+                let printed = self.run(&script).await?;
+                step.compare(&printed)?;
+                // Where the manual shows the lines that a command prints, it also says to run them.
+                if step.output.iter().any(|line| line.starts_with("scp ")) {
+                    for line in printed.lines().filter(|line| line.starts_with("  ")) {
+                        assert_eq!(self.run(line).await?, "", "{line}");
+                    }
+                }
+            }
         }
         Ok(())
     }
 
+    /// Repeats a query as a reader would. The status may warn only that the disk of the machine that runs the test is filling.
+    async fn await_output(&self, step: &Step, script: &str) -> Result<()> {
+        wait_until(&step.command, PATIENCE, async || {
+            let printed = self.run(script).await?;
+            let mut warnings = printed.lines().filter(|row| row.starts_with("warning"));
+            ensure!(warnings.all(|row| row.contains("LeveeDiskFilling")), "{printed}");
+            step.compare(&printed).map(Some)
+        })
+        .await
+    }
+
+    async fn run(&self, script: &str) -> Result<String> {
+        self.machines.run(OPERATOR, &format!("{}{script}", self.profile)).await
+    }
+
+    async fn password(&self, user: &str) -> Result<String> {
+        let context: Value = serde_json::from_str(&self.run(&format!("cat prod/{user}.json")).await?)?;
+        Ok(context["password"].as_str().context("no password")?.to_owned())
+    }
+
+    /// Those that the servers present.
+    async fn certificates(&self) -> Result<Vec<String>> {
+        let mut all = Vec::new();
+        for server in SERVERS {
+            all.push(
+                self.run(&format!("openssl s_client -connect {server}:8222 2>/dev/null | openssl x509"))
+                    .await?,
+            );
+        }
+        Ok(all)
+    }
+
+    async fn lose_disk(&self, server: &str) -> Result<()> {
+        self.machines
+            .run(server, "systemctl kill levee; find /var/lib/levee -mindepth 1 -delete")
+            .await
+            .map(drop)
+    }
+
     /// `levee check` may warn only of the machine that runs the test.
-    async fn check_configuration(&self) -> Result<()> {
-        let report = self.run(SERVERS[0], "levee check -c /etc/levee/levee.conf --json 2>/dev/null").await?;
-        let report: Value = serde_json::from_str(&report)?;
+    async fn check_stopped_server(&self) -> Result<()> {
+        let check = "systemctl kill levee; levee check -c /etc/levee/levee.conf --json 2>/dev/null";
+        let report: Value = serde_json::from_str(&self.machines.run(SERVERS[0], check).await?)?;
         for found in report["checks"].as_array().context("checks")? {
             let is_of_machine =
                 matches!(found["check"].as_str(), Some("clock" | "fsync" | "open files" | "store"));
@@ -158,19 +203,4 @@ impl Machines {
         }
         Ok(())
     }
-}
-
-impl Drop for Machines {
-    fn drop(&mut self) {
-        for server in &mut self.servers {
-            // They exit with the test process in any case.
-            let _ = server.kill();
-            let _ = server.wait();
-        }
-    }
-}
-
-fn link(program: &Path, dir: &Path, names: &[&str]) -> std::io::Result<()> {
-    fs::create_dir_all(dir)?;
-    names.iter().try_for_each(|name| symlink(program, dir.join(name)))
 }

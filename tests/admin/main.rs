@@ -9,6 +9,8 @@ mod guide;
 mod help;
 mod init;
 mod json_fields;
+mod machines;
+mod manual;
 mod missing_account;
 mod mistakes;
 mod package;
