@@ -31,6 +31,14 @@ impl Peers {
         self.state.lock().peers.get(&node)?.round_trip
     }
 
+    /// A short timeout for a call, extended so that a distant peer can meet it too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timeout_for(&self, node: NodeId, nearby: Duration) -> Duration {
+        // The round trip varies, and the last measurement may have been a low one.
+        nearby + TIMEOUT.min(2 * self.round_trip(node).unwrap_or_default())
+    }
+
     /// Answers peers' measurements from now on. The future measures periodically and after each change of a peer,
     /// until it is dropped.
     pub fn measure_round_trips(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {

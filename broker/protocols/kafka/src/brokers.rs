@@ -17,6 +17,7 @@ use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+/// Beyond the round trip.
 const CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// A server that has missed two heartbeats is not listed.
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
@@ -96,10 +97,11 @@ impl Brokers {
             Some(Peer { addresses: Some(addresses), .. }) => return addresses.get(listener).cloned(),
             known => known.map_or_else(clock::monotonic, |known| known.since),
         };
+        let timeout = peers.timeout_for(node, CALL_TIMEOUT);
         let addresses = if peers.supports(node, FeatureLevel::V4) {
-            peers.call(node, AddressesRpc, (), CALL_TIMEOUT).await.ok().map(|Json(addresses)| addresses)
+            peers.call(node, AddressesRpc, (), timeout).await.ok().map(|Json(addresses)| addresses)
         } else {
-            let first = peers.call(node, AddressRpc, (), CALL_TIMEOUT).await.ok();
+            let first = peers.call(node, AddressRpc, (), timeout).await.ok();
             first.map(|Json(address)| Addresses::from([(String::new(), address)]))
         };
         let address = addresses.as_ref().and_then(|addresses| addresses.get(listener)).cloned();

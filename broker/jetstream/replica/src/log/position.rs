@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::log::Log;
 use crate::stream::StreamHost;
 
+/// Beyond the round trip. It is short, because Metadata responses and the coordinator wait for a leader that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of a log. Field names travel between servers.
@@ -123,10 +124,11 @@ pub async fn positions(host: &StreamHost, groups: &[GroupId]) -> BTreeMap<GroupI
             remote.entry(leader).or_default().push(group);
         }
     }
-    remote.retain(|node, _| host.nodes.peers().supports(*node, FeatureLevel::V3));
-    let calls = remote
-        .into_iter()
-        .map(|(node, groups)| host.nodes.peers().call(node, PositionsRpc, Json(groups), CALL_TIMEOUT));
+    let peers = host.nodes.peers();
+    remote.retain(|node, _| peers.supports(*node, FeatureLevel::V3));
+    let calls = remote.into_iter().map(|(node, groups)| {
+        peers.call(node, PositionsRpc, Json(groups), peers.timeout_for(node, CALL_TIMEOUT))
+    });
     found.extend(join_all(calls).await.into_iter().flatten().flat_map(|Json(positions)| positions));
     found
 }
