@@ -5,6 +5,7 @@ mod accounts;
 mod clients;
 mod dropped_options;
 mod fsync;
+mod in_sync;
 mod list;
 mod machines;
 mod memory;
@@ -25,6 +26,8 @@ use serde::Serialize;
 
 #[doc(hidden)]
 pub use self::accounts::missing_accounts;
+#[doc(hidden)]
+pub use self::in_sync::replicas_out_of_sync;
 pub use self::list::{is_quorum_at_risk, list};
 #[doc(hidden)]
 pub use self::writable::write_failure;

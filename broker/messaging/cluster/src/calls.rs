@@ -95,6 +95,8 @@ pub enum Call {
     LogAddress = 171,
     /// The same for each of the peer's listeners. Feature level 4.
     LogAddresses = 173,
+    /// Exchanges whether the two nodes are in lame duck mode, and which of their replicas are not in sync. Feature level 7.
+    BrokerState = 177,
     /// About the parts of spanning consumers in a partition that the peer leads. Feature level 4.
     ConsumerParts = 180,
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.

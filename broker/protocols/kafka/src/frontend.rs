@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::brokers::Addresses;
 use crate::server::Server;
 use crate::settings::Listener;
-use crate::{Settings, connection, groups, monitoring, report};
+use crate::{Settings, broker_states, connection, groups, monitoring, report};
 
 /// Kafka, for a program's list of protocols.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,6 +47,7 @@ impl Protocol for Kafka {
                 (Server::new(jetstream, Arc::clone(settings), addresses), tasks::Scope::default());
             groups::serve_console(&server);
             groups::transactions::serve_partitions(&server);
+            tasks.spawn("Kafka broker states", broker_states::exchange(Arc::clone(&server)));
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
             tasks
                 .spawn("orphaned Kafka transactions", groups::transactions::end_orphans(Arc::clone(&server)));
@@ -96,6 +97,10 @@ impl ClientHandler for Handler {
             "Kafka connection",
             Box::pin(connection::serve(Arc::clone(&self.server), client, reader)),
         );
+    }
+
+    fn on_lame_duck(&self) {
+        self.server.broker_states.leave();
     }
 
     fn problems(&self) -> Vec<Problem> {

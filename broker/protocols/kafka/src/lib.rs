@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `frontend`, `settings` | what the node needs to know of Kafka; the configuration block |
 //! | `server`, `brokers` | the state that all connections share; the other servers' addresses |
+//! | `broker_states` | which servers are in lame duck mode, and which replicas are in sync |
 //! | `connection` | one client's task: frames, login, and the order of responses |
 //! | `user` | what a client may do |
 //! | `topics`, [`topic_config`] | topics as streams; their configs as a stream's settings |
@@ -16,6 +17,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod broker_states;
 mod brokers;
 mod connection;
 mod error;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::Settings;
+use crate::broker_states::BrokerStates;
 use crate::brokers::{Addresses, Brokers};
 use crate::connection::UnreadBytes;
 use crate::groups::Groups;
@@ -28,6 +29,7 @@ pub(crate) struct Server {
     pub(crate) jetstream: Arc<JetStream>,
     pub(crate) settings: Arc<ArcSwap<Settings>>,
     pub(crate) brokers: Brokers,
+    pub(crate) broker_states: BrokerStates,
     pub(crate) positions: KnownPositions,
     /// Whether any client has connected.
     pub(crate) is_used: AtomicBool,
@@ -58,6 +60,7 @@ impl Server {
             jetstream,
             settings,
             brokers,
+            broker_states: BrokerStates::default(),
             positions: KnownPositions::default(),
             is_used: AtomicBool::new(false),
             accounts: Mutex::default(),

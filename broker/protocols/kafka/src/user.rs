@@ -36,9 +36,14 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// The live servers, at the addresses that this client can reach.
+    /// The live servers, at the addresses that this client can reach. Those in lame duck mode refuse connections, and are left out
+    /// unless there is no other.
     pub(crate) async fn brokers(&self) -> BTreeMap<NodeId, Broker> {
-        self.server.brokers.live(&self.server.jetstream, &self.listener).await
+        let Server { jetstream, brokers, broker_states, .. } = &*self.server;
+        let live = brokers.live(jetstream, &self.listener).await;
+        let (leaving, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            live.into_iter().partition(|(node, _)| broker_states.is_leaving(jetstream, *node));
+        if staying.is_empty() { leaving } else { staying }
     }
 
     #[inline]

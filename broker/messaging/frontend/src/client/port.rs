@@ -55,6 +55,10 @@ pub trait ClientHandler: Send + Sync + 'static {
         None
     }
 
+    /// Lame duck mode: the port is closed, and the node has transferred its leaderships. Must not block.
+    #[doc(hidden)]
+    fn on_lame_duck(&self) {}
+
     /// See [`Frontend::save`].
     async fn save(&self) {}
 }
@@ -146,7 +150,9 @@ impl<H: ClientHandler> Frontend for ClientPort<H> {
         self.acceptor.handler.report()
     }
 
-    async fn drain(&self, _grace: Duration, _spread: Duration) {}
+    async fn drain(&self, _grace: Duration, _spread: Duration) {
+        self.acceptor.handler.on_lame_duck();
+    }
 
     async fn save(&self) {
         self.acceptor.handler.save().await;

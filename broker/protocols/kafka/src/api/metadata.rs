@@ -130,28 +130,31 @@ fn partition(
         group.filter(|_| is_served).and_then(|group| jetstream.server.directory().ready_leader(group));
     // Tools flag a leader that is not the first replica, the preferred one. Levee balances leaders itself.
     replicas.sort_by_key(|node| Some(*node) != leader);
+    let is_in_sync = |node| {
+        Some(node) == leader
+            || group.is_some_and(|group| server.broker_states.is_in_sync(jetstream, node, group))
+    };
     let leader = leader.and_then(|leader| live.get(&leader));
-    let ids = |wanted: fn(bool) -> bool| {
-        replicas
-            .iter()
-            .filter(|node| wanted(live.contains_key(node)))
-            .filter_map(|node| id_of(jetstream, *node))
-            .collect()
+    let ids = |is_wanted: &dyn Fn(NodeId) -> bool| {
+        replicas.iter().filter(|node| is_wanted(**node)).filter_map(|node| id_of(jetstream, *node)).collect()
     };
     MetadataResponsePartition::default()
         .with_error_code(if leader.is_some() { 0 } else { Code::LeaderNotAvailable.code() })
         .with_leader_id(leader.map_or(NO_BROKER, |leader| leader.id))
         .with_leader_epoch(position.map_or(-1, |position| leader_epoch(position.lineage.epoch())))
-        .with_replica_nodes(ids(|_| true))
-        .with_isr_nodes(ids(|is_live| is_live))
-        .with_offline_replicas(ids(|is_live| !is_live))
+        .with_replica_nodes(ids(&|_| true))
+        .with_isr_nodes(ids(&|node| live.contains_key(&node) && is_in_sync(node)))
+        .with_offline_replicas(ids(&|node| !live.contains_key(&node)))
 }
 
 /// The meta leader saves a hop, and any other server would do.
 fn controller(server: &Server, live: &BTreeMap<NodeId, Broker>) -> BrokerId {
     let mut candidates =
         server.jetstream.nodes.meta().leader().into_iter().chain([server.jetstream.nodes.node()]);
-    candidates.find_map(|node| live.get(&node)).map_or(NO_BROKER, |broker| broker.id)
+    candidates
+        .find_map(|node| live.get(&node))
+        .or_else(|| live.values().next())
+        .map_or(NO_BROKER, |broker| broker.id)
 }
 
 pub(super) async fn describe_cluster(
