@@ -101,6 +101,8 @@ pub enum Call {
     ConsumerParts = 180,
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
     ConsumerGroup = 172,
+    /// The request of a Kafka admin client, for groups that the peer coordinates. Feature level 7.
+    GroupRequest = 178,
     /// A partition's leader asks the coordinator of a Kafka transaction. Feature level 4.
     TransactionCoordinator = 175,
     /// Commits or aborts a transaction in a stream that the peer leads. Feature level 4.

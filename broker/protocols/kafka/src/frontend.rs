@@ -46,6 +46,7 @@ impl Protocol for Kafka {
             let (server, tasks) =
                 (Server::new(jetstream, Arc::clone(settings), addresses), tasks::Scope::default());
             groups::serve_console(&server);
+            groups::serve_forwarded(&server);
             groups::transactions::serve_partitions(&server);
             tasks.spawn("Kafka broker states", broker_states::exchange(Arc::clone(&server)));
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));

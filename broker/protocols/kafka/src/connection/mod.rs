@@ -62,6 +62,8 @@ pub(crate) struct Reply {
     parts: Vec<Vec<u8>>,
     /// The records in it.
     sent: TrafficCount,
+    /// Resolves when the client has sent the offsets that its request has announced, or with true when they are overdue.
+    pub(crate) offsets_overdue: Option<BoxFuture<'static, bool>>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "it is only returned, and a box would cost each request")]
@@ -97,6 +99,8 @@ struct Connection<'a> {
     awaits_metadata: bool,
     /// When the last of those was answered.
     metadata_sent_at: Option<Instant>,
+    /// From the last reply that had one.
+    offsets_overdue: Option<BoxFuture<'static, bool>>,
 }
 
 pub(crate) async fn serve(server: Arc<Server>, mut client: Client<Settings>, reader: ReadHalf) {
@@ -148,6 +152,7 @@ async fn run(
         exclusive: None,
         awaits_metadata: false,
         metadata_sent_at: None,
+        offsets_overdue: None,
     };
     first.map_or(Ok(()), |request| connection.take(request, None))?;
     connection.run().await
@@ -180,6 +185,7 @@ impl Connection<'_> {
             // A producer that wants no acknowledgment may send its last request and disconnect.
             let outlives_client =
                 self.throttled.as_ref().is_some_and(|throttled| throttled.request.acks == 0);
+            let is_idle = !self.is_busy() && self.produces.is_empty();
             let (frames, budget) = (&mut self.frames, &self.user.account.frame_budget);
             let next_frame = async {
                 if takes_frames {
@@ -192,6 +198,7 @@ impl Connection<'_> {
             };
             let exclusive = OptionFuture::from(self.exclusive.as_mut().filter(|_| self.produces.is_empty()));
             let turn = OptionFuture::from(self.throttled.as_mut().map(|throttled| &mut throttled.turn));
+            let offsets_overdue = OptionFuture::from(self.offsets_overdue.as_mut().filter(|_| is_idle));
             // All are cancel safe.
             tokio::select! {
                 biased;
@@ -201,7 +208,9 @@ impl Connection<'_> {
                 Some(first) = self.produces.next() => self.acknowledge(first)?,
                 Some(reply) = exclusive => {
                     self.exclusive = None;
-                    reply?.send(self.client);
+                    let mut reply = reply?;
+                    self.offsets_overdue = reply.offsets_overdue.take().or_else(|| self.offsets_overdue.take());
+                    reply.send(self.client);
                     if std::mem::take(&mut self.awaits_metadata) {
                         self.metadata_sent_at = Some(clock::monotonic());
                     }
@@ -216,6 +225,13 @@ impl Connection<'_> {
                     match decode(bytes)? {
                         Decoded::Request(request) => self.take(request, reserved)?,
                         Decoded::Answered(_, reply) => self.exclusive = Some(std::future::ready(Ok(reply)).boxed()),
+                    }
+                }
+                Some(is_overdue) = offsets_overdue => {
+                    self.offsets_overdue = None;
+                    if is_overdue {
+                        let cause = "it has not sent its transaction's offsets, and may be waiting for a former coordinator";
+                        return Err(Closed::because(CloseReason::StaleConnection, cause));
                     }
                 }
                 _ = housekeeping.tick() => self.tidy(clock::since(active_at))?,
@@ -353,7 +369,11 @@ impl Reply {
     }
 
     pub(crate) fn of_parts(parts: Vec<Vec<u8>>, sent: TrafficCount) -> Self {
-        Self { parts, sent }
+        Self { parts, sent, offsets_overdue: None }
+    }
+
+    pub(crate) fn into_bytes(self) -> bytes::Bytes {
+        self.parts.concat().into()
     }
 
     fn send(self, client: &Client<Settings>) {

@@ -1,5 +1,5 @@
 //! The task of one coordinator. It handles all waiting requests, commits their writes together, and then responds. If it
-//! ends, the requests that it has get NOT_COORDINATOR, and the next one loads the groups again.
+//! ends, the requests that it has are refused, and the next one loads the groups again.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,13 +6,17 @@
 //! | `store` | the stream of groups |
 //! | `catalog` | the account's topics, as the coordinator sees them |
 //! | `transactions` | what passes between the coordinator and the partitions of a transaction |
+//! | `awaited_offsets` | producers that hang before they send a transaction's offsets |
+//! | `forward` | the requests of admin clients that reach another server |
 //! | `lag` | how far each group is behind |
 //! | `losses` | what retention has removed ahead of each group |
 //! | `console` | the requests of the web console |
 
+mod awaited_offsets;
 mod catalog;
 mod console;
 mod driver;
+mod forward;
 mod lag;
 mod losses;
 mod store;
@@ -35,12 +39,16 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_reports::problemz::Problem;
+use levee_router::closing::CloseReason;
+use levee_router::outbound::TrafficCount;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+use self::awaited_offsets::AwaitedOffsets;
 pub(crate) use self::console::serve_console;
 use self::driver::Call;
+pub(crate) use self::forward::serve_forwarded;
 pub use self::store::groups_stream;
 use crate::brokers::Broker;
 use crate::connection::{Closed, Reply};
@@ -62,6 +70,8 @@ pub(crate) struct Groups {
     queue: Mutex<Option<mpsc::Sender<Call>>>,
     report: Mutex<Vec<report::Group>>,
     problems: Mutex<Vec<Problem>>,
+    awaited_offsets: AwaitedOffsets,
+    forwards: forward::Permits,
 }
 
 impl Groups {
@@ -122,43 +132,83 @@ pub(crate) async fn supervise(server: Arc<Server>) {
 }
 
 pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -> Result<Reply, Closed> {
-    // A client asks every broker for its groups, and would take a list without the coordinator's for complete.
-    let is_list = matches!(request, Request::ListGroups(_) | Request::ListTransactions(_));
-    let refusal = request.refusal(
-        header.version,
-        if is_list { Code::CoordinatorLoadInProgress } else { Code::NotCoordinator },
-    );
-    let response = match coordinator(&user.server, &user.account) {
-        Some(queue) => {
-            let header = header.clone();
-            ask(&queue, |respond| Call::Client { user, header, request, respond }).await.unwrap_or(refusal)
+    let account = Arc::clone(&user.account);
+    let mut announcer = None;
+    match &request {
+        Request::AddOffsetsToTxn(request) => announcer = Some(request.transactional_id.to_string()),
+        Request::TxnOffsetCommit(request) => {
+            account.groups.awaited_offsets.end_wait(&request.transactional_id)
         }
-        None if is_list && !store::is_leaderless(&user.server, &user.account.name) => match request {
-            Request::ListGroups(_) => Response::ListGroups(ListGroupsResponse::default()),
-            _ => Response::ListTransactions(ListTransactionsResponse::default()),
-        },
-        None => refusal,
+        Request::EndTxn(request) => account.groups.awaited_offsets.end_wait(&request.transactional_id),
+        _ => {}
+    }
+    let Some(queue) = coordinator(&user.server, &account) else {
+        return Box::pin(respond_without_coordinator(&user, &header, &request)).await;
     };
-    match &response {
-        Response::JoinGroup(response) => Reply::new(&header, response),
-        Response::SyncGroup(response) => Reply::new(&header, response),
-        Response::Heartbeat(response) => Reply::new(&header, response),
-        Response::LeaveGroup(response) => Reply::new(&header, response),
-        Response::ConsumerGroupHeartbeat(response) => Reply::new(&header, response),
-        Response::ConsumerGroupDescribe(response) => Reply::new(&header, response),
-        Response::OffsetCommit(response) => Reply::new(&header, response),
-        Response::OffsetFetch(response) => Reply::new(&header, response),
-        Response::OffsetDelete(response) => Reply::new(&header, response),
-        Response::DescribeGroups(response) => Reply::new(&header, response),
-        Response::ListGroups(response) => Reply::new(&header, response),
-        Response::DeleteGroups(response) => Reply::new(&header, response),
-        Response::InitProducerId(response) => Reply::new(&header, response),
-        Response::AddPartitionsToTxn(response) => Reply::new(&header, response),
-        Response::AddOffsetsToTxn(response) => Reply::new(&header, response),
-        Response::TxnOffsetCommit(response) => Reply::new(&header, response),
-        Response::EndTxn(response) => Reply::new(&header, response),
-        Response::ListTransactions(response) => Reply::new(&header, response),
-        Response::DescribeTransactions(response) => Reply::new(&header, response),
+    let refusal = refusal(&header, &request);
+    let call = |respond| Call::Client { user, header: header.clone(), request, respond };
+    let response = ask(&queue, call).await.map_or(refusal, Ok)?;
+    let mut reply = encode(&header, &response)?;
+    if matches!(response, Response::AddOffsetsToTxn(added) if added.error_code == 0) {
+        reply.offsets_overdue = announcer.map(|id| awaited_offsets::begin_wait(account, id));
+    }
+    Ok(reply)
+}
+
+async fn respond_without_coordinator(
+    user: &User,
+    header: &Header,
+    request: &Request,
+) -> Result<Reply, Closed> {
+    if let Some(frame) = forward::to_coordinator(user, header, request).await {
+        return Ok(Reply::of_parts(vec![frame.into()], TrafficCount::default()));
+    }
+    let is_elsewhere = !store::is_leaderless(&user.server, &user.account.name);
+    match request {
+        Request::ListGroups(_) if is_elsewhere => Reply::new(header, &ListGroupsResponse::default()),
+        Request::ListTransactions(_) if is_elsewhere => {
+            Reply::new(header, &ListTransactionsResponse::default())
+        }
+        _ => encode(header, &refusal(header, request)?),
+    }
+}
+
+/// What a request gets if no coordinator answers it.
+fn refusal(header: &Header, request: &Request) -> Result<Response, Closed> {
+    let code = match request {
+        // librdkafka's admin client crashes on the codes that make consumers look for the coordinator. A disconnect does that too.
+        Request::OffsetFetch(_) => {
+            let cause = "no coordinator has answered its request for offsets";
+            return Err(Closed::because(CloseReason::StaleConnection, cause));
+        }
+        // A client asks every broker for its groups, and would take a list without the coordinator's for complete.
+        Request::ListGroups(_) | Request::ListTransactions(_) => Code::CoordinatorLoadInProgress,
+        _ => Code::NotCoordinator,
+    };
+    Ok(request.refusal(header.version, code))
+}
+
+fn encode(header: &Header, response: &Response) -> Result<Reply, Closed> {
+    match response {
+        Response::JoinGroup(response) => Reply::new(header, response),
+        Response::SyncGroup(response) => Reply::new(header, response),
+        Response::Heartbeat(response) => Reply::new(header, response),
+        Response::LeaveGroup(response) => Reply::new(header, response),
+        Response::ConsumerGroupHeartbeat(response) => Reply::new(header, response),
+        Response::ConsumerGroupDescribe(response) => Reply::new(header, response),
+        Response::OffsetCommit(response) => Reply::new(header, response),
+        Response::OffsetFetch(response) => Reply::new(header, response),
+        Response::OffsetDelete(response) => Reply::new(header, response),
+        Response::DescribeGroups(response) => Reply::new(header, response),
+        Response::ListGroups(response) => Reply::new(header, response),
+        Response::DeleteGroups(response) => Reply::new(header, response),
+        Response::InitProducerId(response) => Reply::new(header, response),
+        Response::AddPartitionsToTxn(response) => Reply::new(header, response),
+        Response::AddOffsetsToTxn(response) => Reply::new(header, response),
+        Response::TxnOffsetCommit(response) => Reply::new(header, response),
+        Response::EndTxn(response) => Reply::new(header, response),
+        Response::ListTransactions(response) => Reply::new(header, response),
+        Response::DescribeTransactions(response) => Reply::new(header, response),
         Response::Enlist(_) | Response::Resolve(_) => unreachable!("no client sends these requests"),
     }
 }
