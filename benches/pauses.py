@@ -11,7 +11,7 @@ from typing import Any
 
 # The harness belongs to the tests, which are not an installed package.
 TESTS = Path(__file__).resolve().parents[1] / "tests"
-sys.path += [str(TESTS), str(TESTS / "clients")]
+sys.path.append(str(TESTS))
 cluster, failovers, procedures, runs = (
     importlib.import_module(f"shop.{name}") for name in ("cluster", "failovers", "procedures", "run")
 )

@@ -25,7 +25,7 @@ PROBED = {"ORDERS": "orders.probe", "KV_prices": "$KV.prices.probe", "KV_locks":
 
 
 def latest_release():
-    listing = (Path(__file__).parents[3] / "deploy/lib/releases").read_text()
+    listing = (Path(__file__).resolve().parents[2] / "deploy/lib/releases").read_text()
     commits = re.search(r"^RELEASES=\((.*)\)$", listing, re.MULTILINE)[1].split()
     return Path(os.environ["LEVEE_RELEASES"]) / commits[-1] / "levee"
 
@@ -68,8 +68,7 @@ async def running_shop(
             await cluster.start()
             await shop.start()
             run = Run(cluster, shop, cleanup)
-            await run.settle()
-            run.start = time.monotonic()
+            await run.begin()
             yield run
         finally:
             await shop.stop()
@@ -77,13 +76,20 @@ async def running_shop(
 
 
 class Run:
-    def __init__(self, cluster, shop, cleanup):
+    def __init__(self, cluster, shop, cleanup, planned=PLANNED):
         self.cluster, self.shop, self.parts = cluster, shop, shop.parts
+        # The procedures that the shop must not notice.
+        self.planned = planned
         # For what a procedure sets up until the servers stop.
         self.cleanup = cleanup
         # The runs of `levee status` in the current procedure, and the kinds of problems that it has caused.
         self.seen, self.caused = [], set()
         # Each report begins where the previous one has ended.
+        self.start = time.monotonic()
+
+    async def begin(self):
+        """Leaves all that has happened so far out of the next report."""
+        await self.settle()
         self.start = time.monotonic()
 
     async def through(self, procedure):
@@ -101,11 +107,11 @@ class Run:
             over.set()
         found = {"status": self.disagreements(answers, end)}
         for name, part in self.parts.items():
-            planned = procedure in PLANNED or (procedure in SWITCHOVERS and not part.repeats_when_moved)
+            planned = procedure in self.planned or (procedure in SWITCHOVERS and not part.repeats_when_moved)
             found[name] = violations(part, outcomes[name], planned)
         for name in unacknowledged:
             found[name]["unacknowledged"] = True
-        if procedure in PLANNED:
+        if procedure in self.planned:
             for (name, kind), count in (await self.timeouts() - timeouts).items():
                 found[name][kind] = count
         outage, _ = longest_gap(answers["ORDERS"], self.start, end)

@@ -75,17 +75,72 @@ class Server(Node):
         await until(lambda: reloads() > before)
 
 
-class Cluster:
+class Client:
+    """How the harness asks a cluster. A subclass has `urls`, `credentials` and `levee`."""
+
+    def __init__(self):
+        self.clients, self.connecting = {}, asyncio.Lock()
+
+    async def close(self):
+        for client in self.clients.values():
+            with contextlib.suppress(OSError):
+                await client.close()
+
+    async def status(self):
+        """What `levee status` says, in a few words and in full, and its problems."""
+        output = await self.levee("status", "--json", check=False)
+        try:
+            status = json.loads(output)
+        except json.JSONDecodeError:
+            return "no response", output, None
+        kinds = sorted({problem["kind"] for problem in status["problem_details"]})
+        return (
+            ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds]),
+            output,
+            status["problem_details"],
+        )
+
+    async def client(self, user):
+        """The harness's own connection, which does not wait before it tries another member."""
+
+        async def ignore(_error):
+            """The caller tries again."""
+
+        options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
+        async with self.connecting:
+            if user not in self.clients or not self.clients[user].is_connected:
+                self.clients[user] = await nats.connect(
+                    self.urls().split(","), error_cb=ignore, **self.credentials(user), **options
+                )
+            return self.clients[user]
+
+    async def request(self, subject, body=None, user="app", timeout=5, headers=None):
+        """The response, or None."""
+        payload = json.dumps(body).encode() if body else b""
+        with contextlib.suppress(OSError, nats.errors.Error):
+            client = await self.client(user)
+            return json.loads((await client.request(subject, payload, timeout, headers=headers)).data)
+
+    async def api(self, subject, body=None, user="app"):
+        """Repeats a request until it succeeds."""
+        deadline = time.monotonic() + TIMEOUT
+        while not (response := await self.request(f"$JS.API.{subject}", body, user)) or "error" in response:
+            assert time.monotonic() < deadline, f"{subject}: {response}"
+            await asyncio.sleep(0.25)
+        return response
+
+
+class Cluster(Client):
     """The members, and a spare server that can join them."""
 
     def __init__(self, directory, http, binary, levee_settings, site="main", size=3):
+        super().__init__()
         self.directory, self.is_levee = directory, binary != NATS_SERVER
         self.site, self.levee_settings = site, levee_settings
         self.servers = [Server(directory, f"{site}{n + 1}", http, binary, site) for n in range(size + 1)]
         *self.members, self.spare = self.servers
         self.ca, self.trust_store = directory / "certs/ca.pem", directory / "certs/ca.p12"
         self.mqtt, self.balancer, self.tls = free_port(), None, None
-        self.clients, self.connecting = {}, asyncio.Lock()
         for server in self.servers:
             self.configure(server)
 
@@ -145,12 +200,13 @@ class Cluster:
         for server in self.servers:
             if server.process:
                 server.kill()
-        for client in self.clients.values():
-            with contextlib.suppress(OSError):
-                await client.close()
+        await self.close()
 
     def urls(self):
         return ",".join(server.nats_url for server in self.members)
+
+    def credentials(self, user):
+        return {"tls": self.tls, "user": user, "password": "pw"}
 
     def settings(self):
         """The shop's addresses, and the variables that make each language trust the CA."""
@@ -173,49 +229,6 @@ class Cluster:
     async def levee(self, *arguments, check=True, user="ops"):
         access = ["--no-context", "-s", self.urls(), "--tlsca", self.ca, f"--user={user}", "--password=pw"]
         return await execute(LEVEE, *arguments, *access, check=check)
-
-    async def status(self):
-        """What `levee status` says, in a few words and in full, and its problems."""
-        output = await self.levee("status", "--json", check=False)
-        try:
-            status = json.loads(output)
-        except json.JSONDecodeError:
-            return "no response", output, None
-        kinds = sorted({problem["kind"] for problem in status["problem_details"]})
-        return (
-            ", ".join(["healthy" if status["healthy"] else "unhealthy", *kinds]),
-            output,
-            status["problem_details"],
-        )
-
-    async def client(self, user):
-        """The harness's own connection, which does not wait before it tries another member."""
-
-        async def ignore(_error):
-            """The caller tries again."""
-
-        options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
-        async with self.connecting:
-            if user not in self.clients or not self.clients[user].is_connected:
-                self.clients[user] = await nats.connect(
-                    self.urls().split(","), tls=self.tls, user=user, password="pw", error_cb=ignore, **options
-                )
-            return self.clients[user]
-
-    async def request(self, subject, body=None, user="app", timeout=5, headers=None):
-        """The response, or None."""
-        payload = json.dumps(body).encode() if body else b""
-        with contextlib.suppress(OSError, nats.errors.Error):
-            client = await self.client(user)
-            return json.loads((await client.request(subject, payload, timeout, headers=headers)).data)
-
-    async def api(self, subject, body=None, user="app"):
-        """Repeats a request until it succeeds."""
-        deadline = time.monotonic() + TIMEOUT
-        while not (response := await self.request(f"$JS.API.{subject}", body, user)) or "error" in response:
-            assert time.monotonic() < deadline, f"{subject}: {response}"
-            await asyncio.sleep(0.25)
-        return response
 
     async def holders(self, stream):
         """The servers with a replica of the stream, its leader first."""

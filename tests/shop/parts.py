@@ -12,7 +12,7 @@ from pathlib import Path
 
 from support.harness import TIMEOUT, free_port, until
 
-SOURCES = Path(__file__).parents[3] / "deploy/clients"
+SOURCES = Path(__file__).resolve().parents[2] / "deploy/clients"
 BUILD = Path(os.environ["LEVEE_BUILD_DIR"])
 AUDIT_FROM = 5
 
