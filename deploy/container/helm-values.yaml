@@ -2,12 +2,16 @@
 #
 #   helm install nats nats/nats --version 2.14.2 -f deploy/container/helm-values.yaml
 
-# The only values that Levee needs. Name the image that you built with `--target nats-server` and pushed.
 container:
+  # The only values that Levee needs. Name the image that you built with `--target nats-server` and pushed.
   image:
     registry: registry.example.com
     repository: levee
     tag: nats-server
+  # The chart's probes keep a server that is ready out of the Service for 10 to 20 s. These allow the same 15 minutes for a start.
+  merge:
+    startupProbe: { initialDelaySeconds: 1, periodSeconds: 2, failureThreshold: 450 }
+    readinessProbe: { initialDelaySeconds: 1 }
 
 config:
   cluster:
