@@ -72,7 +72,7 @@ def free_port():
     raise OSError(f"no free port in {PORTS}")
 
 
-async def until(condition, timeout=TIMEOUT):
+async def until(condition, timeout=TIMEOUT, interval=0.05):
     """Polls until the condition returns something true, and returns that."""
     deadline = time.monotonic() + timeout
     while True:
@@ -82,7 +82,7 @@ async def until(condition, timeout=TIMEOUT):
         if result:
             return result
         assert time.monotonic() < deadline, f"not within {timeout} s: {inspect.getsource(condition).strip()}"
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(interval)
 
 
 def event(id, type="order.created", **more):
