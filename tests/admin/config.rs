@@ -213,6 +213,7 @@ async fn the_check_names_each_mistake_and_its_server() -> Result<()> {
         ("echo 'max_payload: 2MB' >>n2/levee.conf", 0, "warning +n2 +differs from n1 in max_payload"),
         ("echo 'include /srv/more.conf' >>n1/levee.conf", 0, "warning +n1 .*/srv/more.conf"),
         ("echo 'server_tags: [$LEVEE_ZONE]' >>n1/levee.conf", 0, r"warning +n1 .*\$LEVEE_ZONE"),
+        ("echo , >>app.json", 0, "warning +prod/app.json is not valid JSON"),
         ("sed -i 's/\"password\": \"/&x/' ops.json", 0, "warning +prod/ops.json has a login that"),
     ] {
         home.shell(&format!("rm -r prod; cp -r good prod; cd prod; {mistake}")).await?;
@@ -247,7 +248,8 @@ async fn a_refused_command_changes_nothing() -> Result<()> {
         ("", "remove-server n4 -y", "the servers are n1, n2, n3"),
         (included, "remove-user b -y", "edit it by hand"),
         (included, "add-account B", "exists already"),
-        ("echo mine >ann.json", "add-user ann --account APP", "move it away"),
+        ("cp app.json ann.json", "add-user ann --account APP", "move it away"),
+        ("echo , >>app.json", "change-password app", "prod/app.json is not valid JSON: trailing characters"),
         ("cp -r n1 n1.old", "add-account B", "prod/n1 and prod/n1.old"),
         ("echo 'nonsense: 1' >>n2/levee.conf", "renew-certs", "n2 would refuse its files"),
         (

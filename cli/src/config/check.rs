@@ -105,6 +105,9 @@ fn compare<'a>(valid: &[(&'a Member, Box<Config>)], report: &mut Report<'a>) {
 }
 
 fn check_contexts(dir: &ClusterDir, common: &Config, relink: &str, report: &mut Report<'_>) {
+    for error in contexts::unreadable(dir) {
+        report.add(None, Verdict::Warning.of("context", crate::describe(&error)));
+    }
     let authority = dir.root().join(contexts::AUTHORITY).canonicalize().ok();
     for (path, context) in contexts::all(dir) {
         let mut warn = |detail: String| {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 
 use super::address::{CLIENT_PORT, bracketed};
@@ -42,12 +42,16 @@ pub(super) fn authority_path(dir: &Path) -> anyhow::Result<String> {
 
 /// The contexts that are on disk. Other files are ignored.
 pub(super) fn all(dir: &ClusterDir) -> Vec<(PathBuf, Value)> {
-    let files = entries(dir.root()).unwrap_or_default().into_iter();
-    let read = |path: PathBuf| {
-        let context: Value = serde_json::from_slice(&dir.read(&path).ok()?).ok()?;
+    let context = |path: PathBuf| {
+        let context = read(dir, &path).ok()?;
         context["url"].is_string().then_some((path, context))
     };
-    files.filter(|path| path.extension().is_some_and(|ending| ending == "json")).filter_map(read).collect()
+    json_files(dir).filter_map(context).collect()
+}
+
+/// The errors of the files that may be contexts with a typing mistake.
+pub(super) fn unreadable(dir: &ClusterDir) -> Vec<anyhow::Error> {
+    json_files(dir).filter_map(|path| read(dir, &path).err()).collect()
 }
 
 /// Points the contexts at the authority where it is now.
@@ -69,7 +73,10 @@ pub(super) fn store(dir: &mut ClusterDir, login: Login<'_>) -> anyhow::Result<St
     let name =
         accounts::name(login.user).map_err(anyhow::Error::msg).context("the user can have no context")?;
     let path = dir.root().join(format!("{name}.json"));
-    ensure!(!path.exists(), "{} exists, but is no context of the user {name}; move it away", path.display());
+    if path.exists() {
+        read(dir, &path)?;
+        bail!("{} exists, but is no context of the user {name}; move it away", path.display());
+    }
     let first = dir.document(&dir.servers[0].dir.join(CONFIGURATION))?;
     let cluster = first.find(&["cluster", "name"]).and_then(document::text).unwrap_or_default();
     let context = new(dir.root(), cluster, &client_urls(dir)?, login)?;
@@ -104,6 +111,15 @@ fn edit(dir: &mut ClusterDir, field: &str, value: impl Fn(&Value) -> Option<Stri
         paths.push(path);
     }
     paths
+}
+
+fn json_files(dir: &ClusterDir) -> impl Iterator<Item = PathBuf> {
+    let files = entries(dir.root()).unwrap_or_default().into_iter();
+    files.filter(|path| path.extension().is_some_and(|ending| ending == "json"))
+}
+
+fn read(dir: &ClusterDir, path: &Path) -> anyhow::Result<Value> {
+    serde_json::from_slice(&dir.read(path)?).with_context(|| format!("{} is not valid JSON", path.display()))
 }
 
 fn client_urls(dir: &ClusterDir) -> anyhow::Result<String> {
