@@ -78,8 +78,9 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     operator.lose_disk(SERVERS[2]).await?;
     operator.follow("cluster.md", "A server that lost its directory", &[]).await?;
 
-    let contents = [("401 messages in 2 streams of 1 account", "1 message in 2 streams of 2 accounts")];
-    let backup = steps("backup.md", "Back up", &contents)?;
+    let place = ("/mnt/backups/levee", "$HOME/backups");
+    let contents = ("401 messages in 2 streams of 1 account", "1 message in 2 streams of 2 accounts");
+    let backup = steps("backup.md", "Back up", &[place, contents])?;
     let created =
         backup.iter().position(|step| step.command == "levee backup create").context("no backup")?;
     operator.perform(&backup[..=created]).await?;
@@ -87,7 +88,7 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
         operator.lose_disk(server).await?;
         operator.machines.run(server, "rm /etc/levee/*").await?;
     }
-    operator.follow("backup.md", "Restore a cluster", &WITH_N4).await?;
+    operator.follow("backup.md", "Restore a cluster", &[&WITH_N4[..], &[place]].concat()).await?;
     ensure!(operator.run("nats --context prod/app.json stream get ORDERS 1").await?.contains("order 1"));
 
     operator.follow("cluster.md", "A server that will not return", &[]).await?;

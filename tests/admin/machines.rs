@@ -1,4 +1,4 @@
-//! The machines of the manual. Each has its own network namespace, `/etc`, `/var/lib` and `/mnt`. The script `stand-in` replaces
+//! The machines of the manual. Each has its own network namespace, `/etc` and `/var/lib`. The script `stand-in` replaces
 //! the build, apt, SSH, sudo and systemd; `package` and `systemd` test the package and the unit.
 
 use std::fs;
@@ -38,7 +38,7 @@ impl Machines {
         link(&stand_in, &dir.join(OPERATOR).join("home/levee/deploy"), &["package", "nats-cli"])?;
         for (address, host) in SERVERS.into_iter().chain([OPERATOR]).zip(hosts) {
             let prepare = format!(
-                "umask 022; mkdir -p {address}/{{etc,lib,mnt/backups,home}}; cp /etc/{{hosts,passwd,ld.so.cache}} {address}/etc\n\
+                "umask 022; mkdir -p {address}/{{etc,lib,home}}; cp /etc/{{hosts,passwd,ld.so.cache}} {address}/etc\n\
                  mkfifo {address}/starts; ip route add {address} via {}",
                 host.address
             );
