@@ -230,6 +230,7 @@ async fn the_check_names_each_mistake_and_its_server() -> Result<()> {
 async fn a_refused_command_changes_nothing() -> Result<()> {
     let home = Home::new().await?;
     home.shell("cp -r prod good").await?;
+    let only_app = "sed -i /account_access/d n?/levee.conf; sed -i /OPS/d accounts.conf";
     let included = r"for i in 1 2 3; do echo 'B { users [{ user: b }] }' >n$i/b.conf; done; sed -i 's/^accounts {/&\ninclude b.conf/' accounts.conf";
 
     for (edit, words, cause) in [
@@ -241,6 +242,7 @@ async fn a_refused_command_changes_nothing() -> Result<()> {
         ("", "change-password ann", "the users are app, ops"),
         ("", "remove-user app", "--yes"),
         ("", "remove-user ops -y", "account_access"),
+        (only_app, "remove-user app -y", "without a login"),
         ("", "remove-account OPS -y", "system account"),
         ("", "remove-account APP -y", "without a login"),
         ("", "add-server N1=127.0.0.4", "prod/n1 exists"),

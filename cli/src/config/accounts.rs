@@ -100,6 +100,10 @@ pub(super) fn remove_user(dir: &mut ClusterDir, user: &str) -> anyhow::Result<Ch
     let (account, item) = user_item(dir, &config, &file, user)?;
     let after = store(dir, file.remove(item)?)?;
     ensure!(check_free(&after, user).is_ok(), not_written(dir, &format!("the user {user}")));
+    ensure!(
+        after.has_credentials(),
+        "without {user}, the servers would accept clients without a login; add another user first"
+    );
     contexts::delete(dir, user);
     Ok(Change::of(format!(
         "Removed the user {user} from the account {account}. Each server disconnects it at the reload."
