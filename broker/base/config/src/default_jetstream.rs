@@ -42,7 +42,7 @@ impl Config {
         !self.leafnodes.remotes.is_empty()
             && !domains.is_empty()
             && others.all(|account| account.jetstream.is_none())
-            && self.mqtt.is_none()
+            && self.frontend_ports().next().is_none()
             && !self.later().require_store_marker
             && self.validate().is_ok()
     }
