@@ -122,7 +122,7 @@ def test_configs_that_are_not_in_effect_are_reported_and_described_as_they_apply
     kafka.create("t", cleanup_policy="compact", min_compaction_lag_ms=2000, segment_bytes=1 << 20, **ignored)
     node.levee("option", "set", "t", "fsync=background")
 
-    until(lambda: all(f"topic config {config} is not in effect" in causes() for config in ignored))
+    until(lambda: all(config in causes() for config in ignored))
     assert (
         "Kafka topic t of account $G: the topic config remote.storage.enable is not" in node.log.read_text()
     )

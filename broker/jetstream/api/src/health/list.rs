@@ -242,8 +242,10 @@ fn ineffective_setting(led: &LeaderHandle, stream: &Affected) -> Option<Problem>
             })
         });
         impossible_key.or_else(|| {
-            let ignored = Vec::from_iter(in_effect::ignored(config).iter().map(ToString::to_string));
-            (!ignored.is_empty()).then(|| ignored.join("; "))
+            // All reasons would exceed the length of a cause.
+            let mut ignored = in_effect::ignored(config).into_iter();
+            let first = ignored.next()?.to_string();
+            Some(ignored.fold(first, |cause, other| format!("{cause}; nor is {}", other.name)))
         })
     })?;
     // All partitions have the setting, so their problems merge into one.
