@@ -34,11 +34,11 @@ async fn as_operator(cluster: &Cluster, arguments: &[&str]) -> Result<Finished> 
 #[tokio::test]
 async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Result<()> {
     let cluster = with_invoices(ACCOUNTS).await?;
-    std::fs::create_dir(cluster.dir().join("backups"))?;
+    std::fs::write(cluster.dir().join("key"), "0123456789abcdef".repeat(4))?;
 
     let reloaded = reload(&cluster, "BILLING {", "FINANCE {").await?;
     let status = as_operator(&cluster, &["status"]).await?;
-    let backup = as_operator(&cluster, &["backup", "create", "--to", "backups"]).await?;
+    let backup = as_operator(&cluster, &["backup", "create", "--to", "backups", "--key-file", "key"]).await?;
     cluster.node(0).logs("the problem", PATIENCE, "problem account_missing").await?;
 
     assert_eq!([reloaded.code, status.code, backup.code], [0, PROBLEMS, PROBLEMS]);
