@@ -807,6 +807,7 @@ async def mistakes_in_the_configuration(scraped, directory):
     await watcher.sees_end(*watcher.alerts)
 
 
+@pytest.mark.slow
 async def test_a_server_that_lacks_an_account_or_its_cluster_block_names_that(scraped):
     watcher, *nodes = scraped("member", user="ops")
     first, _, third = nodes
@@ -814,6 +815,7 @@ async def test_a_server_that_lacks_an_account_or_its_cluster_block_names_that(sc
     for node in nodes:
         node.configure(nodes, top=without_bank if node is third else ACCOUNTS)
     await run(*nodes)
+    watcher.api = await first.login("ops")
     await watcher.sees(
         settings_differ="member3: account BANK is configured on member1, member2, but not here"
     )
@@ -836,6 +838,7 @@ async def test_a_server_that_lacks_an_account_or_its_cluster_block_names_that(sc
     await watcher.until(lambda: shows_conditions(watcher, conditions), conditions)
     await logs(third, "problem cluster_block_missing")
     alone = Watcher(watcher.prometheus, watcher.job, third, "ops")
+    alone.api = await third.login("ops")
     await alone.sees(cluster_block_missing="member3: its configuration has no `cluster` block")
     overview, _ = await alone.look()
     listed = json.loads((await alone.status("--json"))[0])["problem_details"]

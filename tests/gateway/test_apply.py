@@ -2,6 +2,7 @@
 
 import json
 
+from nats.js.errors import NotFoundError
 from support.harness import event, until
 
 FILE = """
@@ -187,12 +188,15 @@ async def test_a_bucket_gets_markers_and_compression(start):
         await (await js.key_value(name)).put("key", b"value")
 
     async def have_markers():
-        last = [await js.get_last_msg(f"KV_{name}", f"$KV.{name}.key") for name in ("old", "new")]
+        try:
+            last = [await js.get_last_msg(f"KV_{name}", f"$KV.{name}.key") for name in ("old", "new")]
+        except NotFoundError:  # The key has expired, and its marker is not stored yet.
+            return False
         return all((message.headers or {}).get("Nats-Marker-Reason") == "MaxAge" for message in last)
 
     await until(have_markers)
     assert (await apply(node, text)).count(": unchanged") == 2
-    exported = {"ttl": "1s", "compression": "s2", "limit_marker_ttl": "1h0m0s"}
+    exported = {"history": 1, "ttl": "1s", "compression": "s2", "limit_marker_ttl": "1h0m0s"}
     assert json.loads(await node.levee("export", "--json"))["buckets"] == {"old": exported, "new": exported}
 
 
