@@ -8,8 +8,13 @@ container:
     registry: registry.example.com
     repository: levee
     tag: nats-server
-  # The chart's probes keep a server that is ready out of the Service for 10 to 20 s. These allow the same 15 minutes for a start.
   merge:
+    # Lame duck mode refuses new clients, so it begins only when the Service has had time to stop sending them here.
+    lifecycle:
+      preStop:
+        exec:
+          command: [sh, -c, sleep 3 && nats-server -sl=ldm=/var/run/nats/nats.pid]
+    # The chart's probes keep a server that is ready out of the Service for 10 to 20 s. These allow the same 15 minutes for a start.
     startupProbe: { initialDelaySeconds: 1, periodSeconds: 2, failureThreshold: 450 }
     readinessProbe: { initialDelaySeconds: 1 }
 
