@@ -66,10 +66,14 @@ class Release(Client):
     async def pods(self):
         return {pod["metadata"]["name"]: pod for pod in (await get("pods", "--selector", SERVERS))["items"]}
 
-    async def delete(self, *names, now=False):
+    async def delete(self, *names, crash=False):
         """Deletes pods at the same time, and waits until their successors are ready."""
         old = {pod["metadata"]["uid"] for name, pod in (await self.pods()).items() if name in names}
-        await kubectl("delete", "pod", *names, "--wait=false", *(["--now"] if now else []))
+        if crash:
+            # A frozen server cannot stop in order, so the kubelet kills it.
+            freeze = "kill -STOP $(cat /var/run/nats/nats.pid)"
+            await asyncio.gather(*(self.in_pod(name, "sh", "-c", freeze) for name in names))
+        await kubectl("delete", "pod", *names, "--wait=false", *(["--now"] if crash else []))
 
         async def are_replaced():
             new = {

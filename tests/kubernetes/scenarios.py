@@ -65,7 +65,14 @@ async def deleted_pod(run):
 async def all_pods_deleted(run):
     release = run.cluster
     before = await addresses(release)
-    await release.delete(*PODS, now=True)
+
+    async def are_cached():
+        return set((await execute("getent", "hosts", *names, check=False)).split()[::2]) == before
+
+    # CoreDNS keeps what it has answered, so the new pods will get these addresses.
+    names = [f"{pod}.nats-headless" for pod in PODS]
+    await poll(are_cached)
+    await release.delete(*PODS, crash=True)
     assert not before & await addresses(release)
 
 
@@ -79,7 +86,7 @@ async def lost_volume(run):
     lost = await volume()
     await node.add_volumes(1)
     await kubectl("delete", "pvc", f"nats-js-{pod}", "--wait=false")
-    await release.delete(pod, now=True)
+    await release.delete(pod)
     assert await volume() != lost
     assert "ORDERS" in await streams_of(release, pod)
 
@@ -148,7 +155,7 @@ async def slow_volume(run):
     await release.in_pod(pod, "rm", "/data/slow")
 
 
-PLANNED = [install, changed_config_map, rollout_restart, upgrade, deleted_pod, scaling]
+PLANNED = [install, changed_config_map, rollout_restart, upgrade, deleted_pod, lost_volume, scaling]
 
 
 async def check_orders(run):
