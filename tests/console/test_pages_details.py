@@ -31,6 +31,11 @@ def link(within, name):
     return within.get_by_role("link", name=name, exact=True)
 
 
+async def pull(client, consumer):
+    """Only an inbox of its own gets the message, which keeps its subject."""
+    return await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{consumer}", b"1", timeout=60, old_style=True)
+
+
 async def test_a_consumer_names_its_workers_on_all_servers_or_says_that_it_has_none(start, nats, page):
     first, second, third = await start(3, top=ACCOUNTS)
     ann = await first.login("ann")
@@ -47,8 +52,8 @@ async def test_a_consumer_names_its_workers_on_all_servers_or_says_that_it_has_n
 
     # Neither has a request waiting, as when a worker is busy or hangs.
     packer, other = await nats(second, "ann", name="packer"), await nats(third, "ann", name="other")
-    await packer.request("$JS.API.CONSUMER.MSG.NEXT.ORDERS.pack", b"1", timeout=60)
-    await other.request("$JS.API.CONSUMER.MSG.NEXT.ORDERS.pack-eu", b"1", timeout=60)
+    await pull(packer, "ORDERS.pack")
+    await pull(other, "ORDERS.pack-eu")
     await expect(workers).to_have_text([re.compile(r"packer.*127\.0\.0\.1.*n2.*ann.*(ago|just now)")])
     await expect(status).to_have_text("Pending")
     await packer.close()
@@ -134,7 +139,7 @@ async def test_a_count_of_dead_letters_leads_to_exactly_those_letters(node, nats
         await node.api.publish(stream)
         for name in consumers:
             await node.api.create_consumer(stream, name)
-            message = await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}", b"1", timeout=60)
+            message = await pull(client, f"{stream}.{name}")
             await client.request(message.reply, f"+TERM {name} of {stream} failed".encode(), timeout=60)
     letters = rows(page, "Dead letters")
 
