@@ -9,7 +9,11 @@ from support.mqtt_clients import V5
 def test_the_streams_get_three_replicas_while_one_of_three_servers_is_down(start, paho):
     nodes = start(3)
 
-    until(lambda: nodes[0].get("/jsz")["meta_cluster"]["cluster_size"] == 3)
+    def is_registered():
+        meta = nodes[0].get("/jsz")["meta_cluster"]
+        return nodes[2].name in [meta.get("leader"), *(peer["name"] for peer in meta.get("replicas", []))]
+
+    until(is_registered)
     nodes[2].kill(signal.SIGTERM)
 
     client = paho(nodes[0].mqtt, V5)

@@ -338,7 +338,7 @@ pub struct MetaFacts {
     pub leader: Option<String>,
     /// The leader's peer id.
     pub leader_id: Option<String>,
-    /// The other nodes. Only the leader knows their status, so a node that follows one lists none.
+    /// The other nodes. Only the leader knows their lag. A follower shows those that it is connected to as current.
     pub replicas: Vec<PeerInfo>,
     /// The number of voters and learners.
     pub size: usize,

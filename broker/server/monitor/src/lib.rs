@@ -364,13 +364,19 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
     let mut voters: Vec<String> =
         group.stable_voters().into_iter().map(|node| jetstream.nodes.name(node)).collect();
     voters.sort_unstable();
-    // A follower cannot tell whether another is current. Without a leader none is, and `levee status` needs their names.
-    let follows = group.leader_seen().is_some_and(|leader| leader != jetstream.nodes.node());
+    let mut replicas = members::others(&jetstream.server, group);
+    // Only the leader knows its followers' logs. A follower judges by its own links, and only while it can reach the leader.
+    if let Some(leader) = group.leader_seen().filter(|leader| *leader != jetstream.nodes.node()) {
+        let is_led = jetstream.nodes.is_connected(leader);
+        for peer in &mut replicas {
+            peer.current = is_led && !peer.offline;
+        }
+    }
     Some(MetaFacts {
         cluster,
         leader: group.leader_seen().map(|leader| jetstream.nodes.name(leader)),
         leader_id: group.leader_seen().map(members::peer_id),
-        replicas: if follows { Vec::new() } else { members::others(&jetstream.server, group) },
+        replicas,
         size: status.voters.len() + status.learners.len(),
         voters,
         pending: entries_between(status.applied, status.committed),
