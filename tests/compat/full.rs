@@ -22,6 +22,7 @@ const QUOTA: u64 = 300_000;
 const ROLLUP: &str = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
 const OVER_QUOTA: u64 = 10002;
 const STORE_FAILED: u64 = 10077;
+const PURGE_FAILED: u64 = 10110;
 
 async fn client(cluster: &Cluster, user: &str) -> Result<Raw> {
     let mut raw = Raw::connect(cluster.node(0).address()).await?;
@@ -115,29 +116,76 @@ async fn a_failed_upload_leaves_the_previous_version_unlike_on_nats_server() -> 
     Ok(())
 }
 
-/// Lets the keys of a full bucket expire. Returns how many it had, and how many got a marker.
-async fn expire_keys(cluster: &Cluster) -> Result<(usize, usize)> {
+/// Uploads two versions of an object, and purges the chunks of each, as a client does after a replacement and after a missed ack.
+/// Returns how many messages each purge removed, or its error code.
+async fn purge_uploads(cluster: &Cluster) -> Result<Vec<Value>> {
     let mut raw = client(cluster, "b").await?;
-    let mut config = json!({
-        "name": "KV_online", "subjects": ["$KV.online.>"], "max_msgs_per_subject": 1, "discard": "new", "max_bytes": 2000,
-        "allow_rollup_hdrs": true, "allow_msg_ttl": true, "subject_delete_marker_ttl": 3_600_000_000_000_u64,
-    });
-    create(&mut raw, &config).await?;
+    create(&mut raw, &json!({ "name": "OBJ_b", "subjects": ["$O.b.>"], "allow_rollup_hdrs": true })).await?;
+    let describe = |nuid: &str| json!({ "nuid": nuid, "chunks": 1 }).to_string();
+    let messages = [
+        ("$O.b.C.old", "", "1"),
+        ("$O.b.M.name", ROLLUP, &describe("old")),
+        ("$O.b.C.abandoned", "", "2"),
+        ("$O.b.C.concurrent", "", "3"),
+        ("$O.b.C.new", "", "4"),
+        ("$O.b.M.other", ROLLUP, &describe("concurrent")),
+        ("$O.b.M.name", ROLLUP, &describe("new")),
+    ];
+    assert_eq!(burst(&mut raw, &messages).await?, [0; 7]);
+    let mut results = Vec::new();
+    for nuid in ["old", "abandoned", "new", ">"] {
+        let request = json!({ "filter": format!("$O.b.C.{nuid}") }).to_string();
+        let response = raw.request_json("$JS.API.STREAM.PURGE.OBJ_b", &request).await?;
+        results.push(response.pointer("/error/err_code").unwrap_or(&response["purged"]).clone());
+    }
+    Ok(results)
+}
+
+#[tokio::test]
+async fn a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_nats_server() -> Result<()> {
+    let test = "a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_nats_server";
+    let Some(pair) = Pair::start(test, ACCOUNTS).await? else { return Ok(()) };
+
+    assert_eq!(purge_uploads(&pair.reference).await?, [1, 1, 1, 1]);
+    assert_eq!(purge_uploads(&pair.subject).await?, [1, 1, PURGE_FAILED, 2]);
+    Ok(())
+}
+
+/// Lets the keys of a full bucket expire. Returns how many it had, and how many got a marker.
+async fn expire_keys(cluster: &Cluster) -> Result<(u64, u64)> {
+    let mut raw = client(cluster, "b").await?;
+    let bucket = |name: &str, max_age: u64| {
+        json!({
+            "name": format!("KV_{name}"), "subjects": [format!("$KV.{name}.>")], "max_msgs_per_subject": 1, "discard": "new",
+            "max_bytes": 2000, "max_age": max_age, "duplicate_window": 1_000_000_000, "allow_rollup_hdrs": true,
+            "allow_msg_ttl": true, "subject_delete_marker_ttl": 3_600_000_000_000_u64,
+        })
+    };
+    create(&mut raw, &bucket("online", 0)).await?;
     let mut keys = 0;
     while publish(&mut raw, &format!("$KV.online.{keys}"), "", "up").await? == 0 {
         keys += 1;
     }
-    config["max_age"] = json!(1_000_000_000);
-    config["duplicate_window"] = json!(1_000_000_000);
-    let updated = raw.request_json("$JS.API.STREAM.UPDATE.KV_online", &config.to_string()).await?;
+    let expiring = bucket("online", 1_000_000_000).to_string();
+    let updated = raw.request_json("$JS.API.STREAM.UPDATE.KV_online", &expiring).await?;
     ensure!(updated["error"].is_null(), "{updated}");
+    // nats-server keeps a key whose marker does not fit, so a later key in a bucket with room shows that the time has passed.
+    create(&mut raw, &bucket("later", 1_000_000_000)).await?;
+    assert_eq!(publish(&mut raw, "$KV.later.key", "", "up").await?, 0);
 
-    // Each marker takes a sequence. Levee stores them in one block.
+    // Each marker takes a sequence.
     wait_until("the keys have expired", PATIENCE, async || {
-        let state = raw.request_json("$JS.API.STREAM.INFO.KV_online", "").await?["state"].take();
-        let seq = |name: &str| state[name].as_u64().map_or(0, |seq| seq as usize);
-        let is_done = seq("first_seq") > keys && (seq("last_seq") > keys || !cluster.program().is_levee());
-        Ok(is_done.then(|| (keys, seq("last_seq") - keys)))
+        let mut last = [0; 2];
+        for (last, name) in last.iter_mut().zip(["later", "online"]) {
+            let info = raw.request_json(&format!("$JS.API.STREAM.INFO.KV_{name}"), "").await?;
+            *last = info["state"]["last_seq"].as_u64().context("a sequence")?;
+        }
+        let markers = last[1] - keys;
+        ensure!(
+            last[0] > 1 && (markers >= keys || !cluster.program().is_levee()),
+            "{last:?} for {keys} keys"
+        );
+        Ok(Some((keys, markers)))
     })
     .await
 }
@@ -238,7 +286,8 @@ async fn a_full_account_takes_what_replaces_a_message_unlike_on_nats_server() ->
     Ok(())
 }
 
-/// Waits until each of three servers reports the usage of whole accounts, and only the meta leader lists its peers, as current.
+/// Waits until each of three servers reports the usage of whole accounts, and its peers as current. On nats-server only the meta
+/// leader knows that.
 async fn check_reports(cluster: &Cluster) -> Result<()> {
     for user in ["a", "b"] {
         let mut raw = client(cluster, user).await?;
@@ -265,8 +314,8 @@ async fn check_reports(cluster: &Cluster) -> Result<()> {
             for meta in [&jsz["meta_cluster"], &varz["jetstream"]["meta"]] {
                 let peers = meta["replicas"].as_array().into_iter().flatten();
                 let current: Vec<bool> = peers.map(|peer| peer["current"] == true).collect();
-                let expected: &[bool] = if meta["leader"] == node.name() { &[true, true] } else { &[] };
-                ensure!(meta["leader"].is_string() && current == expected, "{meta}");
+                let knows_peers = cluster.program().is_levee() || meta["leader"] == node.name();
+                ensure!(meta["leader"].is_string() && (current == [true, true] || !knows_peers), "{meta}");
             }
             Ok(Some(()))
         })
@@ -279,8 +328,20 @@ async fn check_reports(cluster: &Cluster) -> Result<()> {
 async fn every_server_reports_accounts_and_the_meta_group_as_nats_server_does() -> Result<()> {
     let test = "every_server_reports_accounts_and_the_meta_group_as_nats_server_does";
     let setup = || Setup { nodes: 3, extra: ACCOUNTS.to_owned(), ..Setup::steady() };
-    let Some(pair) = Pair::with(test, &setup).await? else { return Ok(()) };
+    let Some(mut pair) = Pair::with(test, &setup).await? else { return Ok(()) };
 
     tokio::try_join!(check_reports(&pair.reference), check_reports(&pair.subject))?;
+
+    pair.subject.kill(2)?;
+    for node in &pair.subject.nodes()[..2] {
+        wait_until("only the server that is down is not current", PATIENCE, async || {
+            let meta = node.monitoring("/jsz").await?["meta_cluster"].take();
+            let peers = meta["replicas"].as_array().into_iter().flatten();
+            let current: Vec<bool> = peers.map(|peer| peer["current"] == true).collect();
+            ensure!(current == [true, false], "{meta}");
+            Ok(Some(()))
+        })
+        .await?;
+    }
     Ok(())
 }
