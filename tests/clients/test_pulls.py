@@ -456,11 +456,12 @@ async def test_a_worker_that_has_reconnected_loses_its_jobs_when_it_closes(serve
     assert {await receive(other), await receive(other)} == {"old", "new"}
 
 
-async def buffer_jobs(servers, worker, count=4):
-    """Returns a worker's inbox, and the jobs that it has received there."""
-    await servers.store(*["job"] * count)
-    inbox = await pull(worker, batch=count)
-    return inbox, [await inbox.next_msg(TIMEOUT) for _ in range(count)]
+async def buffer_jobs(servers, worker):
+    """Returns a worker's inbox, and the four jobs that it has received there. They have different subjects."""
+    for key in range(4):
+        await servers.store("job", stream=f"jobs.{key}")
+    inbox = await pull(worker, batch=4)
+    return inbox, [await inbox.next_msg(TIMEOUT) for _ in range(4)]
 
 
 async def loses_jobs_when_it_closes(servers, worker, count):
@@ -471,7 +472,7 @@ async def loses_jobs_when_it_closes(servers, worker, count):
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGUSR2], ids=["stop", "lame_duck"])
 async def test_a_worker_keeps_its_buffered_jobs_when_its_server_stops(servers, how):
-    await servers.create(metadata=GRACE)
+    await servers.create(stream={"subjects": ["jobs.*"]}, metadata=GRACE)
     await make_leader(servers.nodes[0])
     _, jobs = await buffer_jobs(servers, await servers.connect(servers.nodes[1]))
 
@@ -487,7 +488,8 @@ async def test_a_worker_keeps_its_buffered_jobs_when_its_server_stops(servers, h
 @pytest.mark.parametrize("metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"])
 @pytest.mark.parametrize("sign", ["+ACK", pytest.param("+WPI", marks=pytest.mark.slow), "pull"])
 async def test_any_sign_of_a_reconnected_worker_saves_its_buffered_jobs(servers, metadata, sign):
-    await servers.create(stream={"metadata": metadata}, metadata={"levee.disconnect_grace": "2s"})
+    stream = {"subjects": ["jobs.*"], "metadata": metadata}
+    await servers.create(stream=stream, metadata={"levee.disconnect_grace": "2s"})
     first, second = [await servers.connect(node) for node in servers.nodes[1:]]
     inbox, jobs = await buffer_jobs(servers, first)
     assert len({job.reply.split(".")[2] for job in jobs}) == (2 if metadata else 1)
