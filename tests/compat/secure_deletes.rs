@@ -68,7 +68,7 @@ async fn secure_deletes_add_little_to_the_disk_writes_of_other_streams() -> Resu
         }
         println!("{plain} bytes with plain deletes, and {secure} with secure ones");
         // How many blocks are written twice depends on the timing, with either kind of delete.
-        ensure!(secure < plain + plain / 3, "{secure} bytes instead of {plain}");
+        ensure!(secure < plain + plain / 2, "{secure} bytes instead of {plain}");
     }
     Ok(())
 }

@@ -34,8 +34,13 @@ const DELETE_RANGE: u8 = 0xf;
 /// Makes all existing log files obsolete, and overwrites these groups' writes in them.
 ///
 /// The files that wait to be recycled come first, so that the log can continue in one of them. A new file would have to be
-/// preallocated, which writes as much as the log itself.
-pub(super) fn wipe_logs(db: &Database, groups: GroupFilter) -> Result<(), Error> {
+/// preallocated, which writes as much as the log itself. So would most of a file that was used briefly, because RocksDB truncates
+/// it. Therefore the flush that `compact` may cause also ends the current file, instead of following a flush of our own.
+pub(super) fn wipe_logs(
+    db: &Database,
+    groups: GroupFilter,
+    compact: impl FnOnce() -> Result<(), Error>,
+) -> Result<(), Error> {
     let retiring = without_recycling(db, || {
         let (first_live, mut live) = (first_live_log(db)?, Vec::new());
         for (number, path) in wal::live_logs(db.path(), 0).map_err(failed)? {
@@ -46,7 +51,10 @@ pub(super) fn wipe_logs(db: &Database, groups: GroupFilter) -> Result<(), Error>
         }
         Ok(live)
     })?;
-    db.flush_all()?;
+    compact()?;
+    if without_recycling(db, || is_any_live(db, &retiring))? {
+        db.flush_all()?;
+    }
     without_recycling(db, || {
         // Another flush may have recycled one of them already, with the old writes at its end.
         if is_any_live(db, &retiring)? {

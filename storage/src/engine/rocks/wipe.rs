@@ -62,9 +62,9 @@ impl RocksEngine {
         self.values.drop_stale_bytes().map_err(value_log)?;
         failpoints::reached(Failpoint::SegmentsWiped);
         let db = self.db();
-        wipe_logs(&db, groups)?;
+        wipe_logs(&db, groups, || Self::compact_deleted(&db, Table::Blocks, [None]))?;
         failpoints::reached(Failpoint::LogsWiped);
-        Self::compact_deleted(&db, relocated)?;
+        Self::compact_deleted(&db, Table::Kept, relocated.iter().map(Some))?;
         failpoints::reached(Failpoint::TablesWiped);
         Ok(())
     }
@@ -110,13 +110,18 @@ impl RocksEngine {
         }
     }
 
-    fn compact_deleted(db: &Database, relocated: &[KeyRange]) -> Result<(), Error> {
+    /// `None` is the whole table. RocksDB first flushes all tables if a memtable overlaps the range.
+    fn compact_deleted<'a>(
+        db: &Database,
+        table: Table,
+        ranges: impl IntoIterator<Item = Option<&'a KeyRange>>,
+    ) -> Result<(), Error> {
         let mut options = CompactOptions::default();
         // A file with both a row and its tombstone may otherwise move to the last level unchanged.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        db.compact_range_cf_opt(db.family(Table::Blocks), None::<&[u8]>, None::<&[u8]>, &options);
-        for KeyRange { from, to } in relocated {
-            db.compact_range_cf_opt(db.family(Table::Kept), Some(from), Some(to), &options);
+        for range in ranges {
+            let (from, to) = range.map(|range| (&range.from, &range.to)).unzip();
+            db.compact_range_cf_opt(db.family(table), from, to, &options);
         }
         if db.is_stopped() {
             return Err(Error::Engine("a salvage interrupted the compaction".into()));
