@@ -129,7 +129,7 @@ function UserList({ account }: { account: string }) {
       </Card>
       {query.data && (
         <small>
-          As the configuration of <Text value={server} /> has them.
+          This list is from the configuration of <Text value={server} />.
         </small>
       )}
     </>

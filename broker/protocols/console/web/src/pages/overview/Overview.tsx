@@ -101,5 +101,6 @@ function conditionSummary({
     at_risk > 0 && `${count(at_risk)} at risk`,
     down > 0 ? `${count(down)} down` : at_risk > 0 && "none down",
   ];
-  return parts.filter(Boolean).join(", ") || "none";
+  // A line may break only between the parts.
+  return parts.flatMap((part) => (part ? part.replaceAll(" ", "\u00a0") : [])).join(", ") || "none";
 }

@@ -96,7 +96,15 @@ function Actions({ stream }: { stream: Stream }) {
 
 const SOURCE_COLUMNS: Column<Source>[] = [
   { title: "Stream", cell: ({ name }) => <Clipped value={name} /> },
-  { title: "Error", kind: "fill", cell: ({ error }) => <Clipped value={error?.description ?? NONE} /> },
+  {
+    title: "Error",
+    kind: "fill",
+    cell: ({ error }) => (
+      <div class="wrapped">
+        <Text value={error?.description ?? NONE} />
+      </div>
+    ),
+  },
   { title: "Lag", kind: "number", cell: ({ lag }) => count(lag) },
   {
     title: "Last contact",
