@@ -45,7 +45,7 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
         std::fs::write(
             &file,
             format!(
-                "# `levee dev` overwrites this file at each start.\n{}\nlevee {{\n  {CONSOLE}\n  {}\n  {}\n}}\n",
+                "# `levee dev` overwrites this file at each start.\njetstream: enabled\n{}\nlevee {{\n  {CONSOLE}\n  {}\n  {}\n}}\n",
                 mqtt(&ports),
                 gateway(&ports),
                 kafka(&ports)
