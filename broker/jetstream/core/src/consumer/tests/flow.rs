@@ -92,7 +92,7 @@ fn an_idle_consumer_requests_flow_control_for_unacked_messages() {
     let idle = "pd 100 Idle Heartbeat, Nats-Last-Consumer: 6, Nats-Last-Stream: 6";
     let request = "pd 100 FlowControl Request reply $JS.FC.S.C.DGXT";
     assert_eq!(world.pass(Nanos::from_secs(1)), [idle, request]);
-    let stalled = format!("{idle}, Nats-Consumer-Stalled: $JS.FC.S.C.DGXT");
+    let stalled = format!("{idle}, Nats-Consumer-Stalled: $JS.FC.S.C.DGXT, Levee-Pending: 0");
     assert_eq!(world.pass(Nanos::from_secs(1)), [stalled.as_str()]);
 
     world.answer(REPLY, 6);
