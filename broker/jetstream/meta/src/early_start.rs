@@ -47,10 +47,10 @@ pub fn has_streams(storage: &Arc<Storage>) -> Result<bool, levee_raft::Error> {
         }
         match MetaCommand::decode(&entry.payload) {
             Ok(MetaCommand::CreateStream { account, config, .. }) => {
-                drop(streams.insert((account, config.name)))
+                streams.insert((account, config.name));
             }
             Ok(MetaCommand::DeleteStream { account, name, .. }) => {
-                drop(streams.remove(&(account, name.as_str().to_owned())))
+                streams.remove(&(account, name.as_str().to_owned()));
             }
             Ok(_) => {}
             Err(_) => return Ok(true),
