@@ -129,7 +129,7 @@ def commit(side, group, topic, offset, partition=0, metadata=""):
 
 
 def committed(side, group, topic, partition=0):
-    """Asks through a consumer, because librdkafka's admin client crashes on NOT_COORDINATOR."""
+    """Asks through a consumer, because librdkafka's admin client crashes on Kafka's NOT_COORDINATOR."""
     with side.consumer(group) as consumer:
         (found,) = offsets_of(consumer, [TopicPartition(topic, partition)])
     return found.offset, found.metadata or None

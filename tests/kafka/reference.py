@@ -36,8 +36,20 @@ class Broker(Server):
         self.file.write_text("\n".join(properties(settings)))
         self.command = [*JAVA, *TUNING.split(), "kafka.Kafka", self.file]
 
+    @property
+    def running(self):
+        return self.process.poll() is None
+
     def start(self):
-        storage = ["kafka.tools.StorageTool", "format", "-t", "A" * 21 + "g", "-c", self.file]
+        storage = [
+            "kafka.tools.StorageTool",
+            "format",
+            "--ignore-formatted",
+            "-t",
+            "A" * 21 + "g",
+            "-c",
+            self.file,
+        ]
         subprocess.run([*JAVA, "-XX:TieredStopAtLevel=1", *storage], stdout=subprocess.DEVNULL, check=True)
         super().start()
 

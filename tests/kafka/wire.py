@@ -11,12 +11,16 @@ from kafka.protocol.metadata import (
     MetadataResponse,
 )
 from kafka.protocol.producer import (
+    AddOffsetsToTxnRequest,
+    AddOffsetsToTxnResponse,
     EndTxnRequest,
     EndTxnResponse,
     InitProducerIdRequest,
     InitProducerIdResponse,
     ProduceRequest,
     ProduceResponse,
+    TxnOffsetCommitRequest,
+    TxnOffsetCommitResponse,
 )
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
@@ -111,6 +115,26 @@ class Wire:
         request = produce_request(topic, one, version=12, transactional_id=name)
         return self.call(request, ProduceResponse).responses[0].partition_responses[0].error_code
 
+    def announce_offsets(self, name, producer):
+        """The error code of AddOffsetsToTxn."""
+        request = AddOffsetsToTxnRequest[1](
+            transactional_id=name, producer_id=producer[0], producer_epoch=producer[1], group_id="group"
+        )
+        return self.call(request, AddOffsetsToTxnResponse).error_code
+
+    def send_offset(self, name, producer, topic, offset):
+        """The error code of TxnOffsetCommit for the first partition."""
+        sent = TxnOffsetCommitRequest.TxnOffsetCommitRequestTopic
+        partition = sent.TxnOffsetCommitRequestPartition(partition_index=0, committed_offset=offset)
+        request = TxnOffsetCommitRequest[1](
+            transactional_id=name,
+            producer_id=producer[0],
+            producer_epoch=producer[1],
+            group_id="group",
+            topics=[sent(name=topic, partitions=[partition])],
+        )
+        return self.call(request, TxnOffsetCommitResponse).topics[0].partitions[0].error_code
+
     def end(self, name, producer, committed):
         """The error code of a single EndTxn."""
         request = EndTxnRequest[3](
@@ -139,10 +163,15 @@ class Wire:
         return self.metadata(topic).topics[0]
 
     def stable_offset(self, group, topic):
-        """The error code and the offset that a group's reader of committed records gets for the first partition."""
+        """The error code and the offset that a group's reader of committed records gets for the first partition.
+
+        None if the server closes the connection, because no coordinator has answered.
+        """
         topics = [OffsetFetchRequest.OffsetFetchRequestTopic(name=topic, partition_indexes=[0])]
-        request = OffsetFetchRequest[7](group_id=group, topics=topics, require_stable=True)
-        response = self.call(request, OffsetFetchResponse)
+        self.send(OffsetFetchRequest[7](group_id=group, topics=topics, require_stable=True))
+        if not (answer := self.read()):
+            return None
+        response = OffsetFetchResponse.decode(answer, 7, header=True)
         if response.error_code:
             return response.error_code, -1
         (partition,) = response.topics[0].partitions

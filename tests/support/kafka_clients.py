@@ -287,7 +287,7 @@ class JavaGroups:
         return all(sorted(owners.values()) == list(members) for owners in self.owners.values())
 
     def committed(self, group):
-        # librdkafka's admin client crashes if the coordinator moves during this request.
+        # librdkafka's admin client can keep waiting for a coordinator that was killed.
         with self.kafka.consumer(group) as consumer:
             partitions = consumer.list_topics(self.topic, TIMEOUT).topics[self.topic].partitions
             found = offsets_of(consumer, [TopicPartition(self.topic, index) for index in partitions])

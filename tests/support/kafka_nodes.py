@@ -136,7 +136,7 @@ class Node(Levee):
 
 class Servers(Brokers):
     def start(self, count=1, kind=Node, levee="", **settings):
-        # librdkafka's admin client crashes if a coordinator moves during its request, so only the tests move leaders.
+        # librdkafka's admin client does not repeat a request that a move of the coordinator fails, so only the tests move leaders.
         nodes = super().start(count, kind, levee=f"balance_leaders: false\n{levee}", **settings)
         # A server is healthy before all have joined.
         if count > 1:
