@@ -58,9 +58,11 @@ impl BrokerStates {
         self.read(jetstream, node, |state| state.is_leaving).unwrap_or(false)
     }
 
-    /// Whether a live server's replica is in sync. Earlier releases do not report that, and count as in sync.
+    /// Whether a live server's replica is in sync, and will stay so. Earlier releases do not report that, and count as in sync.
     pub(crate) fn is_in_sync(&self, jetstream: &JetStream, node: NodeId, group: GroupId) -> bool {
-        let has_it = |state: &State| state.out_of_sync.as_ref().is_some_and(|all| !all.contains(&group));
+        let has_it = |state: &State| {
+            !state.is_leaving && state.out_of_sync.as_ref().is_some_and(|all| !all.contains(&group))
+        };
         self.read(jetstream, node, has_it)
             .unwrap_or_else(|| !jetstream.nodes.peers().supports(node, FeatureLevel::V7))
     }

@@ -10,6 +10,7 @@ use levee_kafka_wire::permission;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{Call, StreamConfig};
 use levee_protocol::ids::NodeId;
+use levee_protocol::topic::GROUPS_STREAM;
 use levee_protocol::transaction;
 use levee_router::ClientInfo;
 use levee_router::local_client::LocalUser;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use crate::brokers::Broker;
 use crate::error::{Code, Refusal};
 use crate::server::{Account, Server};
-use crate::topics::default_subject;
+use crate::topics::{Topic, default_subject};
 
 /// The consumer in the subject whose permission stands for fetching.
 const CONSUMER: &str = "kafka";
@@ -37,13 +38,23 @@ pub(crate) struct User {
 
 impl User {
     /// The live servers, at the addresses that this client can reach. Those in lame duck mode refuse connections, and are left out
-    /// unless there is no other.
+    /// unless there is no other, or the account's connected clients still need them.
     pub(crate) async fn brokers(&self) -> BTreeMap<NodeId, Broker> {
         let Server { jetstream, brokers, broker_states, .. } = &*self.server;
         let live = brokers.live(jetstream, &self.listener).await;
-        let (leaving, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            live.into_iter().partition(|(node, _)| broker_states.is_leaving(jetstream, *node));
-        if staying.is_empty() { leaving } else { staying }
+        let is_dropped = |node| broker_states.is_leaving(jetstream, node) && !self.depends_on(node);
+        let (dropped, kept): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            live.into_iter().partition(|(node, _)| is_dropped(*node));
+        if kept.is_empty() { dropped } else { kept }
+    }
+
+    /// Whether a server leads any of the account's partitions, or its coordinator. This cannot depend on the topics of one
+    /// request, because librdkafka disconnects from a broker that any response omits.
+    fn depends_on(&self, node: NodeId) -> bool {
+        let (directory, account) = (self.server.jetstream.server.directory(), &self.account.name);
+        let topics = self.server.topics(account);
+        let mut groups = topics.iter().flat_map(Topic::groups).chain(directory.group(account, GROUPS_STREAM));
+        groups.any(|group| directory.ready_leader(group) == Some(node))
     }
 
     #[inline]
