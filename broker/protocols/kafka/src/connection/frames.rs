@@ -84,6 +84,11 @@ impl Frames {
         (SMALL_BYTES_MAX + 1..=FRAME_BYTES_MAX).contains(&length)
     }
 
+    /// Whether a part of the next frame has arrived.
+    pub(super) fn has_begun(&self) -> bool {
+        !self.buffer.is_empty()
+    }
+
     pub(super) fn is_overdue(&self) -> bool {
         self.reserved.as_ref().is_some_and(|(_, deadline)| *deadline < clock::monotonic())
     }

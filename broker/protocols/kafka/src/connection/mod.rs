@@ -229,7 +229,8 @@ impl Connection<'_> {
                 }
                 Some(is_overdue) = offsets_overdue => {
                     self.offsets_overdue = None;
-                    if is_overdue {
+                    // On a thin link, the offsets can be behind a batch that is still arriving.
+                    if is_overdue && !self.frames.has_begun() {
                         let cause = "it has not sent its transaction's offsets, and may be waiting for a former coordinator";
                         return Err(Closed::because(CloseReason::StaleConnection, cause));
                     }
