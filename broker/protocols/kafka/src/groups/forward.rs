@@ -22,11 +22,13 @@ use levee_protocol::subject::Filter;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_replica::log;
 use levee_router::ClientInfo;
+use levee_router::outbound::TrafficCount;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::driver::Call;
 use super::{ask, coordinator, encode};
+use crate::connection::Reply;
 use crate::server::Server;
 use crate::user::User;
 
@@ -86,9 +88,19 @@ impl Rights {
     }
 }
 
-/// The coordinator's response frame. `None` if it cannot be reached, and for the requests of members and producers, which follow
+/// Whether the coordinator is on a server of an earlier release, to which clients must go themselves.
+pub(super) fn is_unsupported(user: &User) -> bool {
+    let jetstream = &user.server.jetstream;
+    let directory = jetstream.server.directory();
+    (directory.group(&user.account.name, GROUPS_STREAM))
+        .and_then(|group| directory.ready_leader(group))
+        .and_then(|leader| jetstream.nodes.peers().connection(leader))
+        .is_some_and(|connection| connection.level < FeatureLevel::V7)
+}
+
+/// The coordinator's reply. `None` if it cannot be reached, and for the requests of members and producers, which follow
 /// the coordinator themselves.
-pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Request) -> Option<Bytes> {
+pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Request) -> Option<Reply> {
     let frame = match request {
         Request::OffsetFetch(body) => frame(header, body),
         Request::OffsetCommit(body) if body.generation_id_or_member_epoch < 0 => frame(header, body),
@@ -111,7 +123,9 @@ pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Reque
         };
         peers.call(leader, ForwardRpc, Json(forwarded), TIMEOUT).await.ok()?
     };
-    tokio::time::timeout(TIMEOUT, log::unless_replaced(directory, group, leader, call)).await.ok()??
+    let call = tokio::time::timeout(TIMEOUT, log::unless_replaced(directory, group, leader, call));
+    let response: Bytes = call.await.ok().flatten().flatten()?;
+    Some(Reply::of_parts(vec![response.into()], TrafficCount::default()))
 }
 
 /// A request as its client has sent it, without the length prefix.

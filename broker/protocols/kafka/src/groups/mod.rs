@@ -40,8 +40,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_reports::problemz::Problem;
 use levee_router::closing::CloseReason;
-use levee_router::outbound::TrafficCount;
-use levee_runtime::tasks;
+use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -57,6 +56,9 @@ use crate::server::{Account, Server};
 use crate::user::User;
 
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
+/// A consumer's heartbeats wait as long, if its server is cut off.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
+const ELECTION_POLL: Duration = Duration::from_millis(100);
 /// Further connections wait. Each has one request at a time.
 const WAITING_MAX: usize = 1024;
 /// The kinds of keys in FindCoordinator.
@@ -135,6 +137,7 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
     let account = Arc::clone(&user.account);
     let mut announcer = None;
     match &request {
+        Request::OffsetFetch(_) => return Box::pin(fetch_offsets(&user, &header, &request)).await,
         Request::AddOffsetsToTxn(request) => announcer = Some(request.transactional_id.to_string()),
         Request::TxnOffsetCommit(request) => {
             account.groups.awaited_offsets.end_wait(&request.transactional_id)
@@ -147,7 +150,7 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
     };
     let refusal = refusal(&header, &request);
     let call = |respond| Call::Client { user, header: header.clone(), request, respond };
-    let response = ask(&queue, call).await.map_or(refusal, Ok)?;
+    let response = ask(&queue, call).await.unwrap_or(refusal);
     let mut reply = encode(&header, &response)?;
     if matches!(response, Response::AddOffsetsToTxn(added) if added.error_code == 0) {
         reply.offsets_overdue = announcer.map(|id| awaited_offsets::begin_wait(account, id));
@@ -155,13 +158,34 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
     Ok(reply)
 }
 
+/// librdkafka's admin client crashes if OffsetFetch fails with a code that makes consumers look for the coordinator. So the request
+/// waits for an election, and then ends its connection, which has the same effect on consumers.
+async fn fetch_offsets(user: &Arc<User>, header: &Header, request: &Request) -> Result<Reply, Closed> {
+    let deadline = clock::monotonic() + ELECTION_WAIT;
+    while clock::monotonic() < deadline {
+        if let Some(queue) = coordinator(&user.server, &user.account) {
+            let (user, request) = (Arc::clone(user), request.clone());
+            let call = |respond| Call::Client { user, header: header.clone(), request, respond };
+            if let Some(response) = ask(&queue, call).await {
+                return encode(header, &response);
+            }
+        } else if forward::is_unsupported(user) {
+            return encode(header, &refusal(header, request));
+        } else if let Some(reply) = forward::to_coordinator(user, header, request).await {
+            return Ok(reply);
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+    Err(Closed::because(CloseReason::StaleConnection, "no coordinator has answered its request for offsets"))
+}
+
 async fn respond_without_coordinator(
     user: &User,
     header: &Header,
     request: &Request,
 ) -> Result<Reply, Closed> {
-    if let Some(frame) = forward::to_coordinator(user, header, request).await {
-        return Ok(Reply::of_parts(vec![frame.into()], TrafficCount::default()));
+    if let Some(reply) = forward::to_coordinator(user, header, request).await {
+        return Ok(reply);
     }
     let is_elsewhere = !store::is_leaderless(&user.server, &user.account.name);
     match request {
@@ -169,23 +193,18 @@ async fn respond_without_coordinator(
         Request::ListTransactions(_) if is_elsewhere => {
             Reply::new(header, &ListTransactionsResponse::default())
         }
-        _ => encode(header, &refusal(header, request)?),
+        _ => encode(header, &refusal(header, request)),
     }
 }
 
 /// What a request gets if no coordinator answers it.
-fn refusal(header: &Header, request: &Request) -> Result<Response, Closed> {
+fn refusal(header: &Header, request: &Request) -> Response {
     let code = match request {
-        // librdkafka's admin client crashes on the codes that make consumers look for the coordinator. A disconnect does that too.
-        Request::OffsetFetch(_) => {
-            let cause = "no coordinator has answered its request for offsets";
-            return Err(Closed::because(CloseReason::StaleConnection, cause));
-        }
         // A client asks every broker for its groups, and would take a list without the coordinator's for complete.
         Request::ListGroups(_) | Request::ListTransactions(_) => Code::CoordinatorLoadInProgress,
         _ => Code::NotCoordinator,
     };
-    Ok(request.refusal(header.version, code))
+    request.refusal(header.version, code)
 }
 
 fn encode(header: &Header, response: &Response) -> Result<Reply, Closed> {
