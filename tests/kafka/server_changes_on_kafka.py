@@ -53,7 +53,7 @@ class ApacheKafka:
         kafka = Kafka(live)
         kafka.alter(topic, leader_replication_throttled_replicas="*")
         rate = ConfigEntry(
-            "leader.replication.throttled.rate", "1000000", incremental_operation=AlterConfigOpType.SET
+            "leader.replication.throttled.rate", "4000000", incremental_operation=AlterConfigOpType.SET
         )
         for broker in live:
             resource = ConfigResource("broker", str(self.nodes.index(broker) + 1), incremental_configs=[rate])

@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+import time
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
@@ -20,9 +20,10 @@ from support.harness import TIMEOUT
 from support.kafka_clients import Kafka, result
 from support.kafka_nodes import Node
 from test_access import wire_login
-from wire import Wire, coordinator, leader
+from wire import Wire, coordinator, frame, leader
 
 GROUPS = "$KAFKA_groups"
+API_VERSIONS = 18
 # It has a process of its own, because librdkafka can crash.
 LAG_MONITOR = """
 import sys
@@ -46,8 +47,8 @@ class Levee:
     def __init__(self, servers):
         self.nodes = servers.start(
             3,
-            top="lame_duck_grace_period: 5m, lame_duck_duration: 6m",
-            levee="catch_up_snapshot_rate: 1MB, catch_up_log_age: '1s'",
+            top="lame_duck_grace_period: '5m', lame_duck_duration: '6m'",
+            levee="catch_up_snapshot_rate: 4MB, catch_up_log_age: '1s'",
         )
 
     def move_coordinator(self):
@@ -135,6 +136,20 @@ def test_an_admin_client_keeps_working_at_the_former_coordinator(servers):
     assert Wire(former).stable_offset("group", "t") is None
 
 
+def test_a_request_for_offsets_waits_for_the_election_of_a_coordinator(servers):
+    nodes = servers.start(3)
+    with_offset(nodes)
+    gone = coordinator(nodes)
+    wire = Wire(others(nodes, gone)[0])
+
+    gone.kill()
+
+    asked = time.monotonic()
+    answer = wire.stable_offset("group", "t")
+    # On a busy machine, the election can outlast the server's patience.
+    assert answer == (0, 7) or (answer is None and time.monotonic() - asked >= 3)
+
+
 def test_every_server_applies_the_users_permissions_to_offsets(servers):
     users = """
         no_auth_user: admin
@@ -164,7 +179,7 @@ class Worker:
     """Commits a record and an offset in each transaction, with librdkafka's default settings."""
 
     def __init__(self, kafka, name):
-        self.producer, self.commits = kafka.producer(transactional_id=name, log_level=0), 0
+        self.producer, self.commits = kafka.producer(transactional_id=name), 0
         self.stopping = threading.Event()
         with kafka.consumer(name) as consumer:
             self.group = consumer.consumer_group_metadata()
@@ -193,15 +208,16 @@ class Worker:
 
 @contextlib.contextmanager
 def running(workers):
-    with ThreadPoolExecutor(len(workers)) as pool:
-        runs = [pool.submit(worker.run) for worker in workers]
-        try:
-            yield
-        finally:
-            for worker in workers:
-                worker.stopping.set()
-    for run in runs:
-        run.result()
+    """Does not wait for the workers' end, because one that hangs ignores its timeout."""
+    threads = [threading.Thread(target=worker.run, daemon=True) for worker in workers]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+        assert all(thread.is_alive() for thread in threads)
+    finally:
+        for worker in workers:
+            worker.stopping.set()
 
 
 @pytest.mark.parametrize("end", ["crash", pytest.param("orderly stop", marks=pytest.mark.slow)])
@@ -223,23 +239,27 @@ def test_transactional_workers_continue_without_their_coordinators_server(broker
         def continued():
             return sum(worker.commits > count + 1 for worker, count in zip(workers, before, strict=True))
 
-        # On Kafka, a worker can hang if the server coordinated both its group and its transactions.
+        # On Kafka, the workers whose groups the server has coordinated can hang. They are a third.
         until(lambda: continued() >= (5 if brokers.is_kafka else 9))
 
 
 def test_only_a_producer_that_withholds_announced_offsets_is_disconnected(servers):
     (node,) = servers.start()
     with_offset([node])
-    wires = {name: Wire(node) for name in ("sends", "ends", "hangs")}
+    wires = {name: Wire(node) for name in ("sends", "ends", "uploads", "hangs")}
     producers = {name: wire.init(name) for name, wire in wires.items()}
 
     assert wires["sends"].announce_offsets("sends", producers["sends"]) == 0
     assert Wire(node).send_offset("sends", producers["sends"], "t", 8) == 0
     assert wires["ends"].announce_offsets("ends", producers["ends"]) == 0
     assert wires["ends"].end("ends", producers["ends"], committed=False) == 0
+    assert wires["uploads"].announce_offsets("uploads", producers["uploads"]) == 0
+    request = frame(API_VERSIONS, 0)
+    wires["uploads"].socket.sendall(request[:5])
     assert wires["hangs"].announce_offsets("hangs", producers["hangs"]) == 0
 
     assert wires["hangs"].read() == b""
+    assert wires["uploads"].exchange(request[5:])
     assert wires["ends"].coordinator().error_code == 0
     assert wires["sends"].end("sends", producers["sends"], committed=True) == 0
     assert Wire(node).end("hangs", producers["hangs"], committed=True) == 0
@@ -255,7 +275,8 @@ def test_groups_are_listed_without_an_error_while_a_server_stops_in_order(broker
     until(lambda: all(offered(node) == in_sync(node, "t") == ports(staying) for node in staying))
     until(lambda: all(Wire(node).coordinator().error_code == 0 for node in staying))
     until(lambda: Wire(coordinator(staying)).stable_offset("group", "t") == (0, 7))
-    listed = Kafka(staying).admin.list_consumer_groups(request_timeout=TIMEOUT).result()
+    kafka = Kafka(staying)
+    listed = kafka.admin.list_consumer_groups(request_timeout=TIMEOUT).result()
     assert ([group.group_id for group in listed.valid], listed.errors) == (["group"], [])
     assert brokers.is_kafka or leaving.running
 
@@ -272,6 +293,28 @@ def test_the_only_server_still_offers_itself_in_lame_duck_mode(servers):
     assert [broker.port for broker in wire.metadata("t").brokers] == [node.kafka]
 
 
+def test_a_server_in_lame_duck_mode_still_serves_a_partition_that_has_no_other_replica(brokers):
+    kafka = with_offset(brokers.nodes)
+    kafka.create("alone", replicas=1)
+    leaving = leader(brokers.nodes, "alone")
+    staying, producer = others(brokers.nodes, leaving), kafka.producer()
+
+    def produce():
+        producer.list_topics("alone", TIMEOUT)
+        producer.produce("alone", "record")
+        assert producer.flush(TIMEOUT) == 0
+
+    produce()
+    until(lambda: all(in_sync(node, "t") == ports(brokers.nodes) for node in staying))
+
+    brokers.begin_orderly_stop(leaving)
+
+    until(lambda: all(in_sync(node, "t") == ports(staying) for node in staying))
+    assert [offered(node) for node in staying] == [ports(brokers.nodes)] * 2
+    produce()
+    assert staying[0].count("alone") == 2
+
+
 @pytest.mark.slow
 def test_a_replica_is_in_sync_only_when_it_has_caught_up(brokers):
     Kafka(brokers.nodes).create("t")
@@ -280,7 +323,8 @@ def test_a_replica_is_in_sync_only_when_it_has_caught_up(brokers):
     live = others(brokers.nodes, away)
     away.kill()
     until(lambda: all(in_sync(node, "t") == ports(live) for node in live))
-    Kafka(live).produce("t", [{"value": os.urandom(100_000)} for _ in range(250)])
+    # Levee keeps 32 MiB of log in any case.
+    Kafka(live).produce("t", [{"value": os.urandom(100_000)} for _ in range(500)])
 
     brokers.restart_throttled(away, "t", live)
 
