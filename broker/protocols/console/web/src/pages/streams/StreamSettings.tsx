@@ -13,6 +13,8 @@ import {
 import { syncsInBackground } from "./status";
 
 const FSYNC = "levee.fsync";
+/** The default, unless the maximum age is shorter. */
+const DUPLICATE_WINDOW = 120e9;
 /** The page shows these elsewhere. */
 const SHOWN = ["name", "description", "subjects", "metadata"];
 
@@ -61,11 +63,12 @@ export function StreamSettings({ stream }: { stream: Stream }) {
           : undefined,
     }));
   const fields = Object.fromEntries(Object.entries(config).filter(([key]) => !SHOWN.includes(key)));
+  const defaultWindow = Math.min(DUPLICATE_WINDOW, Number(config.max_age) || Infinity);
   const ofFields = fieldSettings(fields, fieldsOf(stream.partitions !== undefined), "Stream")
     // The option takes precedence.
     .filter(({ key }) => key !== "compression" || !config.metadata?.["levee.compression"])
     .map((setting) =>
-      setting.key === "duplicate_window" && config.duplicate_window === 120e9
+      setting.key === "duplicate_window" && config.duplicate_window === defaultWindow
         ? { ...setting, source: undefined }
         : setting,
     );
