@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 
 from pages import button, fact, first_column, go, log_in, region, rows, setting
 from playwright.async_api import expect
@@ -25,6 +26,20 @@ USERS = f"""
     }}
     system_account: OPS
 """
+IMPORTS = """
+    accounts {
+      SHOP {
+        jetstream: enabled, users [{ user: ann, password: pw }]
+        exports [{ service: "$JS.API.>", response_type: stream }]
+      }
+      BANK {
+        users [{ user: bob, password: pw }]
+        imports [{ service: { account: SHOP, subject: "$JS.API.>" }, to: "shop.>" }]
+      }
+      OPS { users [{ user: ops, password: pw }] }
+    }
+    system_account: OPS
+"""
 
 
 def link(within, name):
@@ -34,6 +49,16 @@ def link(within, name):
 async def pull(client, consumer):
     """Only an inbox of its own gets the message, which keeps its subject."""
     return await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{consumer}", b"1", timeout=60, old_style=True)
+
+
+async def poll(client, consumer, prefix="$JS.API"):
+    """Pulls from an empty stream, which leaves no trace in the consumer's state."""
+    subject = f"{prefix}.CONSUMER.MSG.NEXT.{consumer}"
+    await client.request(subject, b'{"batch": 1, "no_wait": true}', timeout=60, old_style=True)
+
+
+async def has_worker(api, stream):
+    return [consumer["has_worker"] for consumer in (await api.get("consumers", stream=stream))["items"]]
 
 
 async def test_a_consumer_names_its_workers_on_all_servers_or_says_that_it_has_none(start, nats, page):
@@ -79,6 +104,49 @@ async def test_a_consumer_names_its_workers_on_all_servers_or_says_that_it_has_n
     assert await first.api.names("workers", **name) == []
 
 
+async def test_a_worker_of_another_account_counts_but_is_hidden_from_ordinary_users(start, nats):
+    node = await start(top=IMPORTS)
+    ann, ops = await node.login("ann"), await node.login("ops")
+    await ann.create_stream("S", "s")
+    await ann.create_consumer("S", "pack")
+    assert await has_worker(ann, "S") == [False]
+
+    await poll(await nats(node, "bob", name="teller"), "S.pack", prefix="shop")
+
+    name = {"stream": "S", "consumer": "pack", "account": "SHOP"}
+    assert await has_worker(ann, "S") == [True]
+    assert await ann.get("workers", **name) == {"scope": "cluster", "total": 0, "items": []}
+    assert await ops.names("workers", **name) == ["teller"]
+
+
+async def test_a_partition_has_the_workers_of_its_stream(node, nats):
+    await node.api.create_stream("P", "p.*", metadata={"levee.partitions": "2"})
+    await node.api.create_consumer("P", "pack")
+
+    await poll(await nats(node, name="packer"), "P.pack")
+
+    for stream in ["P", "P~1"]:
+        assert await has_worker(node.api, stream) == [True]
+        assert await node.api.names("workers", stream=stream, consumer="pack") == ["packer"]
+
+
+async def test_a_worker_on_a_server_that_the_viewer_does_not_see_is_not_called_missing(start, nats):
+    first, second, _ = await start(3, top=ACCOUNTS)
+    ann = await first.login("ann")
+    await ann.create_stream("S", "s", num_replicas=1, placement={"tags": ["az:1"]})
+    await ann.create_consumer("S", "pack")
+    assert await has_worker(first.api, "S") == [False]
+
+    await poll(await nats(second, "ann"), "S.pack")
+    assert await has_worker(first.api, "S") == [True]
+
+    second.process.send_signal(signal.SIGSTOP)
+    try:
+        assert await has_worker(first.api, "S") == [None]
+    finally:
+        second.process.send_signal(signal.SIGCONT)
+
+
 async def test_settings_show_the_values_in_effect_and_their_sources(node, page):
     defaults = {"levee.consumer.max_deliver": "2", "levee.consumer.nak_delays": "1s,30s"}
     await node.api.create_stream(
@@ -89,6 +157,7 @@ async def test_settings_show_the_values_in_effect_and_their_sources(node, page):
         compression="s2",
         metadata={**defaults, "levee.compression": "zstd"},
     )
+    await node.api.create_stream("BRIEF", "brief", max_age=90 * SECOND)
     await node.api.create_consumer("S", "plain")
     await node.api.create_consumer("S", "field", max_deliver=7, backoff=[90 * SECOND, 300 * SECOND])
     await node.api.create_consumer("S", "option", max_deliver=7, metadata={"levee.max_deliver": "-1"})
@@ -107,6 +176,7 @@ async def test_settings_show_the_values_in_effect_and_their_sources(node, page):
             "Compression": ["zstd", "Option"],
         },
     )
+    await shows("#/streams/BRIEF", {"Duplicate window": ["90 s", "Default"]})
     await shows(
         "#/consumers/S/field",
         {

@@ -109,7 +109,7 @@ pub(crate) async fn list(
         documents.push(document(&console, &scope, &inventory, stream, consumer));
     }
     let (documents, presences) =
-        tokio::join!(join_all(documents), workers::presences(&console, scope.reach(), &inventory, &items));
+        tokio::join!(join_all(documents), workers::presences(&console, &inventory, &items));
     let items = documents
         .into_iter()
         .zip(presences?)

@@ -156,7 +156,8 @@ enum Query {
     PartitionHistory(history::Target),
     Level,
     Transactions(transactions::Selection),
-    Workers { targets: Vec<workers::Target>, count: usize },
+    Workers(workers::Target, merged::Selection),
+    Presences(Vec<workers::Target>),
 }
 
 impl Query {
@@ -166,7 +167,7 @@ impl Query {
             Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
             Self::PartitionHistory(_) => FeatureLevel::V4,
             Self::Level | Self::Transactions(_) => FeatureLevel::V5,
-            Self::Workers { .. } => FeatureLevel::V7,
+            Self::Workers(..) | Self::Presences(_) => FeatureLevel::V7,
             _ => FeatureLevel::V3,
         }
     }
@@ -208,9 +209,10 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         Query::Accounts { only } => serde_json::to_vec(&accounts::local_traffic(monitor, only.as_deref())),
         Query::Kafka => serde_json::to_vec(&monitor.protocol_reports().get(levee_kafka_wire::report::KEY)),
         Query::Transactions(selection) => serde_json::to_vec(&transactions::local_holds(monitor, selection)),
-        Query::Workers { targets, count } => {
-            serde_json::to_vec(&workers::local_workers(monitor, targets, *count))
+        Query::Workers(target, selection) => {
+            serde_json::to_vec(&workers::local_workers(monitor, target, selection))
         }
+        Query::Presences(targets) => serde_json::to_vec(&workers::local_presences(monitor, targets)),
         Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
         Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
         Query::PartitionHistory(target) => {

@@ -1,7 +1,7 @@
 //! `/workers`: the clients that work on a consumer. A consumer's leader does not know them, so each server reports its own.
 //!
 //! A worker of a pull consumer is an open connection that has pulled or acked, and one of a push consumer subscribes to its deliver
-//! subject. Workers behind a leaf link, in another cluster or in another account are known only by their effect on the consumer.
+//! subject. Workers behind a leaf link or in another cluster are known only by their effect on the consumer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clients::Client;
 use super::consumers::{self, Name};
-use super::inventory::{self, Detail, Inventory, Stream};
+use super::inventory::{self, Detail, Inventory, Stream, partitioned};
 use super::merged::{Part, Selection};
 use super::{Query, Reach, Report, Scope, ask_all};
 use crate::console::Console;
@@ -55,39 +55,43 @@ pub(crate) async fn list(
     Params(name): Params<Name>,
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<Worker>>, Problem> {
-    let count = Selection::of(&scope, &paging)?.count;
+    let selection = Selection::of(&scope, &paging)?;
     let inventory = inventory::get(&console, scope.reach(), Detail::Consumers).await?;
     let (stream, consumer) = consumers::find(&scope, &inventory, name)?;
-    let query = Query::Workers { targets: vec![Target::of(stream, consumer)], count };
-    let parts = ask_all::<Vec<Part<Worker>>>(&console, scope.reach(), query).await?;
-    let Part { total, first: mut workers } = Part::joined(parts.into_iter().flatten().collect());
+    let query = Query::Workers(Target::of(stream, consumer), selection);
+    let Part { total, first: mut workers } = Part::<Worker>::of_all(&console, scope.reach(), query).await?;
     workers.sort_by_cached_key(|Worker { client, .. }| (client.server.clone(), client.connection.cid));
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, ..paging.page(workers) } }))
 }
 
-/// Whether each consumer has a worker, where that is known. The servers are asked only about those that show no activity.
+/// Whether each consumer has a worker, where that is known. The servers are asked only about pull consumers that show no
+/// activity. All are asked for any viewer, because a worker may be connected to any of them.
 pub(super) async fn presences(
     console: &Console,
-    reach: Reach,
     inventory: &Inventory,
     consumers: &[(&Stream, &ConsumerInfo)],
 ) -> Result<Vec<Option<bool>>, Problem> {
     let mut presences = vec![None; consumers.len()];
     let (mut asked, mut targets) = (Vec::new(), Vec::new());
     for (presence, (stream, consumer)) in presences.iter_mut().zip(consumers) {
+        let is_known = is_from_leader(stream, inventory) && !is_internal(consumer);
         if is_active(consumer) {
             *presence = Some(true);
-        } else if is_from_leader(stream, inventory) && !is_internal(consumer) {
+        } else if is_known && consumer.config.as_ref().is_some_and(|config| config.is_push()) {
+            *presence = Some(false);
+        } else if is_known {
             asked.push(presence);
             targets.push(Target::of(stream, consumer));
         }
     }
     if !targets.is_empty() {
-        let parts =
-            ask_all::<Vec<Part<Worker>>>(console, reach, Query::Workers { targets, count: 0 }).await?;
+        let servers = console.monitor.peers.peers().len() + 1;
+        let parts = ask_all::<Vec<bool>>(console, Reach::Cluster, Query::Presences(targets)).await?;
+        // A server that is slow, or has an earlier release, may have the worker.
+        let is_complete = parts.len() >= servers;
         for (at, presence) in asked.into_iter().enumerate() {
-            *presence =
-                Some(parts.iter().filter_map(|of_server| of_server.get(at)).any(|part| part.total > 0));
+            let is_present = parts.iter().any(|of_server| of_server.get(at) == Some(&true));
+            *presence = (is_present || is_complete).then_some(is_present);
         }
     }
     Ok(presences)
@@ -121,13 +125,19 @@ fn is_internal(consumer: &ConsumerInfo) -> bool {
 impl Target {
     fn of(stream: &Stream, consumer: &ConsumerInfo) -> Self {
         let config = consumer.config.as_ref();
+        // The workers of a consumer that spans partitions pull from the whole stream.
+        let whole = stream.partition_of().filter(|_| partitioned::is_part(consumer));
         Self {
             account: stream.account.clone(),
-            stream: stream.name.clone(),
+            stream: whole.unwrap_or(&stream.name).to_owned(),
             consumer: consumer.name.clone(),
             deliver_subject: config.map(|config| config.deliver_subject.clone()).unwrap_or_default(),
             deliver_group: config.map(|config| config.deliver_group.clone()).unwrap_or_default(),
         }
+    }
+
+    fn names(&self) -> (&str, &str, &str) {
+        (&self.account, &self.stream, &self.consumer)
     }
 
     /// The connections of this server that get a push consumer's messages.
@@ -150,29 +160,37 @@ impl Target {
     }
 }
 
-/// For each target, the first `count` of its workers on this server.
-pub(super) fn local_workers(monitor: &Monitor, targets: &[Target], count: usize) -> Vec<Part<Worker>> {
-    let places: BTreeMap<(&str, &str, &str), usize> = targets
-        .iter()
-        .enumerate()
-        .map(|(at, one)| ((&*one.account, &*one.stream, &*one.consumer), at))
-        .collect();
-    let mut idle_times = vec![BTreeMap::<u64, Option<Duration>>::new(); targets.len()];
+/// Whether each pull consumer has a worker on this server.
+pub(super) fn local_presences(monitor: &Monitor, targets: &[Target]) -> Vec<bool> {
+    let places: BTreeMap<_, usize> = targets.iter().enumerate().map(|(at, one)| (one.names(), at)).collect();
+    let mut presences = vec![false; targets.len()];
     monitor.sessions.router().services().visit_workers(&mut |view| {
         if let Some(at) = places.get(&(view.account.as_str(), view.stream, view.consumer)) {
-            idle_times[*at].insert(view.cid, Some(view.idle));
+            presences[*at] = true;
         }
     });
-    let connections = if count > 0 { monitor.connections() } else { Vec::new() };
-    let parts = targets.iter().zip(idle_times).map(|(target, mut by_cid)| {
-        if !target.deliver_subject.is_empty() {
-            by_cid = target.subscribers(monitor).into_iter().map(|cid| (cid, None)).collect();
-        }
-        let workers = connections.iter().filter_map(|one| {
-            let idle_seconds = by_cid.get(&one.cid)?.map(|idle| idle.as_secs_f64());
-            Some(Worker { client: Client::of(monitor, one), idle_seconds })
+    presences
+}
+
+/// A consumer's workers on this server.
+pub(super) fn local_workers(monitor: &Monitor, target: &Target, selection: &Selection) -> Part<Worker> {
+    let mut idle_times = BTreeMap::<u64, Option<Duration>>::new();
+    if target.deliver_subject.is_empty() {
+        monitor.sessions.router().services().visit_workers(&mut |view| {
+            if (view.account.as_str(), view.stream, view.consumer) == target.names() {
+                idle_times.insert(view.cid, Some(view.idle));
+            }
         });
-        Part { total: by_cid.len(), first: workers.take(count).collect() }
+    } else {
+        idle_times.extend(target.subscribers(monitor).into_iter().map(|cid| (cid, None)));
+    }
+    let mut connections = monitor.connections();
+    // A client of another account can pull through an import, and only an operator may see it.
+    connections.retain(|one| idle_times.contains_key(&one.cid) && selection.has_account(&one.account));
+    connections.sort_by_key(|one| one.cid);
+    let first = connections.iter().take(selection.count).map(|one| Worker {
+        client: Client::of(monitor, one),
+        idle_seconds: idle_times.get(&one.cid).copied().flatten().map(|idle| idle.as_secs_f64()),
     });
-    parts.collect()
+    Part { total: connections.len(), first: first.collect() }
 }
