@@ -4,6 +4,7 @@
 //! upload was stored nevertheless, its description has replaced the previous one, and no version would be left.
 
 use levee_broker_core::stream::ObjectChunks;
+use levee_meta::unavailable;
 use levee_protocol::api::{ApiError, MessageSelector, PurgeRequest};
 use levee_protocol::time::Nanos;
 use levee_replica::stream::LeaderHandle;
@@ -28,7 +29,11 @@ pub(super) async fn check_purge(
         return Ok(());
     }
     // The description may still be on its way through the log.
-    led.leader.ingest.barrier().await.map_err(|_| ApiError::not_available())?;
+    led.leader
+        .ingest
+        .barrier()
+        .await
+        .map_err(|error| unavailable::because("awaiting publishes before a purge", error))?;
 
     let server = &cx.jetstream.server;
     let now = led.replica.now(server.clock());
