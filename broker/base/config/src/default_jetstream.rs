@@ -12,7 +12,7 @@ pub(crate) enum JetStreamChoice {
     /// It is on by default.
     Default,
     /// The file points at a hub's JetStream. This one is off, unless its store has streams.
-    Dormant(JetStream),
+    Dormant(Box<JetStream>),
 }
 
 impl Config {
@@ -29,7 +29,7 @@ impl Config {
                  has streams; write `jetstream: disabled` or a `jetstream` block to decide that yourself",
                 jetstream.data_dir().display()
             ));
-            self.later_mut().jetstream_choice = JetStreamChoice::Dormant(jetstream);
+            self.later_mut().jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
         } else {
             self.run_by_default(jetstream);
         }
