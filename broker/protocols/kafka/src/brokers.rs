@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// Beyond the round trip.
 const CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// A server that has missed two heartbeats is not listed.
-const SILENCE_MAX: Duration = Duration::from_millis(2500);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(2500);
 /// A server that starts connects to the others before it opens its Kafka port.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 

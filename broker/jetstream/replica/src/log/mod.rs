@@ -82,16 +82,6 @@ impl Log {
             .is_some_and(|now| Arc::ptr_eq(&now.leader, &self.leader))
     }
 
-    /// How many replicas respond and are nearly caught up, with this one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn in_sync_count(&self) -> usize {
-        let (group, nodes) = (self.replica.group(), &self.host.nodes);
-        let is_in_sync =
-            |node| node == nodes.node() || (nodes.is_connected(node) && group.is_caught_up(node));
-        self.stream().replicas.iter().filter(|node| is_in_sync(**node)).count()
-    }
-
     /// Whether `count` replicas have all that is committed, or get it in time.
     #[doc(hidden)]
     pub async fn wait_for_copies(&self, count: usize, timeout: Duration) -> bool {

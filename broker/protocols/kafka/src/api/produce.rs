@@ -141,7 +141,7 @@ impl Producer {
                 format_args!("the batch has {sent_bytes} bytes, and max.message.bytes is {limit}"),
             ));
         }
-        let extra_copies = if *acks == ACKS_ALL { ExtraCopies::of(&log, config)? } else { None };
+        let extra_copies = if *acks == ACKS_ALL { ExtraCopies::of(&user.server, &log)? } else { None };
         if *decompressed > REQUEST_BYTES_MAX {
             return Err(busy());
         }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use levee_protocol::api::StreamConfig;
 use levee_replica::log::Log;
 
+use crate::brokers::SILENCE_MAX;
 use crate::error::{Code, Refusal};
+use crate::server::Server;
 
 /// A record without a timestamp.
 const NO_TIMESTAMP: i64 = -1;
@@ -69,14 +71,22 @@ pub(super) struct ExtraCopies {
 
 impl ExtraCopies {
     /// For a batch with `acks=all`. Fails if too few replicas are in sync.
-    pub(super) fn of(log: &Log, config: &StreamConfig) -> Result<Option<Self>, Refusal> {
+    pub(super) fn of(server: &Server, log: &Log) -> Result<Option<Self>, Refusal> {
+        let (jetstream, stream) = (&server.jetstream, log.stream());
+        let config = &stream.config;
         let asked = config.topic_number("min.insync.replicas").and_then(|count| usize::try_from(count).ok());
         // As in Kafka, a minimum above the replication factor means all replicas.
         let count = asked.unwrap_or(1).min(config.replica_count());
         if count <= config.replica_count() / 2 + 1 {
             return Ok(None);
         }
-        let in_sync = log.in_sync_count();
+        // As Metadata lists them.
+        let is_in_sync = |node| {
+            node == jetstream.nodes.node()
+                || (jetstream.nodes.peers().silent_for(node) < SILENCE_MAX
+                    && server.broker_states.is_in_sync(jetstream, node, stream.group))
+        };
+        let in_sync = stream.replicas.iter().filter(|node| is_in_sync(**node)).count();
         if in_sync < count {
             let why = format_args!("{in_sync} replicas are in sync, and min.insync.replicas needs {count}");
             return Err(Refusal::new(Code::NotEnoughReplicas, why));
