@@ -311,3 +311,46 @@ async fn a_url_resolver_fetches_an_account_on_first_use_for_all_servers() -> Res
         done = scenario => done,
     }
 }
+
+#[tokio::test]
+async fn an_account_that_the_resolver_lacks_at_a_start_is_listed_until_it_is_fetched() -> Result<()> {
+    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let settings =
+        format!("{}resolver: URL(\"http://{}/accounts/\")", operator.config(), listener.local_addr()?);
+    let served = BTreeMap::from([
+        (operator.system.public_key(), operator.account(&operator.system, &json!({}))),
+        (
+            account.public_key(),
+            operator.account(&account, &json!({ "nats": { "limits": { "disk_storage": -1 } } })),
+        ),
+    ]);
+    let accounts = Arc::new(Mutex::new(served.clone()));
+    let scenario = async {
+        let (mut cluster, user) = (start_servers(1, settings).await?, User::new(&account, &json!({})));
+        let mut client = user.login_eventually(cluster.node(0)).await?;
+        api(&mut client, "$JS.API.STREAM.CREATE.S", &json!({ "name": "S" })).await?;
+        cluster.stop(0).await?;
+        accounts.lock().expect("no panic").remove(&account.public_key());
+        cluster.start(0)?;
+        let problems = async || cluster.node(0).monitoring("/problemz").await.map(|list| list.to_string());
+
+        let listed = wait_until("the account is listed", PATIENCE, async || {
+            Ok(Some(problems().await?).filter(|list| list.contains("account_missing")))
+        })
+        .await?;
+        ensure!(listed.contains("check that the resolver is reachable"), "{listed}");
+        ensure!(!listed.contains("and reload"), "{listed}");
+
+        accounts.lock().expect("no panic").clone_from(&served);
+        user.login_eventually(cluster.node(0)).await?;
+        wait_until("the problem ends", PATIENCE, async || {
+            Ok((!problems().await?.contains("account_missing")).then_some(()))
+        })
+        .await
+    };
+    tokio::select! {
+        failed = serve_accounts(listener, Arc::clone(&accounts)) => failed,
+        done = scenario => done,
+    }
+}

@@ -133,6 +133,10 @@ impl Monitor {
             if active.config.cluster.is_none() {
                 explain_isolation(jetstream, &mut of_jetstream);
             }
+            // A starting server is still fetching its accounts.
+            if active.config.operator.is_some() && self.frontends().is_none() {
+                of_jetstream.retain(|problem| !problem.is(kinds::ACCOUNT_MISSING));
+            }
             found.append(&mut of_jetstream);
         }
         found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use levee_config::jwt::KeyKind;
 use levee_protocol::ids::AccountName;
 use levee_reports::problemz::missing_account::purge_command;
 use levee_reports::problemz::{Affected, Problem, kinds};
@@ -30,19 +31,22 @@ pub fn missing_accounts(jetstream: &JetStream) -> Vec<Problem> {
 
 /// The server does not know whether its peers have the account, so the deletion comes second and with its condition.
 fn cause(account: &AccountName, exists: bool, streams: &[String]) -> String {
-    let (fault, remedy) = if *account == AccountName::global() {
-        ("has no JetStream once accounts are configured", "remove the accounts again")
-    } else if exists {
-        ("has no JetStream", "enable its JetStream")
-    } else {
-        ("is not configured", "add the account under this name")
+    // In operator mode an account is named by its key, and a reload does not bring it back.
+    let (fault, remedy) = match (KeyKind::Account.is_key(account.as_str()), exists) {
+        _ if *account == AccountName::global() => {
+            ("has no JetStream once accounts are configured", "remove the accounts again and reload")
+        }
+        (false, true) => ("has no JetStream", "enable its JetStream and reload"),
+        (false, false) => ("is not configured", "add the account under this name and reload"),
+        (true, true) => ("has no JetStream", "give the resolver a JWT that allows JetStream"),
+        (true, false) => ("has no JWT here", "check that the resolver is reachable and has its JWT"),
     };
     let streams = match streams {
         [first, _, ..] => format!("{first} and {} more of its streams", streams.len() - 1),
         _ => format!("its stream {}", streams.concat()),
     };
     format!(
-        "account {account} {fault}, so clients cannot reach {streams}. Either {remedy} and reload, or, if its data is \
+        "account {account} {fault}, so clients cannot reach {streams}. Either {remedy}, or, if its data is \
          no longer needed on any server, run `{}` as a user of the system account",
         purge_command(account.as_str(), None)
     )
