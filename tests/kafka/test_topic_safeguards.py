@@ -8,7 +8,7 @@ from reference import apache_kafka
 from support.brokers import until
 from support.harness import STEADY, TIMEOUT
 from support.kafka_clients import Kafka, refused, values
-from support.kafka_nodes import Servers
+from support.kafka_nodes import Node, Servers
 
 UNLIMITED = str(2**63 - 1)
 HOUR = 3600 * 1000
@@ -81,6 +81,9 @@ def test_a_minimum_of_all_replicas_refuses_acks_all_while_one_is_down(brokers, n
     until(lambda: len(in_sync()) == 2, 3 * TIMEOUT)
     with refused("NOT_ENOUGH_REPLICAS"):
         kafka.produce(name, [("k", "two")], retries=0)
+    if isinstance(victim, Node):
+        others = [node for node in brokers if node is not victim]
+        until(lambda: any("min.insync.replicas needs 3" in str(node.get("/problemz")) for node in others))
     kafka.produce(name, [("k", "leader")], acks=1)
     kafka.alter(name, min_insync_replicas="2")
     kafka.produce(name, [("k", "quorum")])

@@ -100,7 +100,7 @@ impl Producer {
             let partitions = topic.partition_data.into_iter().map(|data| {
                 let index = data.index;
                 let stored = checked.clone().and_then(|()| self.append(&user, &topic.name, data, &mut state));
-                (index, stored.inspect_err(|refusal| note_invalid(&user, &topic.name, index, refusal)))
+                (index, stored.inspect_err(|refusal| note_refused(&user, &topic.name, index, refusal)))
             });
             // The name and the header are copied, so that the frame's memory is free for the next one.
             topics.push((TopicName(topic.name.to_string().into()), partitions.collect()));
@@ -228,11 +228,15 @@ impl Producer {
     }
 }
 
-/// Counts a batch that is refused for its contents before it reaches its log.
-fn note_invalid(user: &User, topic: &str, partition: i32, refusal: &Refusal) {
+/// Counts a batch that is refused for its contents, or for too few replicas, before it reaches its log.
+fn note_refused(user: &User, topic: &str, partition: i32, refusal: &Refusal) {
     if matches!(
         refusal.code,
-        Code::MessageTooLarge | Code::InvalidRecord | Code::InvalidTimestamp | Code::CorruptMessage
+        Code::MessageTooLarge
+            | Code::InvalidRecord
+            | Code::InvalidTimestamp
+            | Code::CorruptMessage
+            | Code::NotEnoughReplicas
     ) && let Some(reason) = &refusal.message
         && let Ok(log) = stream_name(topic).and_then(|stream| user.log(&stream, partition))
     {
