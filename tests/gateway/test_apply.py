@@ -158,6 +158,8 @@ async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
         ("streams:\n  S:\n    subjects:\n    max_age: 2h", "3: stream S: /subjects: it has no value"),
         ("streams:\n  S:\n    subjects:\n      - s.>\n      -\n", "stream S: /subjects/1: it has no value"),
         ("streams: {S: {consumers: {c: {filter_subject: }}}}", "/filter_subject: it has no value"),
+        ("streams:\n  S:\n    <<: &shared\n      max_age:\n", "stream S: /max_age: it has no value"),
+        ("streams: {S: {options: {compression: }}}", "`levee option unset` removes an option"),
         ("streams: {S: {subjects: []}}", 'the stream\'s name would replace ["s.>"]'),
         ("streams: {S: {subjects: null}}", 'the stream\'s name would replace ["s.>"]'),
         ("buses:\n  orders:\n    max_age:\n", "3: bus orders: /max_age: it has no value"),
@@ -170,7 +172,7 @@ async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
         assert error in await apply(node, text, expect=1), text
     assert await configs(node) == before
 
-    await apply(node, "streams:\n  S:\n    max_age: null\n    consumers:\n      c:\n  T:\n")
+    await apply(node, "streams:\n  S:\n    max_age: null\n    options:\n    consumers:\n      c:\n  T:\n")
     config, consumers = (await configs(node))["S"]
     assert (config["max_age"], config["subjects"], len(consumers)) == (0, ["s.>"], 1)
 

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 use super::origin::{Origin, Source};
 use super::schedule::Schedule;
-use super::{Target, jetstream, knative, secret, spelling, units};
+use super::{Target, jetstream, knative, options, secret, spelling, units};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const SECTIONS: [&str; 5] = ["streams", "buckets", "object_stores", "buses", "hooks"];
@@ -127,7 +127,7 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
     }
     let (mut wanted, mut attempts) = (Wanted::new(), Wanted::new());
     for (target, Described { mut spec, origin }) in targets {
-        refuse_omitted_values(&spec, &origin)
+        refuse_omitted_settings(&spec, &origin)
             .and_then(|()| validate(&target, &mut spec))
             .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
         // Any file may add them to a bus, as it may add a trigger.
@@ -229,6 +229,14 @@ fn add(
 }
 
 /// A template leaves a value empty if its variable is not set. YAML reads that as `null`, which would reset the setting.
+fn refuse_omitted_settings(spec: &Value, origin: &Origin) -> Result<(), Invalid> {
+    // An empty `options:` changes nothing, and an option refuses `null` itself.
+    let mut settings = spec.as_object().into_iter().flatten().filter(|(key, _)| *key != options::KEY);
+    settings.try_for_each(|(key, value)| {
+        refuse_omitted_values(value, &origin.child(key)).map_err(|error| error.within(key))
+    })
+}
+
 fn refuse_omitted_values(spec: &Value, origin: &Origin) -> Result<(), Invalid> {
     match spec {
         Value::Null if origin.is_omitted() => {

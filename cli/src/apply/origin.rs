@@ -126,7 +126,8 @@ impl Origin {
             self.source
                 .nodes()
                 .filter(|node| node.is_omitted)
-                .map(|node| (node.document, node.pointer))
+                // The members of a merge key belong to the mapping around it.
+                .map(|node| (node.document, node.pointer.replace("/<</", "/")))
                 .collect()
         });
         omitted.contains(&(self.document, self.pointer.clone()))
