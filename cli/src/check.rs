@@ -15,6 +15,7 @@ use std::process::ExitCode;
 use levee_broker::config::{Config, Disk, Flags, Source};
 use serde::Serialize;
 
+use crate::config::links;
 use crate::table::{self, print};
 use crate::{EXIT_PROBLEMS, tuning};
 
@@ -97,9 +98,9 @@ impl Check {
     async fn findings(&self) -> Vec<Finding> {
         let file = self.config.iter().map(|path| format!("--config={path}"));
         let flags = Flags::parse(file.chain(self.flags.iter().cloned()));
-        let config = match flags
-            .and_then(|flags| crate::protocols::all().load_config(Config::levee_defaults(), &flags, &Disk))
-        {
+        let config = match flags.and_then(|flags| {
+            crate::protocols::all().load_config(Config::levee_defaults(), &flags, &links::Explained(&Disk))
+        }) {
             Ok(config) => config,
             // The other checks need the configuration.
             Err(error) => {

@@ -9,6 +9,7 @@ mod check;
 pub(crate) mod contexts;
 pub(crate) mod directory;
 mod document;
+pub(crate) mod links;
 mod load;
 pub(crate) mod password;
 mod servers;
@@ -17,7 +18,7 @@ pub(crate) mod steps;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use self::directory::ClusterDir;
+use self::directory::{ACCOUNTS, ClusterDir};
 use self::password::Storage;
 use crate::certs::names::Server;
 use crate::progress::confirm;
@@ -125,6 +126,12 @@ impl Config {
 
     fn execute(&self) -> anyhow::Result<ExitCode> {
         let dir = &mut ClusterDir::open(&self.dir)?;
+        let conversion = if dir.unlinked().is_empty() {
+            String::new()
+        } else {
+            let common = dir.accounts_file();
+            format!("Each server's {ACCOUNTS} is now a link to {}.\n{}.\n\n", common.display(), links::ADVICE)
+        };
         if !matches!(self.command, Command::Check) {
             dir.unify_accounts()?;
             contexts::relink(dir)?;
@@ -133,7 +140,7 @@ impl Config {
             Command::Check => return Ok(check::run(dir)),
             Command::Relink => {
                 dir.save()?;
-                print(&format!("The paths in {} are up to date.\n", dir.root().display()));
+                print(&format!("{conversion}The paths in {} are up to date.\n", dir.root().display()));
                 return Ok(ExitCode::SUCCESS);
             }
             Command::AddAccount { name, user, storage } => {
@@ -148,7 +155,8 @@ impl Config {
             Command::RemoveServer(removal) => servers::remove(dir, &removal.name)?,
             Command::RenewCerts { days } => certificates::renew(dir, *days)?,
         };
-        let warnings = load::verify(dir)?;
+        let mut warnings = load::verify(dir)?;
+        warnings.extend(dir.servers.iter().flat_map(steps::obstacles));
         if let Command::RemoveAccount(removal)
         | Command::RemoveUser(removal)
         | Command::RemoveServer(removal) = &self.command
@@ -157,7 +165,7 @@ impl Config {
         }
         dir.save()?;
         warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
-        print(&format!("{}\n\n{}", change.summary, steps::all(dir, change.added.as_deref())));
+        print(&format!("{conversion}{}\n\n{}", change.summary, steps::all(dir, change.added.as_deref())));
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -16,6 +16,7 @@ use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
+use crate::config::links;
 use crate::logging::{FATAL, Logging, to_stderr};
 use crate::reload::inputs::{Environment, UsedVariables};
 use crate::reload::socket::{Outcome, ReloadSocket};
@@ -80,7 +81,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
             Name::Levee => Config::levee_defaults(),
             Name::NatsServer => Config::default(),
         };
-        protocols::all().load_config(base, &own_flags, source)
+        protocols::all().load_config(base, &own_flags, &links::Explained(source))
     });
     let mut config = read(&Disk)?;
     if flags.test {

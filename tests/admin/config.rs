@@ -129,6 +129,8 @@ async fn a_password_is_only_in_its_context_unless_it_must_be_plain() -> Result<(
         home.config("change-password app").await? + &home.config("add-account B --user ann").await?;
     home.config("add-user kafka --account B --plain").await?;
 
+    ensure!(printed.contains("repeat this command with --plain"), "{printed}");
+    ensure!(!home.config("change-password ops").await?.contains("--plain"));
     let accounts = home.read("accounts.conf")?;
     for password in [
         old,
@@ -168,7 +170,7 @@ async fn a_new_server_gets_the_operators_edits_with_its_own_name_and_address() -
         assert_eq!(home.read(&format!("{name}/more.conf"))?, more(bound, name));
         ensure!(home.read("n2/levee.conf")?.contains(&format!(", \"nats://{written}:6222\"]")));
         ensure!(home.context("app", "url")?.ends_with(&format!(",tls://{written}:4222")));
-        ensure!(printed.contains(&format!("ssh -qt {host} ")), "{printed}");
+        ensure!(printed.contains(&format!("ssh -t {host} ")), "{printed}");
     }
     home.config("renew-certs").await?;
     let checked = home.config("check").await?;
@@ -187,11 +189,26 @@ async fn the_copies_of_an_earlier_release_become_one_file_unless_they_differ() -
     home.refuses("remove-user app -y", "prod/n1/accounts.conf and prod/n3/accounts.conf differ").await?;
     assert_eq!(home.attempt("check").await?.code, PROBLEMS);
     home.write("n3/accounts.conf", &equal)?;
-    home.config("add-server n4=127.0.0.4").await?;
-    home.config("remove-user app -y").await?;
+    let notice = "is now a link to prod/accounts.conf";
+    ensure!(home.config("add-server n4=127.0.0.4").await?.contains(notice));
+    ensure!(!home.config("remove-user app -y").await?.contains(notice));
 
     assert_eq!(home.shell("find prod -name accounts.conf -type f").await?, "prod/accounts.conf\n");
     assert_eq!(home.shell("grep -l 'APP { users \\[\\]' prod/*/accounts.conf | wc -l").await?, "4\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_link_that_was_copied_without_its_file_is_named() -> Result<()> {
+    let home = Home::new().await?;
+    home.shell("cp -r prod/n1 copy").await?;
+
+    for command in ["-t", "check"] {
+        let finished = levee(home.0.path(), &[command, "-c", "copy/levee.conf"]).await?;
+
+        let printed = finished.stdout + &finished.stderr;
+        ensure!(printed.contains("a symbolic link to ../accounts.conf, which is missing"), "{printed}");
+    }
     Ok(())
 }
 
@@ -213,6 +230,7 @@ async fn the_check_names_each_mistake_and_its_server() -> Result<()> {
         ("echo 'max_payload: 2MB' >>n2/levee.conf", 0, "warning +n2 +differs from n1 in max_payload"),
         ("echo 'include /srv/more.conf' >>n1/levee.conf", 0, "warning +n1 .*/srv/more.conf"),
         ("echo 'server_tags: [$LEVEE_ZONE]' >>n1/levee.conf", 0, r"warning +n1 .*\$LEVEE_ZONE"),
+        ("mkdir n2/old", 0, "warning +n2 +prod/n2/old is not a file"),
         ("echo , >>app.json", 0, "warning +prod/app.json is not valid JSON"),
         ("sed -i 's/\"password\": \"/&x/' ops.json", 0, "warning +prod/ops.json has a login that"),
     ] {

@@ -1,6 +1,7 @@
 //! Adds and removes the accounts and users in `accounts.conf`, and changes passwords.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use levee_broker::auth::users::Secret;
 use levee_broker::config::grammar::outline::{Item, Shape};
 use levee_broker::config::{Account, Config};
 
@@ -117,13 +118,19 @@ pub(super) fn change_password(dir: &mut ClusterDir, user: &str, storage: Storage
     let stored = storage.stored(&password)?;
     let old = entry(children(item), &["password", "pass"]);
     let old = old.with_context(|| format!("the user {user} has no password"))?;
+    let was_plain = document::text(old).is_some_and(|old| !Secret::new(old).is_hash());
+    let advice = if was_plain && Secret::new(&stored).is_hash() {
+        "\nIt is now stored as a hash. If Kafka clients log in with it by SCRAM, repeat this command with --plain."
+    } else {
+        ""
+    };
     let after = store(dir, file.set(&[(old, stored.clone())])?)?;
     let is_changed = after.logins().any(|(login, _)| login.user == user && login.password == stored);
     ensure!(is_changed, not_written(dir, &format!("the password of {user}")));
     let context = contexts::store(dir, Login { user, password: &password })?;
     Ok(Change::of(format!(
         "The new password of {user} is in {context}.\n\
-         At the reload, each server disconnects the clients that have the old one."
+         At the reload, each server disconnects the clients that have the old one.{advice}"
     )))
 }
 

@@ -65,6 +65,7 @@ fn check_server<'a>(
     report: &mut Report<'a>,
 ) -> Option<Box<Config>> {
     let (files, mut add) = (ServerFiles::new(dir, server), |finding| report.add(Some(server), finding));
+    steps::obstacles(server).for_each(|obstacle| add(Verdict::Warning.of(FILES, obstacle)));
     let config = match files.configuration() {
         Loaded::Valid(config) => config,
         Loaded::Unknown(reason) => {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::address::bracketed;
-use super::directory::ClusterDir;
+use super::directory::{ACCOUNTS, ClusterDir, Member, entries};
 use super::load::INSTALLED;
 use crate::init::DEFAULT_NAME;
 
@@ -31,6 +31,21 @@ pub(crate) fn start(dir: &Path, name: &str, host: &str) -> String {
     copy(dir, name, host, then)
 }
 
+/// A sentence for each entry that `install` would refuse. The shell leaves out hidden ones, and a missing link to the accounts
+/// is reported or repaired elsewhere.
+pub(super) fn obstacles(server: &Member) -> impl Iterator<Item = String> {
+    let is_obstacle = |path: &PathBuf| {
+        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        !path.is_file() && !is_hidden && !path.ends_with(ACCOUNTS)
+    };
+    entries(&server.dir).unwrap_or_default().into_iter().filter(is_obstacle).map(|path| {
+        format!(
+            "{} is not a file, so its server's line would stop before the reload; move it away",
+            path.display()
+        )
+    })
+}
+
 /// What a `levee config` command needs to find this directory.
 pub(crate) fn dir_flag(dir: &Path) -> String {
     if dir == Path::new(DEFAULT_NAME) { String::new() } else { format!(" --dir {}", path(dir)) }
@@ -43,10 +58,10 @@ pub(crate) fn path(path: &Path) -> String {
     word(&if is_ambiguous { format!("./{text}") } else { text })
 }
 
-/// A server's name is a DNS name, which needs no quotes.
+/// A server's name is a DNS name, which needs no quotes. With `-q`, SSH would not say why it can not connect.
 fn copy(dir: &Path, name: &str, host: &str, then: &str) -> String {
     format!(
-        "  scp -qr {} {} && ssh -qt {} 'sudo install -m 0640 -g levee -t {INSTALLED} {name}/* && rm -r {name} && {then}'\n",
+        "  scp -r {} {} && ssh -t {} 'sudo install -m 0640 -g levee -t {INSTALLED} {name}/* && rm -r {name} && {then}'\n",
         path(&dir.join(name)),
         word(&format!("{}:", bracketed(host))),
         word(host)

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::certs::names::Server;
 use crate::config::address::{CLIENT_PORT, CLUSTER_PORT, bracketed, to_bind};
-use crate::config::steps;
+use crate::config::directory::ACCOUNTS;
+use crate::config::{links, steps};
 
 const MONITORING_PORT: u16 = 8222;
 
@@ -79,9 +80,10 @@ pub(super) fn client_urls(servers: &[Server]) -> String {
 pub(super) fn next_steps(dir: &Path, servers: &[Server]) -> String {
     let starts: String =
         servers.iter().map(|server| steps::start(dir, &server.name, &server.hosts[0])).collect();
-    let [shown, ops, app] =
-        [dir.to_owned(), dir.join("ops.json"), dir.join("app.json")].map(|path| steps::path(&path));
-    let (host, flag) = (host(&servers[0]), steps::dir_flag(dir));
+    let [shown, ops, app, accounts] =
+        [dir.to_owned(), dir.join("ops.json"), dir.join("app.json"), dir.join(ACCOUNTS)]
+            .map(|path| steps::path(&path));
+    let (host, flag, advice) = (host(&servers[0]), steps::dir_flag(dir), links::ADVICE);
     let warning = if servers.len() < 3 {
         "\nWith fewer than three servers, any failure stops the streams.\n"
     } else {
@@ -93,6 +95,9 @@ pub(super) fn next_steps(dir: &Path, servers: &[Server]) -> String {
 On each server, install the package and mount the data volume, if any, at
 /var/lib/levee. Then copy the files, and start the servers:
 {starts}
+Each server's accounts.conf is a link to {accounts}, which scp follows.
+{advice}.
+
 Operators:     levee status --context {ops}
 Applications:  nats --context {app} stream ls
 Console:       https://{host}:{MONITORING_PORT}/console, with the login in {ops}
