@@ -504,3 +504,21 @@ async def test_any_sign_of_a_reconnected_worker_saves_its_buffered_jobs(servers,
 
     assert await receive(await pull(servers.client, expires=3 * SECOND)) == "408 Request Timeout"
     await loses_jobs_when_it_closes(servers, second, 3 if sign == "+ACK" else 4)
+
+
+async def test_a_dropped_job_comes_back_although_its_worker_keeps_reconnecting(servers):
+    await servers.create(ack_wait=3 * SECOND, metadata={"levee.disconnect_grace": "2s"})
+    worker = await servers.connect(servers.nodes[0])
+    inbox, _ = await buffer_jobs(servers, worker, 1)
+
+    async def comes_back():
+        nonlocal worker
+        await worker.close()
+        worker = await servers.connect(servers.nodes[0])
+        again = await worker.subscribe(inbox.subject)
+        await worker.publish(
+            "$JS.API.CONSUMER.MSG.NEXT.ORDERS.work", b'{"expires": 300000000}', inbox.subject
+        )
+        return await receive(again) == "job"
+
+    await until(comes_back)

@@ -32,6 +32,8 @@ pub(super) struct Workers {
     holders: BTreeMap<u64, Holder>,
     /// The holders by their [`WorkerState::inbox`].
     by_inbox: BTreeMap<u64, u64>,
+    /// When the ack wait began for each message of a closed connection. A grace period replaces that time in the ledger.
+    waits_began: BTreeMap<Seq, Timestamp>,
     /// The requests whose connections have closed, and when.
     closed: BTreeMap<Ticket, Timestamp>,
     /// The workers and their successors that were recognized since the driver last asked.
@@ -71,6 +73,7 @@ impl Workers {
     /// Records that no known worker has the message. Returns the one that had it.
     pub(super) fn release(&mut self, seq: Seq) -> Option<u64> {
         let worker = self.by_message.remove(&seq)?;
+        self.waits_began.remove(&seq);
         let holder = self.holders.get_mut(&worker)?;
         holder.messages.remove(&seq);
         if holder.messages.is_empty() {
@@ -82,6 +85,7 @@ impl Workers {
 
     pub(super) fn release_all(&mut self) {
         self.by_message.clear();
+        self.waits_began.clear();
         self.holders.clear();
         self.by_inbox.clear();
     }
@@ -183,6 +187,9 @@ impl Dispatch {
     /// Handles a disconnect that says nothing about the worker's health, because its server stops. No grace period begins.
     #[doc(hidden)]
     pub fn on_sent_away(&mut self, worker: u64, now: Timestamp) {
+        for seq in self.workers.messages_of(worker) {
+            self.remember_wait(seq);
+        }
         if let Some(successor) = self.workers.close(worker) {
             self.pass_messages(worker, successor, now);
         }
@@ -275,6 +282,7 @@ impl Dispatch {
         self.priority.set_pinned_worker(worker, now);
         if closed_at.is_some() {
             self.priority.shorten_pin(worker, now.plus(grace));
+            self.remember_wait(seq);
             self.start_grace(seq, now);
             self.on_sent_away(worker, now);
         }
@@ -286,14 +294,23 @@ impl Dispatch {
         }
     }
 
-    /// Acts as if the successor had sent a progress ack for each of the worker's messages.
+    fn remember_wait(&mut self, seq: Seq) {
+        if let Some(unacked) = self.ack_state.unacked.get(&seq) {
+            self.workers.waits_began.entry(seq).or_insert(unacked.at);
+        }
+    }
+
+    /// Gives the worker's messages to the successor, with the ack waits that they had before the disconnect. If those started
+    /// again, a message that a client has dropped would never come back while that client keeps reconnecting.
     fn pass_messages(&mut self, worker: u64, successor: u64, now: Timestamp) {
         let inbox_of = |worker| self.workers.holders.get(&worker)?.state.inbox;
         let inbox = inbox_of(successor).or_else(|| inbox_of(worker));
         for seq in self.workers.messages_of(worker) {
+            // An earlier leader's times are unknown.
+            let began = self.workers.waits_began.remove(&seq).unwrap_or(now);
             self.workers.assign(seq, successor);
             self.slots.remove(seq);
-            self.wait_from(seq, now);
+            self.wait_from(seq, began);
         }
         self.workers.set_inbox(successor, inbox);
         self.pass_pin(worker, successor, now);
