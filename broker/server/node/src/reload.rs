@@ -27,6 +27,12 @@ impl Node {
     pub fn reload(&self, mut config: Config) -> Result<Reload<'_>, ConfigError> {
         if self.jetstream.is_some() {
             config.wake_jetstream()?;
+        } else if config.jetstream_by_default().is_some() {
+            return Err(ConfigError::Invalid(
+                "this server runs no JetStream, and the file would now turn it on by default: write `jetstream: disabled`, or \
+                 restart the server"
+                    .to_owned(),
+            ));
         }
         self.active_config.load().config.may_become(&config)?;
         if let Some(jetstream) = &self.jetstream {

@@ -24,7 +24,10 @@ pub(super) async fn keep_streams(config: &mut Config) -> Result<(), StartError> 
         return Ok(());
     }
     if let Err(error) = config.wake_jetstream() {
-        let reason = format!("it may have streams, so this server must run JetStream, but {error}");
+        let reason = format!(
+            "it may have streams, or be in use, so this server must run JetStream, but {error}; write `jetstream: disabled` to \
+             start without this store"
+        );
         return Err(levee_storage::Error::Open { dir, reason }.into());
     }
     if let Some(warning) = config.jetstream_by_default() {
