@@ -20,6 +20,7 @@ use crate::side::Kind::{Levee, Nats};
 use crate::side::{Options, Side, linked, spread};
 
 const DEFAULT_DOMAIN: &str = "default_js_domain { '$G': hub }";
+const SHARED: &str = "default_js_domain { '$G': '' }";
 
 /// A leaf whose file has these lines and no `jetstream` block. It is not started.
 async fn without_block(hub: &Side, program: Option<Program>, lines: &str) -> Result<Cluster> {
@@ -141,7 +142,6 @@ async fn an_account_without_jetstream_uses_its_default_domain() -> Result<()> {
 
 #[tokio::test]
 async fn a_leaf_that_points_at_its_hub_runs_jetstream_only_while_it_has_streams() -> Result<()> {
-    const SHARED: &str = "default_js_domain { '$G': '' }";
     let hub = Side::start("hub", Levee(1), Options::extra(SHARED)).await?;
     let mut leaf = without_block(&hub, None, "# nothing").await?;
     let client = start(&mut leaf, &hub).await?;
@@ -151,7 +151,7 @@ async fn a_leaf_that_points_at_its_hub_runs_jetstream_only_while_it_has_streams(
     leaf.reword(0, &[("# nothing", DEFAULT_DOMAIN)])?;
     leaf.start(0)?;
     ensure!(!leaf.ended(0).await?.success());
-    leaf.node(0).logs("the refusal", PATIENCE, "it may have streams").await?;
+    leaf.node(0).logs("the refusal", PATIENCE, "it may have streams.*write `jetstream: disabled`").await?;
 
     leaf.reword(0, &[(DEFAULT_DOMAIN, SHARED)])?;
     let client = start(&mut leaf, &hub).await?;
@@ -169,7 +169,28 @@ async fn a_leaf_that_points_at_its_hub_runs_jetstream_only_while_it_has_streams(
     ensure!(!client.server_info().jetstream);
     ensure!(!leaf.node(0).monitoring("/problemz").await?.to_string().contains("jetstream_by_default"));
     leaf.reload(0, &[], "Reloaded server configuration").await?;
+    leaf.reload(0, &[(SHARED, "")], "would now turn it on by default").await?;
     use_a_bucket(&client, &hub).await
+}
+
+#[tokio::test]
+async fn a_member_with_an_empty_store_runs_jetstream_unless_its_file_rules_that_out() -> Result<()> {
+    let hub = Side::start("hub", Levee(1), Options::default()).await?;
+    for (lines, runs) in [(SHARED, true), (DEFAULT_DOMAIN, false)] {
+        let extra =
+            format!("leafnodes {{ {} }}\n{lines}", Options::remote(&hub.urls("nats://"), "").leafnodes);
+        let mut leaves = Cluster::with(Setup { nodes: 3, started: 0, extra, ..Setup::steady() }).await?;
+        for index in 0..3 {
+            leaves.remove_jetstream_block(index)?;
+        }
+        leaves.start(1)?;
+        leaves.start(2)?;
+
+        let client = start(&mut leaves, &hub).await?;
+
+        ensure!(client.server_info().jetstream == runs, "{lines}");
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -22,8 +22,10 @@ impl Config {
         if self.file.is_none() || (self.cluster.is_none() && !has_links) {
             return;
         }
+        // A member's store does not show whether its peers have streams or need its vote, so only its file decides.
+        let runs_with_peers = self.cluster.is_some() && self.validate().is_ok();
         let Some(jetstream) = self.jetstream.take() else { return };
-        if self.uses_only_hub() {
+        if !runs_with_peers && self.uses_only_hub() {
             self.notes.push(format!(
                 "the file has `default_js_domain` and no `jetstream` block, so this leaf runs no JetStream of its own unless {} \
                  has streams; write `jetstream: disabled` or a `jetstream` block to decide that yourself",
