@@ -6,16 +6,19 @@
 use levee_broker_core::stream::ObjectChunks;
 use levee_meta::unavailable;
 use levee_protocol::api::{ApiError, MessageSelector, PurgeRequest};
+use levee_protocol::record::Record;
 use levee_protocol::time::Nanos;
 use levee_replica::stream::LeaderHandle;
+use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::Context;
 use crate::api::direct_get::look_up;
 
-/// A client gives up within seconds. A later purge is deliberate.
-const PROTECTED_FOR: Nanos = Nanos::from_secs(60);
+/// A client that is disconnected buffers its purge, and sends it when the server is back. A later purge is deliberate.
+const PROTECTED_FOR: Nanos = Nanos::from_secs(24 * 3600);
 /// A description follows its last chunk, so only those of concurrent uploads can lie between them.
-const DESCRIPTIONS_MAX: usize = 64;
+const DESCRIPTIONS_MAX: usize = 1024;
+const DESCRIBED_WITHIN: Nanos = Nanos::from_secs(60);
 
 /// Refuses a purge of the chunks of a new object that the store lists. Messages that cannot be read protect nothing.
 pub(super) async fn check_purge(
@@ -42,16 +45,27 @@ pub(super) async fn check_purge(
     };
     let last = find(MessageSelector::Last(chunks));
     let Some(last) = last.filter(|last| now.since(last.timestamp) < PROTECTED_FOR) else { return Ok(()) };
-    let (descriptions, mut after) = (format!("$O.{bucket}.M.>"), last.seq);
-    for _ in 0..DESCRIPTIONS_MAX {
-        let Some(next) = find(MessageSelector::NextFrom(after.next(), &descriptions)) else { break };
-        let described = ObjectChunks::described_by(&next.subject, &next.payload);
-        if described.is_some_and(|described| described.subject == chunks.as_bytes()) {
-            return Err(ApiError::stream_purge_failed(
-                "these are the chunks of an object that was stored within the last minute: delete the object instead",
-            ));
-        }
-        after = next.seq;
+    let descriptions = format!("$O.{bucket}.M.>");
+    let after = |record: &Record| find(MessageSelector::NextFrom(record.seq.next(), &descriptions));
+    let names_chunks = |record: &Record| {
+        let described = ObjectChunks::described_by(&record.subject, &record.payload);
+        described.is_some_and(|described| described.subject == chunks.as_bytes())
+    };
+    let description = run_blocking(|| {
+        let following = std::iter::successors(after(&last), after).take(DESCRIPTIONS_MAX);
+        following
+            .take_while(|next| next.timestamp.since(last.timestamp) <= DESCRIBED_WITHIN)
+            .find(names_chunks)
+    });
+    let Some(description) = description else { return Ok(()) };
+
+    // A full store refuses the description of a deletion, so only this purge can make room.
+    let stream = led.replica.assignment();
+    let needed = led.replica.bytes() + description.borrowed().stored_bytes(stream.config.storage);
+    if u64::try_from(stream.config.max_bytes).is_ok_and(|max| max > 0 && needed > max) {
+        return Ok(());
     }
-    Ok(())
+    Err(ApiError::stream_purge_failed(
+        "the object is stored, and these are its chunks: to remove it, delete the object",
+    ))
 }
