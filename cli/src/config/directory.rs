@@ -134,8 +134,9 @@ impl ClusterDir {
         if !common.exists() {
             self.write(common, content);
         }
-        let copies: Vec<PathBuf> = self.unlinked().iter().map(|server| server.dir.join(ACCOUNTS)).collect();
-        self.links.extend(copies.into_iter().map(|copy| (copy, accounts_target())));
+        let link = |server: &Member| (server.dir.join(ACCOUNTS), accounts_target());
+        let links = Vec::from_iter(self.unlinked().into_iter().map(link));
+        self.links.extend(links);
         Ok(())
     }
 
