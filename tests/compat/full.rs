@@ -136,7 +136,7 @@ async fn purge_uploads(cluster: &Cluster) -> Result<Vec<Value>> {
     for nuid in ["old", "abandoned", "new", ">"] {
         let request = json!({ "filter": format!("$O.b.C.{nuid}") }).to_string();
         let response = raw.request_json("$JS.API.STREAM.PURGE.OBJ_b", &request).await?;
-        results.push(response.pointer("/error/err_code").unwrap_or(&response["purged"]).clone());
+        results.push(response.pointer("/error/err_code").unwrap_or_else(|| &response["purged"]).clone());
     }
     Ok(results)
 }
