@@ -125,6 +125,8 @@ def test_an_admin_client_keeps_working_at_the_former_coordinator(servers):
     nodes[0].api(f"STREAM.LEADER.STEPDOWN.{GROUPS}")
     until(lambda: Wire(former).coordinator().port not in (former.kafka, -1))
 
+    # A request for offsets waits until the move is complete. Others can get NOT_COORDINATOR during it, as in Kafka.
+    assert kafka.committed("group") == {0: 7}
     kafka.commit("group", "t", {0: 8})
     assert kafka.committed("group") == {0: 8}
     assert result(kafka.admin.describe_consumer_groups(["group"])).state.name == "EMPTY"
