@@ -507,9 +507,10 @@ async def test_any_sign_of_a_reconnected_worker_saves_its_buffered_jobs(servers,
 
 
 async def test_a_dropped_job_comes_back_although_its_worker_keeps_reconnecting(servers):
-    await servers.create(ack_wait=3 * SECOND, metadata={"levee.disconnect_grace": "2s"})
+    grace = {"levee.disconnect_grace": "2s"}
+    await servers.create(stream={"subjects": ["jobs.*"]}, ack_wait=3 * SECOND, metadata=grace)
     worker = await servers.connect(servers.nodes[0])
-    inbox, _ = await buffer_jobs(servers, worker, 1)
+    inbox, _ = await buffer_jobs(servers, worker)
 
     async def comes_back():
         nonlocal worker
