@@ -150,7 +150,7 @@ mod tests {
         let host = serving().await;
         let stream = Arc::new(create(&host, "S", host.nodes.node()));
         for (replicas, is_found) in [(1000, true), (100_000, false)] {
-            let quota = Quota::new(Some(1000), None, []);
+            let quota = Quota::new(Some(999), None, []);
             let admits = |bytes| {
                 quota
                     .admit_or_resample(&stream, 1, host.nodes.meta(), &Sizes(&stream, replicas, bytes))
