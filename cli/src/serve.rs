@@ -287,12 +287,10 @@ fn apply(node: &Node, files: &mut Files, logging: &Logging, mut config: Config) 
     }
     let reloaded_files = files.after_reload(&config);
     reloaded_files.limit(&mut config.max_connections);
-    let log = config.log.clone();
-    let remarks: Vec<String> =
-        config.warnings.iter().chain(&config.notes).cloned().chain(config.open_ports()).collect();
     let reload = node.reload(config)?;
-    logging.change(&log)?;
-    for remark in remarks {
+    let config = reload.config();
+    logging.change(&config.log)?;
+    for remark in config.warnings.iter().chain(&config.notes).chain(&config.open_ports()) {
         tracing::warn!("{remark}");
     }
     reload.apply();

@@ -169,8 +169,12 @@ async fn a_leaf_that_points_at_its_hub_runs_jetstream_only_while_it_has_streams(
     ensure!(!client.server_info().jetstream);
     ensure!(!leaf.node(0).monitoring("/problemz").await?.to_string().contains("jetstream_by_default"));
     leaf.reload(0, &[], "Reloaded server configuration").await?;
-    leaf.reload(0, &[(SHARED, "")], "would now turn it on by default").await?;
-    use_a_bucket(&client, &hub).await
+    use_a_bucket(&client, &hub).await?;
+
+    leaf.reload(0, &[(SHARED, "# nothing")], "will run a JetStream of its own after its next start").await?;
+    leaf.stop(0).await?;
+    ensure!(start(&mut leaf, &hub).await?.server_info().jetstream);
+    Ok(())
 }
 
 #[tokio::test]

@@ -72,6 +72,22 @@ impl Config {
         self.validate()
     }
 
+    /// Leaves JetStream off if it would run only by default, for the reload of a server that has started without it. Fails if
+    /// another setting needs it.
+    #[doc(hidden)]
+    pub fn postpone_default_jetstream(&mut self) -> Result<(), ConfigError> {
+        let Some(warning) = self.jetstream_by_default() else { return Ok(()) };
+        let Some(jetstream) = self.jetstream.take() else { return Ok(()) };
+        self.later_mut().jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
+        self.notes.retain(|note| *note != warning);
+        self.notes.push(
+            "the file has no `jetstream` block, so this leaf will run a JetStream of its own after its next start, and none \
+             until then; write `jetstream: disabled` or a `jetstream` block to decide that yourself"
+                .to_owned(),
+        );
+        self.validate()
+    }
+
     /// A warning if the server has peers or leaf links, and runs JetStream only by default.
     #[doc(hidden)]
     #[must_use]

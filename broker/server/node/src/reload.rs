@@ -27,6 +27,8 @@ impl Node {
     pub fn reload(&self, mut config: Config) -> Result<Reload<'_>, ConfigError> {
         if self.jetstream.is_some() {
             config.wake_jetstream()?;
+        } else if self.active_config.load().config.dormant_jetstream().is_some() {
+            config.postpone_default_jetstream()?;
         } else if config.jetstream_by_default().is_some() {
             return Err(ConfigError::Invalid(
                 "this server runs no JetStream, and the file would now turn it on by default: write `jetstream: disabled`, or \
@@ -64,6 +66,13 @@ impl Node {
 }
 
 impl Reload<'_> {
+    /// The configuration as it will be applied.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
     /// Applies the configuration and disconnects clients that are no longer authorized.
     pub fn apply(mut self) {
         let _guard = self.node.account_updates.as_ref().map(|updates| updates.begin_reload(&mut self.config));
