@@ -116,7 +116,7 @@ async fn a_failed_upload_leaves_the_previous_version_unlike_on_nats_server() -> 
     Ok(())
 }
 
-/// Uploads two versions of an object, and purges the chunks of each, as a client does after a replacement and after a missed ack.
+/// Uploads two versions of an object. Purges the new chunks as a client does after a missed ack, and then other chunks on purpose.
 /// Returns how many messages each purge removed, or its error code.
 async fn purge_uploads(cluster: &Cluster) -> Result<Vec<Value>> {
     let mut raw = client(cluster, "b").await?;
@@ -133,7 +133,7 @@ async fn purge_uploads(cluster: &Cluster) -> Result<Vec<Value>> {
     ];
     assert_eq!(burst(&mut raw, &messages).await?, [0; 7]);
     let mut results = Vec::new();
-    for nuid in ["old", "abandoned", "new", ">"] {
+    for nuid in ["new", "abandoned", "concurrent", "old", "new"] {
         let request = json!({ "filter": format!("$O.b.C.{nuid}") }).to_string();
         let response = raw.request_json("$JS.API.STREAM.PURGE.OBJ_b", &request).await?;
         results.push(response.pointer("/error/err_code").unwrap_or_else(|| &response["purged"]).clone());
@@ -146,8 +146,34 @@ async fn a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_n
     let test = "a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_nats_server";
     let Some(pair) = Pair::start(test, ACCOUNTS).await? else { return Ok(()) };
 
-    assert_eq!(purge_uploads(&pair.reference).await?, [1, 1, 1, 1]);
-    assert_eq!(purge_uploads(&pair.subject).await?, [1, 1, PURGE_FAILED, 2]);
+    assert_eq!(purge_uploads(&pair.reference).await?, [1, 1, 1, 1, 0]);
+    assert_eq!(purge_uploads(&pair.subject).await?, [PURGE_FAILED, 1, 1, 1, 1]);
+    Ok(())
+}
+
+/// Fills an object store, and describes its object as deleted. Returns the error code, or 0.
+async fn delete_from_full_store(cluster: &Cluster) -> Result<u64> {
+    let mut raw = client(cluster, "b").await?;
+    let config = json!({
+        "name": "OBJ_b", "subjects": ["$O.b.>"], "allow_rollup_hdrs": true, "discard": "new", "max_bytes": 1000,
+    });
+    create(&mut raw, &config).await?;
+    let description = json!({ "nuid": "a", "chunks": 1, "digest": "x".repeat(52) }).to_string();
+    assert_eq!(
+        burst(&mut raw, &[("$O.b.C.a", "", "1"), ("$O.b.M.name", ROLLUP, &description)]).await?,
+        [0; 2]
+    );
+    while publish(&mut raw, "$O.b.C.rest", "", "").await? == 0 {}
+    publish(&mut raw, "$O.b.M.name", ROLLUP, r#"{"nuid": "a", "chunks": 0, "deleted": true}"#).await
+}
+
+#[tokio::test]
+async fn an_object_can_be_deleted_from_a_full_store_unlike_on_nats_server() -> Result<()> {
+    let test = "an_object_can_be_deleted_from_a_full_store_unlike_on_nats_server";
+    let Some(pair) = Pair::start(test, ACCOUNTS).await? else { return Ok(()) };
+
+    assert_eq!(delete_from_full_store(&pair.reference).await?, STORE_FAILED);
+    assert_eq!(delete_from_full_store(&pair.subject).await?, 0);
     Ok(())
 }
 

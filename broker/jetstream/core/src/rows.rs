@@ -13,7 +13,8 @@ use levee_protocol::reader::ByteReader;
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum RowKind {
-    /// Stream: counters and configuration, under the empty key. From feature level 7 on, also the log of removals.
+    /// Stream: counters and configuration, under the empty key. From feature level 7 on, also the log of removals and
+    /// the replacements of objects.
     State = 1,
     /// Stream: one subject's count, first and last sequence. Key: the subject.
     Subject = 2,

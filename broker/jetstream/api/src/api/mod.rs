@@ -29,7 +29,6 @@ mod get_pacing;
 pub(crate) mod internal;
 mod message;
 mod moves;
-mod new_objects;
 mod option_change;
 mod partitioned;
 mod peer_call;

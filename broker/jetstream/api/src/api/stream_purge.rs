@@ -9,7 +9,6 @@ use levee_replica::stream::Replica;
 use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
-use crate::api::new_objects;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: PurgeRequest = envelope::parse_request(cx.body, cx.strictness())?;
@@ -17,7 +16,6 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::bad_request());
     }
     let led = cx.local_leader()?;
-    new_objects::check_purge(cx, &led, &request).await?;
     let replica = &led.replica;
     let portions = run_blocking(|| replica.read(|machine, _| machine.chunked_purge(&request)));
     let purged = match portions {

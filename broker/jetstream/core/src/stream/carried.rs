@@ -46,6 +46,8 @@ impl StreamMachine {
             expiries: _,
             schedules: _,
             has_foreign_subjects: _,
+            // A standby records its own as it stores the descriptions. No upload outlasts a restore.
+            replacements: _,
             // A standby keeps an expired message until its marker follows, so a promotion writes the marker itself. A backup
             // that is taken between the two lacks that marker.
             pending_markers: _,

@@ -13,6 +13,7 @@ const TEXT_PADDING_BYTES: usize = 12;
 const LIST_BYTES: usize = 64;
 const LISTED_BYTES: usize = 23;
 const MSG_ID_BYTES: usize = 48;
+const REPLACEMENT_BYTES: usize = 250;
 const TTL_BYTES: usize = 18;
 const DELETED_PAGE_BYTES: usize = 560;
 
@@ -33,6 +34,7 @@ impl StreamMachine {
             + older * LISTED_BYTES
             + self.window.len() * MSG_ID_BYTES
             + self.recent_removals.bytes
+            + self.replacements.len() * REPLACEMENT_BYTES
             + self.expiries.count as usize * TTL_BYTES
             + messages.deleted.bitmaps_max() * DELETED_PAGE_BYTES
     }

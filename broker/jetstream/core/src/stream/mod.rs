@@ -47,6 +47,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use self::messages::{Messages, Removals};
 use self::mirror::Sources;
 use self::publish::dedup::{DuplicateWindow, MsgId};
+use self::publish::replaced_objects::Replacements;
 use self::publish::schedules::Schedules;
 use self::reads::Reads;
 use self::retention::expiry::Expiries;
@@ -164,6 +165,8 @@ pub struct StreamMachine {
     pending_markers: PendingMarkers,
     /// Active schedules.
     schedules: Schedules,
+    /// In an object store, the new versions whose clients may have missed the ack.
+    replacements: Replacements,
     window: DuplicateWindow,
     producers: Producers,
     /// The stream's position in each source.
@@ -552,7 +555,8 @@ impl StreamMachine {
         request: &PurgeRequest,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let purge = match Purge::check(&settings.config, &self.messages, request) {
+        let checked = Purge::check(&settings.config, &self.messages, request);
+        let purge = match checked.and_then(|purge| self.check_object_purge(request).map(|()| purge)) {
             Ok(purge) => purge,
             Err(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
         };

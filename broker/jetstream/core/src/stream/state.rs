@@ -24,6 +24,7 @@ use crate::consumer::{Consumers, Ledger};
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 use crate::stream::publish::compose::Composition;
 use crate::stream::publish::dedup::DuplicateWindow;
+use crate::stream::publish::replaced_objects::{self, Replacements};
 use crate::stream::publish::schedules::Schedules;
 use crate::stream::retention::expiry::Expiries;
 use crate::stream::retention::limits::Limits;
@@ -217,6 +218,9 @@ struct StateValue {
     /// Feature level 7.
     #[prost(message, optional, tag = "50")]
     possible_loss: Option<StoredLoss>,
+    /// Feature level 7.
+    #[prost(uint64, tag = "51")]
+    replacements_kept: u64,
 }
 
 impl StreamMachine {
@@ -242,6 +246,7 @@ impl StreamMachine {
         self.expiries.dirty_rows(&mut rows);
         self.pending_markers.dirty_rows(&mut rows);
         self.schedules.dirty_rows(&mut rows);
+        self.replacements.dirty_rows(&mut rows);
         self.sources.dirty_rows(&mut rows);
         self.site.dirty_rows(&mut rows);
         self.recent_removals.dirty_rows(&mut rows);
@@ -272,6 +277,7 @@ impl StreamMachine {
         self.expiries.all_rows(&mut rows);
         self.pending_markers.all_rows(&mut rows);
         self.schedules.all_rows(&mut rows);
+        self.replacements.all_rows(&mut rows);
         self.sources.all_rows(&mut rows);
         self.site.all_rows(&mut rows);
         self.recent_removals.all_rows(&mut rows);
@@ -296,6 +302,7 @@ impl StreamMachine {
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
         self.possible_loss = state.possible_loss;
+        self.replacements.kept = state.replacements_kept;
         self.unconfirmed_copies =
             state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
         self.site_mut().load_role(&config);
@@ -380,6 +387,7 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             possible_loss: self.possible_loss,
+            replacements_kept: self.replacements.kept,
             revision: self.revision,
             sweeps: self.messages.sweeps.stored(),
             expiries_sweep_from: self.expiries.sweep_from,
@@ -421,6 +429,9 @@ impl Loading {
         match kind {
             RowKind::State if key.starts_with(removal_log::KEY_PREFIX) => {
                 machine.recent_removals.load_row(key, value)?
+            }
+            RowKind::State if key.starts_with(replaced_objects::KEY_PREFIX) => {
+                machine.replacements.load_row(key, value)?
             }
             RowKind::State => {
                 let state = StateValue::decode(value);
@@ -501,6 +512,7 @@ impl Default for StreamMachine {
             expiries: Expiries::default(),
             pending_markers: PendingMarkers::default(),
             schedules: Schedules::default(),
+            replacements: Replacements::default(),
             window: DuplicateWindow::default(),
             producers: Producers::default(),
             sources: Sources::default(),

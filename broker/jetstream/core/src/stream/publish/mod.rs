@@ -11,6 +11,7 @@ pub(crate) mod dedup;
 pub mod fast;
 pub(crate) mod objects;
 mod promoted_schedules;
+pub(crate) mod replaced_objects;
 pub(crate) mod schedules;
 
 use std::collections::BTreeSet;
@@ -235,6 +236,9 @@ impl StreamMachine {
         {
             return Ok(Err(PublishReply::Outdated));
         }
+        if admitted.rollup == Some(Scope::Subject) && self.fits_in_place(settings, offered, bytes) {
+            return Ok(Ok(admitted));
+        }
         let rolls_up = admitted.rollup.is_some();
         let wanted = CapacityRequest { record, bytes, rolls_up, batch_effects: *ahead };
         match self.check_capacity(settings, &wanted, reads, removals)? {
@@ -385,6 +389,9 @@ impl StreamMachine {
             || settings.is_frozen
             || retention::is_wanted(&self.consumers, Seq(self.messages.last + 1), record.subject)
         {
+            if rollup == Some(Scope::Subject) {
+                self.note_replacement(settings, record, reads)?;
+            }
             // A mirror keeps its origin's timestamps.
             let now = if settings.config.mirror.is_some() { record.timestamp } else { self.clock };
             let appended = self.messages.append(record, bytes, now);

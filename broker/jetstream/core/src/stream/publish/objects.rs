@@ -20,20 +20,44 @@ pub struct ObjectChunks {
     count: u64,
 }
 
-impl ObjectChunks {
-    /// `None` unless the message describes an object with chunks. Links and deleted objects have none.
-    #[must_use]
-    pub fn described_by(subject: &[u8], payload: &[u8]) -> Option<Self> {
+/// What a description says of its object.
+pub(super) enum Description {
+    Deleted,
+    /// A link, or an object of no bytes.
+    Empty,
+    Chunked(ObjectChunks),
+}
+
+impl Description {
+    /// `None` if the message is no description.
+    pub(super) fn parse(subject: &[u8], payload: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
-        struct Description {
+        struct Fields {
             nuid: String,
+            #[serde(default)]
             chunks: u64,
             deleted: Option<bool>,
         }
         let bucket = bucket_of(subject, b"M")?;
-        let Description { nuid, chunks, deleted } = serde_json::from_slice(payload).ok()?;
-        let subject = [b"$O.", bucket, b".C.", nuid.as_bytes()].concat();
-        (chunks > 0 && deleted != Some(true)).then_some(Self { subject, count: chunks })
+        Some(match serde_json::from_slice(payload).ok()? {
+            Fields { deleted: Some(true), .. } => Self::Deleted,
+            Fields { chunks: 0, .. } => Self::Empty,
+            Fields { nuid, chunks: count, .. } => Self::Chunked(ObjectChunks {
+                subject: [b"$O.", bucket, b".C.", nuid.as_bytes()].concat(),
+                count,
+            }),
+        })
+    }
+}
+
+impl ObjectChunks {
+    /// `None` unless the message describes an object with chunks. Links and deleted objects have none.
+    #[must_use]
+    pub fn described_by(subject: &[u8], payload: &[u8]) -> Option<Self> {
+        match Description::parse(subject, payload)? {
+            Description::Chunked(chunks) => Some(chunks),
+            Description::Deleted | Description::Empty => None,
+        }
     }
 
     /// Whether this is the subject of an object's chunks.
@@ -51,17 +75,29 @@ fn bucket_of<'a>(subject: &'a [u8], kind: &[u8]) -> Option<&'a [u8]> {
 }
 
 impl StreamMachine {
+    /// Whether the rules for objects apply.
+    pub(super) fn is_object_store(&self, Settings { config, .. }: &Settings) -> bool {
+        self.level >= FeatureLevel::V7
+            && config.name.starts_with("OBJ_")
+            && config.retention == RetentionPolicy::Limits
+    }
+
+    /// Whether a subject rollup of this size takes no more room than the description that it replaces. A full store accepts that,
+    /// because a client deletes an object by describing it as deleted.
+    pub(super) fn fits_in_place(&self, settings: &Settings, offered: &Offered<'_, '_>, bytes: u64) -> bool {
+        let replaced = || self.messages.present_subject(offered.record.subject);
+        self.is_object_store(settings)
+            && offered.batch_effects.is_none()
+            && replaced().is_some_and(|entry| entry.count == 1 && bytes <= u64::from(entry.last_bytes))
+    }
+
     /// Refuses a rollup that describes an object whose chunks are not all stored.
     pub(super) fn check_object(
         &self,
         settings: &Settings,
         offered: &Offered<'_, '_>,
     ) -> Result<(), ApiError> {
-        let config = &settings.config;
-        if self.level < FeatureLevel::V7
-            || !config.name.starts_with("OBJ_")
-            || config.retention != RetentionPolicy::Limits
-        {
+        if !self.is_object_store(settings) {
             return Ok(());
         }
         let described = ObjectChunks::described_by(offered.record.subject, offered.record.payload);
