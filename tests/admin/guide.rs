@@ -1,15 +1,21 @@
 //! Follows `bare-metal.md` and the tasks of the first month. The commands and their output are read from the manual.
 
+mod backup;
+mod coverage;
+mod dev;
+mod monitoring;
+mod operator;
+
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::network;
-use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{skip, tools};
 use serde_json::Value;
 
-use crate::machines::{Machines, OPERATOR, SERVERS};
-use crate::manual::{self, Step};
+use self::operator::Operator;
+use crate::machines::SERVERS;
+use crate::manual;
 
 const GUIDE: &str = "bare-metal.md";
+const FIRST_DAY: [&str; 2] = [GUIDE, "clients.md"];
+const FIRST_MONTH: [&str; 2] = ["security.md", "cluster.md"];
 const SETUP: [&str; 4] =
     ["1. Install", "2. Write the configuration", "3. Copy it, and start", "4. Publish, and open the console"];
 /// What a reader changes in the manual's examples once there is a fourth server.
@@ -36,10 +42,12 @@ async fn the_printed_lines_set_up_three_machines() -> Result<()> {
     );
     ensure!(operator.run(&login).await?.contains("token"));
     operator.follow(GUIDE, "Run the commands of other pages", &[]).await?;
+    operator.follow("clients.md", "Connect a program with TLS and a password", &[]).await?;
     operator.follow(GUIDE, "Change a setting", &[]).await?;
     operator.follow("security.md", "Give a new application its own account", &[]).await?;
     operator.follow(GUIDE, "Move or share the directory", &[]).await?;
-    operator.check_stopped_server().await
+    operator.check_stopped_server().await?;
+    operator.has_followed(&FIRST_DAY)
 }
 
 #[tokio::test]
@@ -49,9 +57,7 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     else {
         return Ok(());
     };
-    for heading in SETUP {
-        operator.follow(GUIDE, heading, &[]).await?;
-    }
+    operator.set_up().await?;
 
     operator.follow("security.md", "Give a new application its own account", &[]).await?;
     operator.follow("security.md", "Add a user", &[]).await?;
@@ -78,95 +84,27 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     operator.lose_disk(SERVERS[2]).await?;
     operator.follow("cluster.md", "A server that lost its directory", &[]).await?;
 
-    let place = ("/mnt/backups/levee", "$HOME/backups");
-    let contents = ("401 messages in 2 streams of 1 account", "1 message in 2 streams of 2 accounts");
-    let backup = steps("backup.md", "Back up", &[place, contents])?;
-    let created =
-        backup.iter().position(|step| step.command == "levee backup create").context("no backup")?;
-    operator.perform(&backup[..=created]).await?;
-    for server in SERVERS {
-        operator.lose_disk(server).await?;
-        operator.machines.run(server, "rm /etc/levee/*").await?;
-    }
-    operator.follow("backup.md", "Restore a cluster", &[&WITH_N4[..], &[place]].concat()).await?;
+    let own_backup =
+        [&WITH_N4[..], &[backup::PLACE, ("400 messages", "1 message"), (" 400 ", " 1 ")]].concat();
+    let steps = manual::task(backup::PAGE, "Back up", &own_backup)?;
+    operator.perform(manual::split_before(&steps, "levee backup list")?.0).await?;
+    operator.lose_cluster(&SERVERS).await?;
+    operator.follow(backup::PAGE, "Restore a cluster", &own_backup).await?;
     ensure!(operator.run("nats --context prod/app.json stream get ORDERS 1").await?.contains("order 1"));
 
     operator.follow("cluster.md", "A server that will not return", &[]).await?;
     operator.follow("security.md", "Remove an account", &[]).await?;
-    operator.perform(&steps(GUIDE, SETUP[2], &[])?[2..]).await
-}
-
-/// The steps of a task, after the reader's replacements.
-fn steps(page: &str, heading: &str, replacements: &[(&str, &str)]) -> Result<Vec<Step>> {
-    let text = manual::section(page, heading)?;
-    manual::steps(&replacements.iter().fold(text, |text, (old, new)| text.replace(old, new)))
-}
-
-struct Operator {
-    machines: Machines,
-    /// The lines that have changed the PATH. Other variables last only for their task.
-    profile: String,
+    operator.perform(&manual::task(GUIDE, SETUP[2], &[])?[2..]).await?;
+    operator.has_followed(&FIRST_MONTH)
 }
 
 impl Operator {
-    /// `None` if the test is skipped, or has run in a private network of its own.
-    async fn start(test: &'static str) -> Result<Option<Self>> {
-        let Some(nats) = tools::nats_cli() else {
-            return skip::missing(test, "it needs `nats`").map(|()| None);
-        };
-        if !network::is_within() {
-            return tokio::task::spawn_blocking(move || network::run_within(test)).await?.map(|()| None);
-        }
-        Ok(Some(Self { machines: Machines::new(nats).await?, profile: String::new() }))
-    }
-
-    /// Returns the number of commands.
-    async fn follow(&mut self, page: &str, heading: &str, replacements: &[(&str, &str)]) -> Result<usize> {
-        let steps = steps(page, heading, replacements)?;
-        self.perform(&steps).await.with_context(|| format!("{page}, {heading}"))?;
-        Ok(steps.len())
-    }
-
-    async fn perform(&mut self, steps: &[Step]) -> Result<()> {
-        let mut variables = String::new();
-        for step in steps {
-            let script = format!("{variables}{}\n", step.command);
-            if step.command.starts_with("export PATH=") {
-                self.profile += &script;
-            } else if step.command.starts_with("export ") {
-                variables = script;
-            } else if ["levee status", "levee upgrade status", "curl "]
-                .iter()
-                .any(|query| step.command.starts_with(query))
-            {
-                self.await_output(step, &script).await?;
-            } else {
-                let printed = self.run(&script).await?;
-                step.compare(&printed)?;
-                // Where the manual shows the lines that a command prints, it also says to run them.
-                if step.output.iter().any(|line| line.starts_with("scp ")) {
-                    for line in printed.lines().filter(|line| line.starts_with("  ")) {
-                        assert_eq!(self.run(line).await?, "", "{line}");
-                    }
-                }
-            }
+    /// Leaves three servers, and the stream `ORDERS` with one message.
+    async fn set_up(&mut self) -> Result<()> {
+        for heading in SETUP {
+            self.follow(GUIDE, heading, &[]).await?;
         }
         Ok(())
-    }
-
-    /// Repeats a query as a reader would. The status may warn only that the disk of the machine that runs the test is filling.
-    async fn await_output(&self, step: &Step, script: &str) -> Result<()> {
-        wait_until(&step.command, PATIENCE, async || {
-            let printed = self.run(script).await?;
-            let mut warnings = printed.lines().filter(|row| row.starts_with("warning"));
-            ensure!(warnings.all(|row| row.contains("LeveeDiskFilling")), "{printed}");
-            step.compare(&printed).map(Some)
-        })
-        .await
-    }
-
-    async fn run(&self, script: &str) -> Result<String> {
-        self.machines.run(OPERATOR, &format!("{}{script}", self.profile)).await
     }
 
     async fn password(&self, user: &str) -> Result<String> {
@@ -191,6 +129,14 @@ impl Operator {
             .run(server, "systemctl kill levee; find /var/lib/levee -mindepth 1 -delete")
             .await
             .map(drop)
+    }
+
+    async fn lose_cluster(&self, servers: &[&str]) -> Result<()> {
+        for server in servers {
+            self.lose_disk(server).await?;
+            self.machines.run(server, "rm /etc/levee/*").await?;
+        }
+        Ok(())
     }
 
     /// `levee check` may warn only of the machine that runs the test.

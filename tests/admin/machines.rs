@@ -18,8 +18,8 @@ pub(crate) const SERVERS: [&str; 4] = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0
 pub(crate) const OPERATOR: &str = "10.0.0.9";
 
 pub(crate) struct Machines {
-    /// The stand-ins for systemd. Each server ends with its own.
-    managers: Vec<Child>,
+    /// The stand-ins for systemd, and background jobs. Each server ends with the one that started it.
+    processes: Vec<Child>,
     nats: PathBuf,
     _network: Network,
     dir: Dir,
@@ -31,7 +31,7 @@ impl Machines {
         let (network, dir) = (Network::new(SERVERS.len() + 1)?, Dir::new("guide")?);
         // These hosts have mount namespaces too.
         let hosts = network.hosts_that_share("machines", &dir.path().join("hosts"))?;
-        let mut machines = Self { managers: Vec::new(), nats, _network: network, dir };
+        let mut machines = Self { processes: Vec::new(), nats, _network: network, dir };
         let (dir, stand_in) = (machines.dir.path().to_owned(), in_repository("tests/admin/stand-in"));
         link(Program::subject()?.path(), &dir.join("bin"), &["levee"])?;
         link(&stand_in, &dir.join("bin"), &["on", "apt", "scp", "ssh", "sudo", "systemctl", "systemd"])?;
@@ -45,7 +45,7 @@ impl Machines {
             shell(&dir, &prepare).await?;
             fs::write(dir.join(address).join("within"), host.within.join("\n"))?;
             machines.run(address, &format!("ip address add {address} dev eth0")).await?;
-            machines.managers.push(spawn::start(&machines.command(address, "exec systemd"), None)?);
+            machines.start(address, "exec systemd")?;
         }
         Ok(machines)
     }
@@ -53,6 +53,17 @@ impl Machines {
     /// Runs a script in the machine's home directory, and returns its output and its errors.
     pub(crate) async fn run(&self, address: &str, script: &str) -> Result<String> {
         tools::output(&mut self.command(address, &format!("exec 2>&1; {script}")).into()).await
+    }
+
+    /// Starts a script, which must end with `exec` for its program to stop with the machines.
+    pub(crate) fn start(&mut self, address: &str, script: &str) -> Result<()> {
+        self.processes.push(spawn::start(&self.command(address, script), None)?);
+        Ok(())
+    }
+
+    /// Puts a program on the PATH of all machines.
+    pub(crate) fn install(&self, program: &Path, name: &str) -> Result<()> {
+        Ok(link(program, &self.dir.path().join("bin"), &[name])?)
     }
 
     fn command(&self, address: &str, script: &str) -> Command {
@@ -69,10 +80,10 @@ impl Machines {
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        for manager in &mut self.managers {
+        for process in &mut self.processes {
             // They exit with the test process in any case.
-            let _ = manager.kill();
-            let _ = manager.wait();
+            let _ = process.kill();
+            let _ = process.wait();
         }
     }
 }
