@@ -371,7 +371,8 @@ impl Run<'_> {
                 println!("{kept} would be deleted only once workers have finished them.")
             }
             kept => println!(
-                "{kept} kept in {}. Another run deletes those of finished jobs, or repeats them below feature level 6.",
+                "{kept} kept in {}. Run this command again when the workers have finished them, to delete them. A cluster \
+                 below feature level 6 delivers them once more instead.",
                 self.options.stream
             ),
         }

@@ -252,7 +252,7 @@ async fn a_refused_command_changes_nothing() -> Result<()> {
     let included = r"for i in 1 2 3; do echo 'B { users [{ user: b }] }' >n$i/b.conf; done; sed -i 's/^accounts {/&\ninclude b.conf/' accounts.conf";
 
     for (edit, words, cause) in [
-        ("", "check --dir nowhere", "name that with --dir"),
+        ("", "check --dir nowhere", "name yours with --dir"),
         ("", "add-account app", "the account APP exists"),
         ("", "add-account B --user ops", "exists already, in the account OPS"),
         ("", "add-user ../x --account APP", "ASCII letters"),

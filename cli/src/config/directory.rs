@@ -43,7 +43,9 @@ pub(super) struct Member {
 
 impl ClusterDir {
     pub(super) fn open(root: &Path) -> anyhow::Result<Self> {
-        let advice = || format!("{} is no directory from `levee init`; name that with --dir", root.display());
+        let advice = || {
+            format!("{} is not a directory that `levee init` has made; name yours with --dir", root.display())
+        };
         let lock = File::open(root).with_context(advice)?;
         // Some network file systems can not lock a directory, which is no reason to refuse them.
         let _ = lock.lock();
