@@ -5,7 +5,8 @@ use anyhow::{Result, ensure};
 use async_nats::{Client, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use levee_tests::client::api_ok;
+use bytes::Bytes;
+use levee_tests::client::api;
 use serde_json::json;
 
 use super::writer::{ID_HEADER, Writer, payload, request, sequence};
@@ -16,6 +17,7 @@ use crate::route::Session;
 const KEYS: usize = 3;
 const OBJECTS: usize = 2;
 const WRONG_LAST_SEQUENCE: u64 = 10071;
+const PURGE_FAILED: u64 = 10110;
 
 /// Updates each key by compare-and-set, and reads it back over another connection.
 pub(super) async fn overwrite(mut writer: Writer<'_>) -> Result<()> {
@@ -82,15 +84,42 @@ pub(super) async fn replace_objects(mut writer: Writer<'_>) -> Result<()> {
         let size: usize = chunks.iter().map(|id| payload(id).len()).sum();
         let info = json!({ "name": name, "bucket": "files", "nuid": chunks[0], "size": size, "chunks": chunks.len() });
         let subject = format!("$O.files.M.{}", URL_SAFE.encode(name));
-        writer.write(&id, &subject, &[("Nats-Rollup", "sub")], info.to_string().into()).await?;
+        if !describe(&mut writer, &id, &subject, info.to_string().into()).await? {
+            continue;
+        }
 
         let Some(former) = versions[object].replace(chunks) else { continue };
         former.iter().for_each(|id| writer.amend(id, |write| write.removal = Some(Removal::Requested)));
         let filter = json!({ "filter": chunk_subject(&former) });
-        let purge = async |client: &Client| api_ok(client, "STREAM.PURGE.OBJ_files", &filter).await;
-        let (purged, _) = writer.session.retry(writer.stream.account, "purging chunks", purge).await?;
-        former
-            .iter()
-            .for_each(|id| writer.amend(id, |write| write.removal = Some(Removal::Confirmed(purged))));
+        let purge = async |client: &Client| {
+            let response = api(client, "STREAM.PURGE.OBJ_files", &filter).await?;
+            // After a rollback, the store may list the former version again, and protect its chunks.
+            ensure!(
+                response["error"].is_null() || response["error"]["err_code"] == PURGE_FAILED,
+                "{response}"
+            );
+            Ok(response["error"].is_null())
+        };
+        if let (purged, true) = writer.session.retry(writer.stream.account, "purging chunks", purge).await? {
+            former
+                .iter()
+                .for_each(|id| writer.amend(id, |write| write.removal = Some(Removal::Confirmed(purged))));
+        }
     }
+}
+
+/// Returns false if the store refuses the description because chunks are missing. The checker decides whether their loss was allowed.
+async fn describe(writer: &mut Writer<'_>, id: &str, subject: &str, info: Bytes) -> Result<bool> {
+    writer.record_write(id, subject, info.clone());
+    let attempt = async |client: &Client| {
+        let response = request(client, id, subject, &[("Nats-Rollup", "sub")], info.clone()).await?;
+        let error = response["error"]["description"].as_str().unwrap_or_default();
+        if error.contains("the object is incomplete") { Ok(None) } else { sequence(&response).map(Some) }
+    };
+    let (ack, seq) =
+        writer.session.retry(writer.stream.account, &format!("publishing {id}"), attempt).await?;
+    if seq.is_some() {
+        writer.record_ack(id, ack, seq);
+    }
+    Ok(seq.is_some())
 }
