@@ -371,3 +371,25 @@ fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor(
     let doubts = [former, resumed].map(|origin| origin.machine.site().may_have_unsent(&STANDBY, 3, latest));
     assert_eq!(doubts, [false, true]);
 }
+
+#[test]
+fn a_late_subscription_of_its_own_origin_does_not_spoil_a_standbys_promotion() {
+    let east = RemoteStream { site: "east".into(), stream: config().name };
+
+    let refuses_east = [FeatureLevel::V6, FeatureLevel::V7].map(|level| {
+        let (mut origin, mut copy) = (protected(), Bench::default());
+        copy.apply(&StreamCommand::RaiseLevel { level });
+        configure(&mut copy, standby_config(&config(), &east.site, 1), NOW.plus(Nanos(1)));
+        write(&mut origin, each_second(0, 2));
+        follow(&origin, &mut copy);
+        // A server of that site was paused while it still had the standby.
+        commit(&mut copy, &Registration { standby: east.clone(), contact_seq: 1 });
+        promote(&mut copy);
+        delete(&mut copy, 1..=2);
+
+        let newest = standby::newest(&origin.machine, &origin.view);
+        standby::contradicts_lease(&copy.machine, &copy.view, (newest, 2), &east)
+    });
+
+    assert_eq!(refuses_east, [true, false]);
+}

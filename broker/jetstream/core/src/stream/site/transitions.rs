@@ -43,8 +43,16 @@ impl Site<'_> {
 }
 
 impl SiteMut<'_> {
+    /// From feature level 7 on, a standby does not register its own origin, for which a server that has missed the failover may
+    /// still subscribe. That lease would never be renewed, and would make this stream refuse the former origin after a fail-back.
     pub(in crate::stream) fn add_standby(&mut self, standby: &RemoteStream) {
-        self.state.edit().standbys.insert(standby.clone());
+        let is_origin = self.read().config().is_some_and(|config| {
+            config.standby_of() == Some(standby.site.as_str())
+                && config.mirror.as_ref().is_some_and(|origin| origin.name == standby.stream)
+        });
+        if self.level < FeatureLevel::V7 || !is_origin {
+            self.state.edit().standbys.insert(standby.clone());
+        }
     }
 
     pub(in crate::stream) fn remove_standby(&mut self, standby: &RemoteStream) {
