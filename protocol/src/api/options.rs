@@ -27,7 +27,7 @@ const KEEP: Definition = Definition {
     key: KEEP_KEY,
     label: "Keep options",
     values: Values::FLAG,
-    meaning: "A request keeps the options that it omits.",
+    meaning: "An update changes only the options that it names, and keeps the others.",
     level: FeatureLevel::V5,
     protects_data: false,
 };
