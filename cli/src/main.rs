@@ -29,6 +29,7 @@ mod recover;
 mod redrive;
 mod reload;
 mod reports;
+mod runtime;
 mod scrub;
 mod serve;
 mod server;

@@ -22,7 +22,7 @@ use crate::reload::inputs::{Environment, UsedVariables};
 use crate::reload::socket::{Outcome, ReloadSocket};
 use crate::reload::watch::{Read, Watch};
 use crate::tuning::{self, Files};
-use crate::{help, protocols, systemd};
+use crate::{help, protocols, runtime, systemd};
 
 /// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -35,11 +35,6 @@ pub(crate) enum Name {
 
 /// Set by `levee dev` on its nodes, so that they exit when it does, for any reason.
 pub(crate) const END_WITH_PARENT: &str = "LEVEE_END_WITH_PARENT";
-/// Most blocking threads. One exists for each blocked operation.
-const BLOCKING_THREADS_MAX: usize = 4096;
-/// Idle blocking threads take turns, so with tokio's ten seconds a few operations a second would keep dozens of them alive, each
-/// with its stack, allocator cache and compression contexts.
-const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(1);
 
 /// Runs a node until it is signaled to stop. `program` is the name it was started under.
 pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -99,12 +94,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
     }
     announce(name, &config);
     let pid_file = config.pid_file.clone().map(TemporaryFile::pid).transpose()?;
-    // When a disk stalls, each stream blocked on it takes a thread, and the other streams need the rest.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .thread_keep_alive(BLOCKING_THREAD_IDLE)
-        .build()?;
+    let runtime = runtime::start(tokio::runtime::Builder::new_multi_thread())?;
     let done = runtime.block_on(run_node(config, program, files, &logging, &read));
     drop(pid_file);
     match &done {
