@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use levee_tests::cluster::Cluster;
 use levee_tests::raw::Raw;
+use levee_tests::wait::{PATIENCE, wait_until};
 use regex::Regex;
 use serde_json::{Value, json};
 
@@ -76,8 +77,22 @@ async fn run(cluster: &Cluster, steps: &[Step]) -> Result<Vec<Value>> {
             }
         };
         answers.push(ask(raw, &step.subject, &step.header, &step.payload).await);
+        if let Some(stream) = step.subject.strip_prefix("STREAM.DELETE.") {
+            wait_for_removal(cluster, stream).await?;
+        }
     }
     Ok(answers)
+}
+
+/// nats-server renames the directory of a deleted stream, and removes it in the background. If the name is deleted again meanwhile,
+/// that stream's files stay, and its messages return in the next stream of the name.
+async fn wait_for_removal(cluster: &Cluster, stream: &str) -> Result<()> {
+    let (store, renamed) = (cluster.node(0).store().join("jetstream"), format!("streams/.{stream}"));
+    wait_until("the files of a deleted stream are removed", PATIENCE, async || {
+        let mut accounts = std::fs::read_dir(&store).into_iter().flatten().flatten();
+        Ok(accounts.all(|account| !account.path().join(&renamed).exists()).then_some(()))
+    })
+    .await
 }
 
 /// Compares all responses; `codes` is the number of distinct errors that the steps provoke.
