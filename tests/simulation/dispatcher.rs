@@ -179,6 +179,8 @@ impl Dispatcher for CheckedDispatcher {
                 Step::Sleep(_) if self.dispatch.has_yielded() => {}
                 // Held deliveries take slots before the oracle knows of them.
                 Step::Sleep(_) if self.dispatch.waits_for_commit() || self.dispatch.is_suspended() => {}
+                // The last match waits for a running count, whose end wakes the driver.
+                Step::Sleep(_) if self.dispatch.is_estimated() => {}
                 Step::Notify(_) if world.plan.injected_bug == InjectedBug::StatusesAreDropped => continue,
                 Step::Sleep(_) if self.dispatch.num_waiting() > 0 && self.pause(now).is_none() => {
                     world.oracle.sleeps(self.number, self.dispatch.num_pending(machine, view)?);
