@@ -2,13 +2,12 @@
 
 import asyncio
 import json
-import os
 import signal
 
 import aiohttp
 import pytest
 from nats.errors import NoRespondersError
-from support.harness import TIMEOUT, Node, free_port, until
+from support.harness import TIMEOUT, Node, free_port, freeze, until
 from test_programs import api, make_leader
 
 SECOND = 10**9
@@ -101,12 +100,6 @@ async def insist(node, subject, body=None):
 
 async def stop(node):
     await asyncio.to_thread(node.kill, signal.SIGTERM)
-
-
-def freeze(node):
-    node.process.send_signal(signal.SIGSTOP)
-    # Its other threads run until one has taken the signal.
-    os.waitpid(node.process.pid, os.WUNTRACED)
 
 
 async def start(node):

@@ -7,6 +7,7 @@ import signal
 from pages import button, fact, first_column, go, log_in, region, rows, setting
 from playwright.async_api import expect
 from servers import ACCOUNTS
+from support.harness import freeze
 
 SECOND = 10**9
 # The bcrypt hash of a password that no test uses.
@@ -140,7 +141,7 @@ async def test_a_worker_on_a_server_that_the_viewer_does_not_see_is_not_called_m
     await poll(await nats(second, "ann"), "S.pack")
     assert await has_worker(first.api, "S") == [True]
 
-    second.process.send_signal(signal.SIGSTOP)
+    freeze(second)
     try:
         assert await has_worker(first.api, "S") == [None]
     finally:

@@ -3,14 +3,13 @@
 import asyncio
 import json
 import re
-import signal
 from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from nats.js.errors import APIError
 from support import matrix
-from support.harness import TIMEOUT, event, free_port, take, until
+from support.harness import TIMEOUT, event, free_port, freeze, take, until
 from support.mqtt_clients import PUBACK, V5, Paho, Raw, packet, text
 from test_triggers import TRIGGERS, finished, leader_of
 
@@ -104,7 +103,7 @@ async def test_messages_on_their_way_to_a_dying_leader_reach_the_bus_once(new_no
     other = next(node for node in nodes if node is not leader)
     device = Raw.connected(other.mqtt, "device")
 
-    leader.process.send_signal(signal.SIGSTOP)
+    freeze(leader)
     for id in range(1, 21):
         device.publish(f"bus/orders/{id}", b"", 1, id)
     device.ping()

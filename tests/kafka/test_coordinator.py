@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka import KafkaError, TopicPartition
 from support.brokers import until
 from support.faults import preloading
+from support.harness import freeze
 from support.kafka_clients import Kafka, take, values
 from support.kafka_nodes import Servers
 from test_access import wire_login
@@ -190,7 +191,7 @@ def test_a_commit_succeeds_at_its_first_attempt_while_a_partitions_leader_hangs(
             break
     producer = begin(cluster, "job", topic)
 
-    hung.process.send_signal(signal.SIGSTOP)
+    freeze(hung)
     assert Wire(deciding).end("job", producer, committed=True) == 0
     hung.process.send_signal(signal.SIGCONT)
 

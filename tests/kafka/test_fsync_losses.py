@@ -5,6 +5,7 @@ import signal
 
 import pytest
 from support.brokers import leader, until
+from support.harness import freeze
 
 BACKGROUND = {"levee.fsync": "background"}
 
@@ -48,7 +49,7 @@ def test_a_loss_is_reported_although_the_first_leader_ends_before_it_records_tha
         while not all(boot_token(node).exists() for node in victims):
             await jetstream.publish("s.a")
         for node in victims:
-            node.process.send_signal(signal.SIGSTOP)
+            freeze(node)
         for node in victims:
             shutil.copytree(node.store, image(node))
             node.process.send_signal(signal.SIGCONT)

@@ -8,7 +8,7 @@ import time
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
 from support.brokers import until
-from support.harness import TIMEOUT
+from support.harness import TIMEOUT, freeze
 from support.kafka_clients import Kafka, refused, result, take, values
 from support.kafka_nodes import http
 from test_transactions import Librdkafka, opened
@@ -338,7 +338,7 @@ def test_an_update_that_overtakes_a_transaction_delays_neither_its_commit_nor_ne
     transaction = opened(writer(kafka, name), name, [("k", "open")])
 
     # The update gets no answer from the stream's leader, and so does not learn of the transaction.
-    leader.process.send_signal(signal.SIGSTOP)
+    freeze(leader)
     node.refusal(f"STREAM.UPDATE.{name}", **config | {"allow_rollup_hdrs": True, "num_replicas": 2})
     leader.process.send_signal(signal.SIGCONT)
 

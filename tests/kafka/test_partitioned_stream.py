@@ -8,7 +8,7 @@ import nats
 import pytest
 from confluent_kafka.admin import NewPartitions
 from support.brokers import until
-from support.harness import TIMEOUT
+from support.harness import TIMEOUT, freeze
 from support.kafka_clients import Kafka, pairs, result
 from wire import Wire
 
@@ -247,7 +247,7 @@ def test_a_consumers_info_follows_the_successor_of_a_leader_that_hangs(servers):
     fill(cluster[0], "S")
     hung = cluster[0].leader("S~1", cluster)
 
-    hung.process.send_signal(signal.SIGSTOP)
+    freeze(hung)
     info = next(node for node in cluster if node is not hung).api("CONSUMER.INFO.S.c")
     hung.process.send_signal(signal.SIGCONT)
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
 from support.brokers import until
-from support.harness import LEVEE, TIMEOUT
+from support.harness import LEVEE, TIMEOUT, freeze
 from support.kafka_clients import Kafka, values
 from support.kafka_nodes import run
 from support.sites import site
@@ -238,7 +238,7 @@ def test_no_partition_joins_a_transaction_before_the_zero_loss_standby_knows_of_
     wait_for_site(east, "west", GROUPS)
     catch_up(east, west)
 
-    west.process.send_signal(signal.SIGSTOP)
+    freeze(west)
     pending.producer.produce("orders", b"pending", partition=1)
     # The coordinator gives up on its write, and finds it in its log when the producer tries again.
     until(lambda: "fail: zero-loss mode" in east.log.read_text())

@@ -6,7 +6,7 @@ import time
 import pytest
 from reference import apache_kafka
 from support.brokers import until
-from support.harness import STEADY, TIMEOUT
+from support.harness import STEADY, TIMEOUT, freeze
 from support.kafka_clients import Kafka, refused, values
 from support.kafka_nodes import Node, Servers
 
@@ -100,7 +100,7 @@ def test_the_ack_waits_for_the_last_replica_of_the_minimum(servers, name):
     producer.produce(name, "first")
     assert producer.flush(TIMEOUT) == 0
 
-    paused.process.send_signal(signal.SIGSTOP)
+    freeze(paused)
     try:
         producer.produce(name, "second", on_delivery=lambda error, _: reports.append(error))
         assert producer.flush(0.5) == 1

@@ -7,7 +7,7 @@ import paho.mqtt.client as mqtt
 import pytest
 from paho.mqtt.packettypes import PacketTypes
 from support.brokers import leader, until
-from support.harness import TIMEOUT
+from support.harness import TIMEOUT, freeze
 from support.mqtt_clients import V3, V5, Raw, properties
 
 MESSAGES = 800
@@ -131,7 +131,7 @@ def test_a_connection_on_a_frozen_server_loses_its_session(start, paho):
     old = paho(frozen.mqtt, V5, "device", expiry=600)
     old.subscribe("a", 1)
 
-    frozen.process.send_signal(signal.SIGSTOP)
+    freeze(frozen)
     new = until(lambda: (client := paho(other.mqtt, V5, "device", expiry=600)).code == 0 and client)
     frozen.process.send_signal(signal.SIGCONT)
 

@@ -85,6 +85,12 @@ async def until(condition, timeout=TIMEOUT, interval=0.05):
         await asyncio.sleep(interval)
 
 
+def freeze(node):
+    """Suspends a server until SIGCONT. Its other threads run until one has taken the signal, so this waits for the stop."""
+    node.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, node.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+
 def event(id, type="order.created", **more):
     return {"specversion": "1.0", "id": str(id), "source": "/shop", "type": type, **more}
 
