@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -15,7 +14,7 @@ from tempfile import TemporaryDirectory
 import aiohttp
 import nats
 from deployment import SITES, Deployment, other
-from support.harness import LEVEE, Node, free_port
+from support.harness import LEVEE, Node, free_port, freeze
 from support.sites import Relay
 
 LOOPBACK = "127.0.0.1"
@@ -123,8 +122,7 @@ class Processes(Deployment):
 
     def save_disk(self, site):
         node = self.nodes[site]
-        node.process.send_signal(signal.SIGSTOP)
-        os.waitpid(node.process.pid, os.WUNTRACED)
+        freeze(node)
         copy(node.store, self.directory / f"{site}.saved")
         node.process.send_signal(signal.SIGCONT)
 
