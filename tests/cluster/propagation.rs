@@ -80,7 +80,7 @@ async fn interest_of_a_disconnected_client_is_withdrawn() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node() -> Result<()> {
+async fn a_queue_group_delivers_once_in_the_cluster() -> Result<()> {
     let cluster = &Cluster::three_steady().await?;
     let mut members = Vec::new();
     for node in 0..3 {
@@ -104,10 +104,7 @@ async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node()
     }
 
     let heard = shared(&mut members, 60).await?;
-    // nats-server prefers its own cluster, but no particular node within it.
-    if cluster.program().is_levee() {
-        assert_eq!(heard[0].len(), 60, "the local member gets all: {heard:?}");
-    }
+    ensure!(heard.iter().all(|heard| !heard.is_empty()), "one member got nothing of 60 messages");
     assert_eq!(heard.iter().map(Vec::len).sum::<usize>(), 60, "{heard:?}");
 
     // Without a local member, each message goes to exactly one remote member.

@@ -223,8 +223,8 @@ impl Receiver {
         let named = (routed.plain, &routed.queues[..]);
         let (copies, untaken) = self.stage.deliver_routed(&table.name, route_at, route, &staged, named);
         settle_uncounted(&mut self.stage, route);
-        if routed.hop == Hop::First {
-            untaken.for_each(|queue| reroute(&mut self.stage, table, &staged, queue, self.node));
+        if routed.hop != Hop::Last {
+            untaken.for_each(|queue| reroute(&mut self.stage, table, &staged, queue, self.node, routed.hop));
         }
         Ok(copies + looked_up)
     }
@@ -323,14 +323,21 @@ impl Receiver {
 }
 
 /// Forwards a message to a queue group member on another node, because the last local member left before the
-/// sender learned of it.
+/// sender learned of it, or may not receive the subject.
 #[cold]
-fn reroute(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: &[u8], from: NodeId) {
+fn reroute(
+    stage: &mut Stage,
+    table: &AccountTable,
+    staged: &Staged<'_>,
+    queue: &[u8],
+    from: NodeId,
+    hop: Hop,
+) {
     let mut links = Vec::new();
     table.for_each_match(staged.to, |interest| {
         if let Interest::Remote(remote) = interest
             && *remote.queue == *queue
-            && remote.link.node() != from
+            && (remote.link.node() != from || hop == Hop::Returnable)
             && !remote.origin.is_same_leaf(stage.origin)
             && remote.link.is_connected()
         {
@@ -338,7 +345,9 @@ fn reroute(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: 
         }
     });
     if !links.is_empty() {
-        let chosen = &links[Rng::new().below(links.len())];
+        // Only the sender's members are known to be allowed this subject.
+        let sender = links.iter().find(|link| link.node() == from);
+        let chosen = sender.unwrap_or_else(|| &links[Rng::new().below(links.len())]);
         stage.reroute(chosen, &table.name, staged, queue);
     }
 }
@@ -398,7 +407,7 @@ mod tests {
                 &account,
                 &staged,
                 true,
-                &[],
+                std::iter::empty(),
                 Hop::First,
                 Default::default(),
             );

@@ -11,6 +11,7 @@
 //! | [`encoding`] | the formats of delivered messages |
 //! | [`publisher`] | the publishing side of a client |
 //! | [`route`] | a publisher's route cache |
+//! | [`queue_group`] | the draw among a queue group's members |
 //! | [`stage`] | staged messages, per destination |
 //! | [`crossing`] | subject mappings, and imports between accounts |
 //! | [`yield_budget`] | how long a task runs before it yields |
@@ -46,6 +47,7 @@ pub mod peer_frames;
 pub mod peer_queue;
 pub(crate) mod pending_flushes;
 pub mod publisher;
+pub mod queue_group;
 mod repeat;
 pub mod route;
 pub(crate) mod services;

@@ -63,12 +63,15 @@ const HAS_QUEUES: u8 = 8;
 const HAS_HEADER: u8 = 16;
 const LAST_HOP: u8 = 32;
 const HAS_ORIGIN: u8 = 64;
+const RETURNABLE: u8 = 128;
 
 /// Whether a node that finds no member of the queue group it was sent a message for may send it to another node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Hop {
-    /// It may be forwarded once.
+    /// It may be forwarded once, to a third node.
     First,
+    /// It may be sent back, because the sender has members of its own.
+    Returnable,
     /// It was forwarded already.
     Last,
 }
@@ -155,26 +158,27 @@ pub fn interest(body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
 }
 
 /// Appends a [`MESSAGE`] record.
-pub fn put_message(
+pub fn put_message<'a>(
     out: &mut Vec<u8>,
     account: &AccountName,
     staged: &Staged<'_>,
     plain: bool,
-    queues: &[&[u8]],
+    queues: impl Iterator<Item = &'a [u8]> + Clone,
     hop: Hop,
     origin: Origin,
 ) {
     let MessageRef { subject, reply, header, payload } = staged.message;
-    let has_to = staged.to != subject;
+    let (has_to, queue_count) = (staged.to != subject, queues.clone().count());
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
     let start = begin(out, MESSAGE);
     out.push(
         flag(plain, TO_PLAIN)
             | flag(has_to, HAS_TO)
             | flag(!reply.is_empty(), HAS_REPLY)
-            | flag(!queues.is_empty(), HAS_QUEUES)
+            | flag(queue_count > 0, HAS_QUEUES)
             | flag(!header.is_empty(), HAS_HEADER)
             | flag(hop == Hop::Last, LAST_HOP)
+            | flag(hop == Hop::Returnable, RETURNABLE)
             | flag(origin != Origin::NONE, HAS_ORIGIN),
     );
     put_text(out, account.as_str().as_bytes());
@@ -185,8 +189,8 @@ pub fn put_message(
     if !reply.is_empty() {
         put_text(out, reply);
     }
-    if !queues.is_empty() {
-        put_varint(out, queues.len() as u64);
+    if queue_count > 0 {
+        put_varint(out, queue_count as u64);
         for queue in queues {
             put_text(out, queue);
         }
@@ -244,7 +248,11 @@ pub fn message(body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
         return Err(Malformed);
     }
     let message = MessageRef { subject, reply, header, payload: body.rest() };
-    let hop = if flags & LAST_HOP == 0 { Hop::First } else { Hop::Last };
+    let hop = match flags & (LAST_HOP | RETURNABLE) {
+        0 => Hop::First,
+        RETURNABLE => Hop::Returnable,
+        _ => Hop::Last,
+    };
     Ok(RoutedMessage { account, to, message, plain: flags & TO_PLAIN != 0, queues, hop, origin })
 }
 
@@ -317,7 +325,7 @@ mod tests {
             header in prop::collection::vec(any::<u8>(), 0..200),
             payload in prop::collection::vec(any::<u8>(), 0..200),
             plain in any::<bool>(),
-            hop in prop_oneof![Just(Hop::First), Just(Hop::Last)],
+            hop in prop_oneof![Just(Hop::First), Just(Hop::Returnable), Just(Hop::Last)],
             origin in prop_oneof![Just(0), any::<u64>()].prop_map(Origin),
         ) {
             let to = to.unwrap_or_else(|| subject.clone());
@@ -327,7 +335,7 @@ mod tests {
             let queues: Vec<&[u8]> = queues.iter().map(Vec::as_slice).collect();
             let mut frame = Vec::new();
 
-            put_message(&mut frame, &AccountName::global(), &staged, plain, &queues, hop, origin);
+            put_message(&mut frame, &AccountName::global(), &staged, plain, queues.iter().copied(), hop, origin);
 
             let (kind, body) = only(&frame);
             let read = message(body).unwrap();
@@ -381,7 +389,7 @@ mod tests {
             &AccountName::global(),
             &Staged { message: parts, to: b"a", tail: &[] },
             true,
-            &[],
+            std::iter::empty(),
             Hop::First,
             Origin::NONE,
         );

@@ -26,6 +26,7 @@ pub struct Link {
     node: NodeId,
     name: Mutex<String>,
     connected: AtomicBool,
+    is_silent: AtomicBool,
     knows_origins: AtomicBool,
     pending: AtomicUsize,
     stalled: AtomicBool,
@@ -83,6 +84,7 @@ impl Link {
             node,
             name: Mutex::default(),
             connected: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
             knows_origins: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             stalled: AtomicBool::new(false),
@@ -143,6 +145,19 @@ impl Link {
     /// Records that a frame arrived from the peer.
     pub fn mark_received(&self) {
         self.last_received_at.store(clock::ticks(), Ordering::Relaxed);
+        self.is_silent.store(false, Ordering::Relaxed);
+    }
+
+    /// Records that the peer's heartbeat is overdue. That holds until its next frame.
+    pub fn mark_silent(&self) {
+        self.is_silent.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it is connected, and the peer's heartbeat is not overdue.
+    #[inline]
+    #[must_use]
+    pub fn is_responsive(&self) -> bool {
+        self.is_connected() && !self.is_silent.load(Ordering::Relaxed)
     }
 
     /// The time since the last frame from the peer.

@@ -15,8 +15,9 @@ use levee_runtime::rng::Rng;
 use crate::crossing::{Crossing, Entry, RouteBuilder};
 use crate::encoding::Encoding;
 use crate::leaf::Origin;
-use crate::leaf::route::{LeafMembers, LeafTarget};
+use crate::leaf::route::LeafTarget;
 use crate::misdirected::Misdirection;
+use crate::queue_group::{QueueGroup, RemoteMembers};
 use crate::stage::{Stage, Staged};
 use crate::table::{AccountTable, Interest, Subscription};
 use crate::{Router, repeat};
@@ -78,29 +79,6 @@ impl Target {
             subject != staged.to && guard.denies_delivery(subject, &self.subscription.queue)
         }) || (repeat::is_repeat(staged) && repeat::takes_any_stream(&self.subscription.filter, staged.to))
     }
-}
-
-/// All members of a queue group that match; one of them gets the message.
-#[derive(Default)]
-pub struct QueueGroup {
-    /// The group's name.
-    pub name: Box<[u8]>,
-    /// Its members on this node.
-    pub members: Vec<Target>,
-    /// Peers with members.
-    pub remote: Vec<RemoteMembers>,
-    pub(crate) behind_leaves: Vec<LeafMembers>,
-    /// The nearest other cluster with members, as an index into [`Route::leaves`]. It is the last choice.
-    pub(crate) cluster: Option<u32>,
-    /// While a message is staged: the link in [`Route::leaves`] that gets it for this group.
-    pub(crate) picked_leaf: Option<u32>,
-}
-
-/// A peer with members of a queue group.
-pub struct RemoteMembers {
-    /// The peer's slot in the stage.
-    pub slot: u32,
-    pub(crate) weight: u32,
 }
 
 /// A peer with plain subscriptions.
@@ -249,17 +227,8 @@ impl Route {
         for crossing in &mut self.crossings {
             crossing.route.choose(rng);
         }
-        for group in self.queues.iter_mut().filter(|group| group.members.len() + group.remote.len() > 0) {
-            if group.members.is_empty() {
-                let chosen = rng.below(group.remote.len());
-                group.remote.swap(0, chosen);
-                group.remote.truncate(1);
-            } else {
-                let chosen = rng.below(group.members.len());
-                group.members.swap(0, chosen);
-                group.members.truncate(1);
-                group.remote.clear();
-            }
+        for group in &mut self.queues {
+            group.keep_one(rng);
         }
     }
 

@@ -3,6 +3,7 @@
 //! system call before the flush.
 
 pub(crate) mod crossings;
+mod groups;
 mod leaves;
 mod sinks;
 
@@ -20,7 +21,6 @@ use self::crossings::CrossingState;
 use self::sinks::SinkSlot;
 use crate::closing::CloseReason;
 use crate::leaf::Origin;
-use crate::leaf::route::Via;
 use crate::outbound::{Delivery, Pressure, TrafficCount};
 use crate::peer_frames::{self, Hop};
 use crate::peer_queue::Link;
@@ -111,7 +111,7 @@ pub struct Staged<'a> {
 pub(crate) enum Recipients<'a> {
     /// All plain subscriptions and one member of each group.
     All,
-    /// Those that the sending node chose.
+    /// Those that the sending server named.
     Named { plain: bool, queues: &'a [&'a [u8]] },
 }
 
@@ -298,88 +298,6 @@ impl Stage {
         copies + self.deliver_to_groups_and_peers(account, route, staged, wanted)
     }
 
-    /// Queue groups and peers.
-    fn deliver_to_groups_and_peers(
-        &mut self,
-        account: &AccountName,
-        route: &mut Route,
-        staged: &Staged<'_>,
-        wanted: Recipients<'_>,
-    ) -> usize {
-        let mut copies = 0;
-        let mut picks: Vec<(u32, &[u8])> = Vec::new();
-        for group in &mut route.queues {
-            let named = match wanted {
-                Recipients::All => None,
-                Recipients::Named { queues, .. } => {
-                    match queues.iter().position(|name| **name == *group.name) {
-                        None => continue,
-                        named => named,
-                    }
-                }
-            };
-            let count = group.members.len();
-            let first = if count > 1 { self.rng.below(count) } else { 0 };
-            let taken = (0..count).map(|step| (first + step) % count).find(|&at| {
-                let member = &group.members[at];
-                // A member that cannot take it is passed over for the next.
-                if member.skips(staged)
-                    || self.slots[member.slot as usize].to.outbound.pressure() == Pressure::Gone
-                {
-                    return false;
-                }
-                register_pending_flush(&mut self.slots, &mut self.registered, member.slot, self.has_own);
-                let Some(uncounted) = admit(&member.subscription, &mut self.ended) else { return false };
-                if uncounted > 0 {
-                    member.subscription.count(uncounted);
-                }
-                true
-            });
-            if let Some(at) = taken {
-                self.served |= named.map_or(0, |place| 1 << place.min(63));
-                copies += 1;
-                let member = &group.members[at];
-                self.staged += write(&mut self.slots, &mut self.dirty, &mut self.pool, member, staged);
-            } else {
-                let weights = group.remote.iter().map(|peer| peer.weight as usize);
-                let total: usize = weights.sum();
-                if total > 0 {
-                    let mut drawn = self.rng.below(total);
-                    for peer in &group.remote {
-                        if drawn < peer.weight as usize {
-                            picks.push((peer.slot, &group.name));
-                            break;
-                        }
-                        drawn -= peer.weight as usize;
-                    }
-                } else if let Some(via) = self.pick_behind_leaf(group) {
-                    self.served |= named.map_or(0, |place| 1 << place.min(63));
-                    if let Via::Peer(slot) = via {
-                        picks.push((slot, &group.name));
-                    }
-                } else {
-                    group.picked_leaf = group.cluster;
-                }
-            }
-        }
-        for target in &route.links {
-            let queues: Vec<&[u8]> =
-                picks.iter().filter(|(slot, _)| *slot == target.slot).map(|(_, name)| *name).collect();
-            copies += self.stage_for_peer(target.slot, account, staged, true, &queues, Hop::First);
-        }
-        picks.retain(|(slot, _)| route.links.iter().all(|target| target.slot != *slot));
-        while let Some((slot, _)) = picks.first().copied() {
-            let queues: Vec<&[u8]> =
-                picks.iter().filter(|(other, _)| *other == slot).map(|(_, name)| *name).collect();
-            copies += self.stage_for_peer(slot, account, staged, false, &queues, Hop::First);
-            picks.retain(|(other, _)| *other != slot);
-        }
-        if !route.leaves.is_empty() {
-            copies += self.deliver_to_leaves(route, staged, wanted);
-        }
-        copies
-    }
-
     /// Delivers a message that a peer routed here. Returns the number of copies, and the named groups in
     /// which no member took it.
     pub fn deliver_routed<'a>(
@@ -404,7 +322,7 @@ impl Stage {
     /// Stages a message for one member of a group on another node, which is not to pass it on again.
     pub fn reroute(&mut self, link: &Arc<Link>, account: &AccountName, staged: &Staged<'_>, queue: &[u8]) {
         let slot = self.link_slot(link);
-        self.stage_for_peer(slot, account, staged, false, &[queue], Hop::Last);
+        self.stage_for_peer(slot, account, staged, false, [queue].into_iter(), Hop::Last);
     }
 
     /// Stages a message for a peer's plain subscribers, unless `route` has done so. Returns the number of copies.
@@ -419,7 +337,7 @@ impl Stage {
         if route.links.iter().any(|target| target.slot == slot) {
             return 0;
         }
-        self.stage_for_peer(slot, account, staged, true, &[], Hop::Last)
+        self.stage_for_peer(slot, account, staged, true, std::iter::empty(), Hop::Last)
     }
 
     /// Stages a one-way message of a kind for a peer, after the messages that are staged for it.
@@ -431,13 +349,13 @@ impl Stage {
         self.staged += 1 + payload.len();
     }
 
-    fn stage_for_peer(
+    fn stage_for_peer<'a>(
         &mut self,
         at: u32,
         account: &AccountName,
         staged: &Staged<'_>,
         plain: bool,
-        queues: &[&[u8]],
+        queues: impl Iterator<Item = &'a [u8]> + Clone,
         hop: Hop,
     ) -> usize {
         let slot = &mut self.links[at as usize];

@@ -123,45 +123,47 @@ async fn a_node_that_joins_late_learns_all_interest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_own_node() {
-    let [one, two, three] = trio().await;
-    let mut near = subscriber(&one, "SUB q g 1\r\n").await;
-    let mut far = subscriber(&two, "SUB q g 1\r\n").await;
-    let mut farther = subscriber(&three, "SUB q g 1\r\nSUB q 2\r\n").await;
+async fn a_queue_group_is_drawn_once_among_the_members_on_all_nodes() {
+    let nodes = trio().await;
+    let [one, two, three] = &nodes;
+    let _near = subscriber(one, "SUB q g 1\r\n").await;
+    let _far = subscriber(two, "SUB q g 1\r\n").await;
+    let _farther = subscriber(three, "SUB q g 1\r\nSUB q g 3\r\nSUB q 2\r\n").await;
     wait_until("interest spread", || {
         one.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>() == 3
     })
     .await;
-    let mut publisher = one.server.client().await;
-
-    for _ in 0..50 {
-        publisher.send("PUB q 1\r\nx\r\n").await;
-        near.expect("MSG q 1 1\r\nx\r\n").await;
-        farther.expect("MSG q 2 1\r\nx\r\n").await;
-    }
-    far.expect_nothing().await;
-    farther.expect_nothing().await;
-
-    near.send("UNSUB 1\r\n").await;
-    near.expect_nothing().await;
-    publisher.send(&"PUB q 1\r\nx\r\n".repeat(200)).await;
-    publisher.expect_nothing().await;
-    let received = |node: &Node, sid: &str| {
-        let views = node.server.sessions.subscriptions();
-        views.iter().find(|view| view.sid == sid && view.queue == "g").map_or(0, |view| view.msgs)
+    let received = |queue: &str| -> Vec<u64> {
+        let views = nodes.iter().flat_map(|node| node.server.sessions.subscriptions());
+        views.filter(|view| view.queue == queue).map(|view| view.msgs).collect()
     };
-    wait_until("each was delivered to one", || received(&two, "1") + received(&three, "1") == 200).await;
-    assert!(received(&two, "1") > 40 && received(&three, "1") > 40);
+
+    let mut publisher = one.server.client().await;
+    publisher.send(&"PUB q 1\r\nx\r\n".repeat(2000)).await;
+
+    wait_until("each was delivered to one", || received("g").iter().sum::<u64>() == 2000).await;
+    wait_until("the plain subscription has all", || received("") == [2000]).await;
+    assert!(received("g").iter().all(|share| (380..620).contains(share)), "{:?}", received("g"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_for_a_member_that_has_just_left_goes_to_one_on_another_node() {
+async fn a_message_for_a_member_that_has_just_left_goes_to_one_on_a_third_node() {
+    check_member_leaves(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_for_a_member_that_has_just_left_returns_to_one_on_the_senders_node() {
+    check_member_leaves(0).await;
+}
+
+async fn check_member_leaves(node_of_other: usize) {
     const COUNT: usize = 20_000;
-    let [one, two, three] = trio().await;
-    let mut leaves = subscriber(&two, "SUB q g 1\r\n").await;
-    let mut stays = subscriber(&three, "SUB q g 1\r\n").await;
+    let nodes = trio().await;
+    let [one, two, _] = &nodes;
+    let mut leaves = subscriber(two, "SUB q g 1\r\n").await;
+    let mut stays = subscriber(&nodes[node_of_other], "SUB q g 1\r\n").await;
     let known = |node: &Node| node.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>();
-    wait_until("interest spread", || known(&one) == 2 && known(&two) == 1).await;
+    wait_until("interest spread", || nodes.iter().map(known).sum::<usize>() == 4).await;
     let mut publisher = one.server.client().await;
 
     let sending = async {

@@ -1,17 +1,19 @@
 //! Hot path: stages messages for leaf links and other clusters. One copy per link, and no allocation.
 
+use levee_protocol::ids::AccountName;
+
 use super::crossings::Capture;
 use super::{MESSAGE_BYTES_USUAL, Recipients, SLOT_BYTES_USUAL, Stage, Staged, touch};
 use crate::leaf::encode;
 use crate::leaf::route::{LeafMembers, Via};
+use crate::queue_group::QueueGroup;
 use crate::repeat;
-use crate::route::{QueueGroup, Route};
+use crate::route::Route;
 use crate::super_cluster::is_importer_queue;
 
 impl Stage {
-    /// Picks among the members of a group that are behind links, by weight. A link of this node is noted in the group,
-    /// for [`Self::deliver_to_leaves`].
-    pub(super) fn pick_behind_leaf(&mut self, group: &mut QueueGroup) -> Option<Via> {
+    /// Picks among the members of a group that are behind links, by weight.
+    pub(super) fn pick_behind_leaf(&mut self, group: &QueueGroup) -> Option<Via> {
         let origin = self.origin;
         let weight =
             |members: &LeafMembers| if members.origin == origin { 0 } else { members.weight as usize };
@@ -25,15 +27,13 @@ impl Stage {
             drawn = drawn.saturating_sub(weight(members));
             is_picked
         })?;
-        if let Via::Leaf(at) = picked.via {
-            group.picked_leaf = Some(at);
-        }
         Some(picked.via)
     }
 
     /// Stages a message for the links that have plain subscribers, a picked group or a chosen service. Returns the number of copies.
     pub(super) fn deliver_to_leaves(
         &mut self,
+        account: &AccountName,
         route: &mut Route,
         staged: &Staged<'_>,
         wanted: Recipients<'_>,
