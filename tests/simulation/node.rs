@@ -167,6 +167,7 @@ fn peers(host: &Host, identity: &Identity, router: &Arc<Router>) -> Arc<Peers> {
         routes: cluster.iter().flat_map(|cluster| &cluster.routes).map(ToString::to_string).collect(),
         client_urls: Vec::new(),
         jetstream: true,
+        failure_timeout: host.config.levee.failure_timeout,
     };
     let peers = Peers::new(Arc::clone(router), config);
     peers.set_bound_address(host.ip);

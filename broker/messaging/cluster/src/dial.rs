@@ -21,6 +21,7 @@ use tonic::{Code, Request};
 use crate::outgoing::Outgoing;
 use crate::proto::peer_client::PeerClient;
 use crate::routes::{Responder, look_up};
+use crate::timeouts::{HEARTBEAT_INTERVAL, PING_INTERVAL};
 use crate::tls::TlsError;
 use crate::{PeerEvent, Peers, reachable};
 
@@ -191,8 +192,8 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
             .tcp_nodelay(true)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(peers.timeouts.ping)
             .keep_alive_while_idle(true),
         Err(error) => return Ended::Refused(format!("not an address to dial: {error}")),
     };
@@ -327,9 +328,6 @@ const USELESS_MAX: Duration = Duration::from_secs(120);
 /// when it returns.
 const MISSED_MAX: Duration = Duration::from_secs(3600);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The keep-alive interval and timeout, which together bound the detection of a vanished peer.
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const WINDOW_BYTES: u32 = 8 << 20;
 
 #[cfg(test)]

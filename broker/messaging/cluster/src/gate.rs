@@ -40,6 +40,7 @@ pub fn serve(
     transport: &GrpcTransport,
 ) -> BoxFuture<'static, ()> {
     let server = GrpcTransport::server()
+        .http2_keepalive_timeout(Some(peers.timeouts.ping))
         .add_routes(peers.services(transport.service()))
         .serve_with_incoming(accept(listener, tls, auth_timeout));
     Box::pin(async move {

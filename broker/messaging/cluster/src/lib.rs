@@ -24,6 +24,8 @@
 //! | `binding` | which node the holder of a certificate may act as |
 //! | `connect` | opens connections for links and Raft |
 //! | `round_trip` | the round-trip time to each peer |
+//! | `timeouts` | how long a peer may be silent |
+//! | `pause` | waits for the links after this process has stood still |
 //! | `clock_skew` | clock skew detection |
 //!
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
@@ -58,6 +60,7 @@ pub mod site;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod tls;
 mod urls;
 
@@ -98,6 +101,7 @@ use self::refusal::PeerRefusal;
 use self::refusal::Refusals;
 pub use self::routes::Routes;
 pub use self::service::PeerService;
+use self::timeouts::Timeouts;
 pub use self::tls::RouteTls;
 #[doc(hidden)]
 pub use self::tls::verifier_by_name;
@@ -123,6 +127,8 @@ pub struct PeersConfig {
     pub client_urls: Vec<String>,
     /// Whether it stores streams.
     pub jetstream: bool,
+    /// The time after which an unresponsive leader is replaced. The links' timeouts grow with it.
+    pub failure_timeout: Duration,
 }
 
 /// A peer, as seen from here.
@@ -210,6 +216,7 @@ pub struct Peers {
     instance: u64,
     /// In clock ticks.
     started: u64,
+    timeouts: Timeouts,
     own: Mutex<Identity>,
     /// Held while the identity is sent, so that an older list of known nodes never follows a newer one.
     gossiping: Mutex<()>,
@@ -322,6 +329,7 @@ impl Peers {
             node: config.node,
             instance,
             started: clock::ticks(),
+            timeouts: Timeouts::new(config.failure_timeout),
             own: Mutex::new(own),
             gossiping: Mutex::new(()),
             state: Mutex::new(State::default()),

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::{AccountName, NodeId};
@@ -25,15 +24,26 @@ use prost::Message;
 use tonic::Streaming;
 
 use crate::proto::{Frame, Identity, frame};
+use crate::timeouts::Timeouts;
 use crate::{CallError, Peer, PeerEvent, Peers};
 
 /// Reads from a peer until it ends, stays silent for too long, or sends garbage.
 pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames: Streaming<Frame>) {
     let (peers, node) = (Arc::clone(&receiver.peers), receiver.node);
     let mut budget = StallBudget::default();
+    let Timeouts { silent, idle, .. } = peers.timeouts;
+    let is_current = || peers.state.lock().peers.get(&node).is_some_and(|peer| peer.incoming == connection);
     let mut has_begun = false;
     loop {
-        let frame = match tokio::time::timeout(IDLE_TIMEOUT, frames.message()).await {
+        // Cancel safe: a partial frame stays in the stream.
+        let mut next = tokio::time::timeout(silent, frames.message()).await;
+        if next.is_err() {
+            if is_current() {
+                receiver.link.mark_silent();
+            }
+            next = tokio::time::timeout(idle - silent, frames.message()).await;
+        }
+        let frame = match next {
             Ok(Ok(Some(Frame { body: Some(frame::Body::Records(records)) }))) => records,
             Ok(Ok(Some(_))) => {
                 tracing::error!("server {}: a second hello on a link, closing it", names::server(node));
@@ -44,7 +54,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
                 tracing::warn!(
                     "server {}: unresponsive for {} s, closing the link",
                     names::server(node),
-                    IDLE_TIMEOUT.as_secs()
+                    idle.as_secs()
                 );
                 break;
             }
@@ -53,7 +63,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
         if !std::mem::replace(&mut has_begun, true) {
             on_stream_start(&peers, node, connection);
         }
-        if peers.state.lock().peers.get(&node).is_none_or(|peer| peer.incoming != connection) {
+        if !is_current() {
             break;
         }
         if let Err(malformed) = receiver.process_frame(frame).await {
@@ -365,8 +375,6 @@ fn account_name(name: &[u8]) -> Result<AccountName, Malformed> {
     std::str::from_utf8(name).ok().and_then(|name| AccountName::parse(name).ok()).ok_or(Malformed)
 }
 
-/// A peer sends a heartbeat every second.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const STAGED_MAX: usize = 1 << 20;
 /// A larger payload is shared, since its frame is not many times its size.
 const COPIED_MAX: usize = 64 << 10;

@@ -32,6 +32,7 @@ pub fn peers_beside(router: Arc<Router>, node: NodeId, address: &str, routes: Ve
         routes,
         client_urls: Vec::new(),
         jetstream: true,
+        failure_timeout: levee_raft::Config::default().failure_timeout,
     };
     Peers::new(router, config)
 }
@@ -116,6 +117,7 @@ impl<'a> Settings<'a> {
                 routes: routes.iter().map(ToString::to_string).collect(),
                 client_urls,
                 jetstream: true,
+                failure_timeout: levee_raft::Config::default().failure_timeout,
             },
         );
         peers.set_credentials(credentials);

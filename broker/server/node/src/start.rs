@@ -287,6 +287,7 @@ impl Base {
                 routes: routes(config),
                 client_urls: settings::client_urls(config, addresses),
                 jetstream: has_store,
+                failure_timeout: config.levee.failure_timeout,
             },
         );
         peers.set_server_id(&self.server_id);

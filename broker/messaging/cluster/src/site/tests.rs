@@ -44,6 +44,7 @@ impl Server {
         let config =
             levee::Links { listen: None, tls: tls.clone(), remotes: vec![remote], promote_by_update: true };
         let alone = PeersConfig {
+            failure_timeout: levee_raft::Config::default().failure_timeout,
             node: NodeId(1),
             server_name: site.to_owned(),
             cluster_name: None,
