@@ -47,6 +47,7 @@ mod gossip;
 pub mod kinds;
 mod levels;
 mod outgoing;
+mod pause;
 mod receive;
 mod refusal;
 mod refused;

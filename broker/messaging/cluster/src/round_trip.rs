@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// A peer that takes longer keeps its last measurement.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Echo;
+pub(crate) struct Echo;
 
 impl Rpc for Echo {
     const CALL: Call = Call::Echo;

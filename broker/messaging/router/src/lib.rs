@@ -14,6 +14,7 @@
 //! | [`queue_group`] | the draw among a queue group's members |
 //! | [`stage`] | staged messages, per destination |
 //! | [`crossing`] | subject mappings, and imports between accounts |
+//! | [`pause_gate`] | holds back clients' messages after a pause of the process |
 //! | [`yield_budget`] | how long a task runs before it yields |
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
 //! | [`repeat`] | who gets a partition's advisory under the name of its stream |
@@ -43,6 +44,7 @@ pub mod local_client;
 mod misdirected;
 mod no_responders;
 pub mod outbound;
+pub mod pause_gate;
 pub mod peer_frames;
 pub mod peer_queue;
 pub(crate) mod pending_flushes;
@@ -74,6 +76,7 @@ use self::changes::InterestLog;
 use self::interest::LocalInterest;
 use self::leaf::announcer::Source;
 pub use self::no_responders::no_responders;
+use self::pause_gate::PauseGate;
 use self::services::ServiceRegistry;
 #[doc(hidden)]
 pub use self::services::WorkerView;
@@ -107,6 +110,7 @@ pub struct Router {
     bucket_lookups: super_cluster::buckets::BucketLookups,
     homes: homes::Homes,
     misdirected: misdirected::Writers,
+    pause_gate: PauseGate,
 }
 
 /// A borrowed message.
@@ -138,6 +142,7 @@ impl Router {
             gateway_name: OnceLock::new(),
             homes: homes::Homes::default(),
             misdirected: misdirected::Writers::default(),
+            pause_gate: PauseGate::default(),
         })
     }
 
@@ -256,6 +261,11 @@ impl Router {
     #[must_use]
     pub fn accounts(&self) -> Vec<(AccountName, usize)> {
         self.accounts.read().values().map(|table| (table.name.clone(), table.len())).collect()
+    }
+
+    /// The gate that a reader passes before it routes what a client or a link has sent.
+    pub fn pause_gate(&self) -> &PauseGate {
+        &self.pause_gate
     }
 
     /// The subjects that the server itself serves.

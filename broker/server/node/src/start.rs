@@ -269,6 +269,7 @@ impl Base {
             GrpcTransport::new(node, peer_frames::FORMAT, String::new(), addresses_of_peers, memory);
         if let Some(ClusterPort { listener, tls }) = port {
             tasks.spawn("round trips", peers.measure_round_trips());
+            tasks.spawn("pauses", Arc::clone(&peers).watch_for_pauses());
             cluster_port::serve(listener, tls, &self.active_config, &peers, &transport, tasks);
         }
         Ok(Core { node, peers, sessions, transport })

@@ -180,6 +180,9 @@ impl Link {
             self.admission.take_turn().await;
         }
         loop {
+            if let Some(held) = self.links.sessions.router().pause_gate().hold() {
+                held.await;
+            }
             // A reload invalidates all routes.
             if self.publisher.refresh_routes() {
                 self.load_limits();

@@ -232,6 +232,9 @@ impl Session {
                 self.drop_buffers();
             }
             loop {
+                if let Some(held) = self.sessions.router().pause_gate().hold() {
+                    held.await;
+                }
                 self.refresh();
                 if self.may_have_reload
                     && let Err(ending) = self.apply_pending_reload().await

@@ -75,6 +75,9 @@ impl Reader<'_> {
     async fn read_loop(&mut self) -> Ending {
         let mut stalls = StallBudget::default();
         loop {
+            if let Some(held) = self.gateway.sessions.router().pause_gate().hold() {
+                held.await;
+            }
             self.receiver.refresh();
             self.requesters.clear();
             let buf = std::mem::take(&mut self.input.buf);
