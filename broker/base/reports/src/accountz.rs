@@ -139,7 +139,18 @@ pub struct AccountStats {
     pub leafnodes: usize,
     pub total_conns: usize,
     pub num_subscriptions: usize,
-    pub sent: Traffic,
-    pub received: Traffic,
+    pub sent: AccountTraffic,
+    pub received: AccountTraffic,
     pub slow_consumers: u64,
+}
+
+/// An account's messages in one direction, and the parts of them that other servers sent or got.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct AccountTraffic {
+    pub msgs: u64,
+    pub bytes: u64,
+    pub gateways: Traffic,
+    pub routes: Traffic,
+    pub leafs: Traffic,
 }

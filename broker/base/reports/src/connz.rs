@@ -1,4 +1,4 @@
-//! `/connz`: client connections.
+//! `/connz`: the connections of clients, and leaf links.
 
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,8 @@ pub struct Connz {
 pub struct Connection {
     pub cid: u64,
     pub kind: String,
-    #[serde(rename = "type")]
+    /// Empty for a leaf link.
+    #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub protocol: String,
     pub ip: String,
     pub port: u16,

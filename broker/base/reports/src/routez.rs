@@ -4,6 +4,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::is_default;
+use crate::subsz::Subscription;
 
 /// The report.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -39,4 +40,8 @@ pub struct Route {
     pub subscriptions: u32,
     #[serde(skip_serializing_if = "is_default")]
     pub rtt: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subscriptions_list_detail: Vec<Subscription>,
 }

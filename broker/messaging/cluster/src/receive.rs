@@ -214,8 +214,7 @@ impl Receiver {
     /// Returns the number of copies made plus subscriptions examined.
     fn message(&mut self, body: &[u8]) -> Result<usize, Malformed> {
         let routed = peer_frames::message(body)?;
-        self.received.msgs += 1;
-        self.received.bytes += (routed.message.header.len() + routed.message.payload.len()) as u64;
+        self.received += routed.message.traffic();
         if self.stage.staged() > STAGED_MAX {
             self.flush();
         }

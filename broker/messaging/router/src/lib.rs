@@ -15,6 +15,7 @@
 //! | [`stage`] | staged messages, per destination |
 //! | [`crossing`] | subject mappings, and imports between accounts |
 //! | [`pause_gate`] | holds back clients' messages after a pause of the process |
+//! | [`server_traffic`] | an account's messages to and from other servers |
 //! | [`yield_budget`] | how long a task runs before it yields |
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
 //! | [`repeat`] | who gets a partition's advisory under the name of its stream |
@@ -52,6 +53,7 @@ pub mod publisher;
 pub mod queue_group;
 mod repeat;
 pub mod route;
+pub mod server_traffic;
 pub(crate) mod services;
 pub(crate) mod sink;
 pub mod stage;
@@ -76,7 +78,9 @@ use self::changes::InterestLog;
 use self::interest::LocalInterest;
 use self::leaf::announcer::Source;
 pub use self::no_responders::no_responders;
+use self::outbound::TrafficCount;
 use self::pause_gate::PauseGate;
+use self::server_traffic::ServerTraffic;
 use self::services::ServiceRegistry;
 #[doc(hidden)]
 pub use self::services::WorkerView;
@@ -124,6 +128,15 @@ pub struct MessageRef<'a> {
     pub header: &'a [u8],
     /// The body.
     pub payload: &'a [u8],
+}
+
+impl MessageRef<'_> {
+    /// What it adds to the counters of monitoring.
+    #[inline]
+    #[must_use]
+    pub fn traffic(&self) -> TrafficCount {
+        TrafficCount { msgs: 1, bytes: (self.header.len() + self.payload.len()) as u64 }
+    }
 }
 
 impl Router {
@@ -261,6 +274,26 @@ impl Router {
     #[must_use]
     pub fn accounts(&self) -> Vec<(AccountName, usize)> {
         self.accounts.read().values().map(|table| (table.name.clone(), table.len())).collect()
+    }
+
+    /// The messages that an account has exchanged with other servers since the start.
+    #[must_use]
+    pub fn server_traffic(&self, account: &AccountName) -> ServerTraffic {
+        self.find_account(account).map(|table| *table.server_traffic.lock()).unwrap_or_default()
+    }
+
+    /// All interest that peers have announced.
+    #[must_use]
+    pub fn remote_interest(&self) -> Vec<(AccountName, Arc<RemoteInterest>)> {
+        let (tables, mut all) = (self.tables.borrow().clone(), Vec::new());
+        for table in tables {
+            table.for_each(|interest| {
+                if let Interest::Remote(remote) = interest {
+                    all.push((table.name.clone(), Arc::clone(remote)));
+                }
+            });
+        }
+        all
     }
 
     /// The gate that a reader passes before it routes what a client or a link has sent.

@@ -26,6 +26,7 @@ use crate::peer_frames::{self, Hop};
 use crate::peer_queue::Link;
 use crate::pending_flushes::FlushToken;
 use crate::route::{Route, Target, settle};
+use crate::server_traffic::ServerTraffic;
 use crate::super_cluster::replies::InboxAge;
 use crate::table::{Admission, Subscription};
 use crate::{MessageRef, Router, Subscriber};
@@ -48,6 +49,8 @@ pub struct Stage {
     registered: Vec<u32>,
     /// A bitmask over the groups that a peer named: those in which a member took the last message.
     served: u64,
+    /// Not yet added to the accounts' totals. Consecutive messages of an account share an entry.
+    server_traffic: Vec<(AccountName, ServerTraffic)>,
     congested: Option<Congested>,
     pool: Pool,
     staged: usize,
@@ -132,6 +135,7 @@ impl Stage {
             ended: Vec::new(),
             registered: Vec::new(),
             served: 0,
+            server_traffic: Vec::new(),
             congested: None,
             pool: Pool::default(),
             staged: 0,
@@ -203,6 +207,7 @@ impl Stage {
     /// Frees pooled buffers after the publisher was idle.
     pub fn drop_buffers(&mut self) {
         self.pool = Pool::default();
+        self.server_traffic.shrink_to_fit();
         self.slots.shrink_to_fit();
         self.slot_of.shrink_to_fit();
     }
@@ -309,6 +314,7 @@ impl Stage {
         (plain, queues): (bool, &'a [&'a [u8]]),
     ) -> (usize, impl Iterator<Item = &'a [u8]> + use<'a>) {
         self.served = 0;
+        self.server_traffic(account).received.peers += staged.message.traffic();
         let copies = self.deliver(account, at, route, staged, Recipients::Named { plain, queues });
         let served = self.served;
         let untaken = queues
@@ -363,13 +369,23 @@ impl Stage {
             return 0;
         }
         touch_link(slot, at, &mut self.dirty_links, &mut self.pool);
-        slot.tally.msgs += 1;
-        slot.tally.bytes += (staged.message.header.len() + staged.message.payload.len()) as u64;
+        slot.tally += staged.message.traffic();
         let before = slot.bytes.len();
         let origin = if slot.to.knows_origins() { self.origin } else { Origin::NONE };
         peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop, origin);
         self.staged += slot.bytes.len() - before;
+        self.server_traffic(account).sent.peers += staged.message.traffic();
         1
+    }
+
+    /// Where an account's messages to and from other servers are counted until the next flush.
+    #[inline]
+    pub(crate) fn server_traffic(&mut self, account: &AccountName) -> &mut ServerTraffic {
+        if self.server_traffic.last().is_none_or(|(last, _)| last != account) {
+            self.server_traffic.push((account.clone(), ServerTraffic::default()));
+        }
+        let last = self.server_traffic.len() - 1;
+        &mut self.server_traffic[last].1
     }
 
     /// The links to the peers on a route, by slot.
@@ -419,6 +435,9 @@ impl Stage {
             if let Some(held) = slot.held.take() {
                 slot.to.pending_flushes.end(held);
             }
+        }
+        for (account, traffic) in self.server_traffic.drain(..) {
+            *router.account(&account).server_traffic.lock() += traffic;
         }
         if !self.ended.is_empty() {
             router.subscriptions_ended(&mut self.ended);

@@ -14,12 +14,13 @@ use levee_auth::permissions::PermissionChecker;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Trie;
 use levee_runtime::clock;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::crossing::rules::AccountRules;
 use crate::leaf::Origin;
 use crate::outbound::Pressure;
 use crate::peer_queue::Link;
+use crate::server_traffic::ServerTraffic;
 use crate::{Router, Subscriber};
 
 /// The subjects of one account.
@@ -29,6 +30,7 @@ pub struct AccountTable {
     interests: RwLock<Interests>,
     /// Its mappings and imports; `None` if it has none and exports nothing that is imported.
     pub(super) rules: ArcSwapOption<AccountRules>,
+    pub(crate) server_traffic: Mutex<ServerTraffic>,
 }
 
 #[derive(Default)]
@@ -139,7 +141,12 @@ const SWEPT_AT_ONCE_MAX: usize = 64;
 
 impl AccountTable {
     pub(crate) fn new(name: AccountName) -> Self {
-        Self { name, interests: RwLock::default(), rules: ArcSwapOption::empty() }
+        Self {
+            name,
+            interests: RwLock::default(),
+            rules: ArcSwapOption::empty(),
+            server_traffic: Mutex::default(),
+        }
     }
 
     pub(crate) fn insert(&self, interest: Interest) {

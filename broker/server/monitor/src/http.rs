@@ -48,6 +48,7 @@ use levee_replica::stream::usage::AccountUsage;
 use levee_reports::problemz::Problemz;
 use levee_reports::varz::Varz;
 use levee_router::ConnectionKind;
+use levee_router::server_traffic::ServerTraffic;
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 use serde::Serialize;
@@ -79,12 +80,28 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn traffic(&self) -> TrafficFacts;
     /// Client traffic since startup, by account. Accounts without any may be missing.
     fn account_traffic(&self) -> BTreeMap<AccountName, Totals>;
+    /// An account's messages to and from other servers since startup.
+    fn server_traffic(&self, _account: &AccountName) -> ServerTraffic {
+        ServerTraffic::default()
+    }
     /// Open client connections, in any order.
     fn connections(&self) -> Vec<ConnectionFacts>;
     /// Closed client connections that are still retained, in any order.
     fn closed_connections(&self) -> Vec<ConnectionFacts>;
     /// Links to other nodes, in any order.
     fn routes(&self) -> Vec<RouteFacts>;
+    /// The interest that other nodes have announced, each with the number of its link, in any order.
+    fn route_subscriptions(&self) -> Vec<SubscriptionView> {
+        Vec::new()
+    }
+    /// Open leaf links as connections, in any order.
+    fn leaf_connections(&self) -> Vec<ConnectionFacts> {
+        Vec::new()
+    }
+    /// The interest that was announced on them, in any order.
+    fn leaf_subscriptions(&self) -> Vec<SubscriptionView> {
+        Vec::new()
+    }
     /// Leaf links, with or without the subjects that they have announced.
     fn leaves(&self, _with_subjects: bool) -> LeafFacts {
         LeafFacts::default()
@@ -246,6 +263,8 @@ pub struct ConnectionFacts {
     pub encryption: Option<Arc<Encryption>>,
     /// How it is connected.
     pub kind: ConnectionKind,
+    /// Whether it is a leaf link, and not a client.
+    pub is_leaf: bool,
 }
 
 /// See [`MonitoringSource::routes`].

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use levee_auth::keyring::Keyring;
-use levee_cluster::Peers;
+use levee_cluster::{PeerView, Peers};
 use levee_config::{ActiveConfig, Addresses};
 use levee_frontend::leaf::LeafLinks;
 use levee_frontend::listener::AcceptGate;
@@ -41,6 +41,7 @@ use levee_reports::problemz::Problemz;
 use levee_reports::statsz::Traffic;
 use levee_reports::varz::Varz;
 use levee_router::outbound::TrafficCount;
+use levee_router::server_traffic::ServerTraffic;
 use levee_runtime::clock::{self, Clock};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -174,6 +175,22 @@ impl MonitoringSource for Monitor {
         self.sessions.totals_by_account()
     }
 
+    fn server_traffic(&self, account: &AccountName) -> ServerTraffic {
+        self.sessions.router().server_traffic(account)
+    }
+
+    fn leaf_connections(&self) -> Vec<ConnectionFacts> {
+        let (links, now) = (self.leaves.connections(), self.clock.now());
+        links
+            .into_iter()
+            .map(|view| ConnectionFacts { is_leaf: true, ..connection_facts(view, now) })
+            .collect()
+    }
+
+    fn leaf_subscriptions(&self) -> Vec<SubscriptionView> {
+        self.leaves.subscriptions()
+    }
+
     fn connections(&self) -> Vec<ConnectionFacts> {
         let now = self.clock.now();
         self.sessions.connections().into_iter().map(|view| connection_facts(view, now)).collect()
@@ -193,9 +210,7 @@ impl MonitoringSource for Monitor {
     fn routes(&self) -> Vec<RouteFacts> {
         let now = self.clock.now();
         let peers = self.peers.peers();
-        // A disconnected peer keeps its number for when it reconnects.
         let known = self.peers.all_peers();
-        let number = |node: NodeId| known.iter().take_while(|peer| peer.node <= node).count() as u64;
         peers
             .into_iter()
             .map(|peer| {
@@ -203,7 +218,7 @@ impl MonitoringSource for Monitor {
                     peer.cluster_address.rsplit_once(':').unwrap_or((&peer.cluster_address, "0"));
                 let connected_for = i64::try_from(peer.connected_for.as_nanos()).unwrap_or(0);
                 RouteFacts {
-                    rid: number(peer.node),
+                    rid: route_number(&known, peer.node),
                     remote_id: self.peers.server_id(peer.node),
                     remote_name: peer.name.clone(),
                     // Each node dials each other node.
@@ -223,6 +238,24 @@ impl MonitoringSource for Monitor {
                 }
             })
             .collect()
+    }
+
+    fn route_subscriptions(&self) -> Vec<SubscriptionView> {
+        let known = self.peers.all_peers();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let views = self.sessions.router().remote_interest().into_iter().map(|(account, interest)| {
+            let (subject, queue) = (text(&interest.filter), text(&interest.queue));
+            SubscriptionView {
+                sid: format!("R {account} {subject} {queue}").trim_end().to_owned(),
+                cid: route_number(&known, interest.link.node()),
+                account,
+                subject,
+                queue,
+                msgs: 0,
+                max: 0,
+            }
+        });
+        views.collect()
     }
 
     fn subscriptions(&self) -> Vec<SubscriptionView> {
@@ -320,6 +353,11 @@ impl MonitoringSource for Monitor {
     }
 }
 
+/// `known` has the disconnected peers too, so that each keeps its number for when it reconnects.
+fn route_number(known: &[PeerView], node: NodeId) -> u64 {
+    known.iter().take_while(|peer| peer.node <= node).count() as u64
+}
+
 fn traffic(TrafficCount { msgs, bytes }: TrafficCount) -> Traffic {
     Traffic { msgs, bytes }
 }
@@ -348,6 +386,7 @@ fn connection_facts(view: ConnectionView, until: Timestamp) -> ConnectionFacts {
         account: view.client.account.to_string(),
         encryption: view.encryption,
         kind: view.kind,
+        is_leaf: false,
     }
 }
 

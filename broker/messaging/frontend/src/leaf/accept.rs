@@ -117,7 +117,7 @@ struct Applicant {
 
 impl Applicant {
     fn new(links: Arc<LeafLinks>, address: SocketAddr, transport: ConnectionType) -> Self {
-        let (settings, id, nonce) = (links.settings(), links.next_id(), nkey::nonce());
+        let (settings, id, nonce) = (links.settings(), links.sessions.next_cid(), nkey::nonce());
         Self { links, settings, id, address, transport, nonce, encryption: None, connect: Connect::default() }
     }
 

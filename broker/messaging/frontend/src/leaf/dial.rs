@@ -195,7 +195,7 @@ impl Dialer {
             Ok::<_, HandshakeError>(grant)
         };
         Ok(Terms {
-            id: self.links.next_id(),
+            id: self.links.sessions.next_cid(),
             identity: Identity::unrestricted(self.remote.account.clone(), ""),
             counterpart: Counterpart {
                 name: hello.server_name,

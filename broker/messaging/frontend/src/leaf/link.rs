@@ -104,6 +104,7 @@ impl Link {
             subscriber: Arc::clone(&subscriber),
             account: account.clone(),
             address,
+            started: links.sessions.now(),
             counterpart: terms.counterpart,
             is_accepted: terms.hub_permissions.is_none(),
             received: Mutex::default(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -11,12 +10,12 @@ use levee_cluster::Peers;
 use levee_config::{Config, Listen};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_router::Subscriber;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::rules::FrontendSubjects;
 use levee_router::leaf::{LOOP_PREFIX, Origin, Role};
 use levee_router::outbound::TrafficCount;
-use levee_runtime::nuid;
+use levee_router::{ConnectionKind, Subscriber};
+use levee_runtime::{clock, nuid};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -24,7 +23,7 @@ use super::remotes::{RemoteView, Remotes};
 use super::settings::{PortTls, Settings};
 use crate::admission::quota::ConnectionQuota;
 use crate::listener::AcceptGate;
-use crate::nats::Sessions;
+use crate::nats::{ConnectionView, Sessions, SubscriptionView};
 use crate::server_link;
 use crate::server_link::keep_alive::KeepAlive;
 
@@ -43,7 +42,6 @@ pub struct LeafLinks {
     pub(super) frontend_subjects: ArcSwap<FrontendSubjects>,
     pub(super) remotes: Remotes,
     state: Mutex<State>,
-    next_id: AtomicU64,
     loop_id: String,
 }
 
@@ -68,6 +66,7 @@ pub(super) struct LinkHandle {
     pub(super) subscriber: Arc<Subscriber>,
     pub(super) account: AccountName,
     pub(super) address: SocketAddr,
+    pub(super) started: Timestamp,
     pub(super) counterpart: Counterpart,
     /// Whether the other server dialed.
     pub(super) is_accepted: bool,
@@ -139,7 +138,6 @@ impl LeafLinks {
             frontend_subjects: ArcSwap::default(),
             remotes: Remotes::default(),
             state: Mutex::default(),
-            next_id: AtomicU64::new(1),
             loop_id: nuid::generate(12),
         }))
     }
@@ -148,6 +146,22 @@ impl LeafLinks {
     #[must_use]
     pub fn views(&self, with_subjects: bool) -> Vec<LeafView> {
         self.handles().iter().map(|link| link.view(with_subjects)).collect()
+    }
+
+    /// The open links, as `/connz` lists them beside the clients.
+    #[must_use]
+    pub fn connections(&self) -> Vec<ConnectionView> {
+        self.handles().iter().map(|link| link.connection()).collect()
+    }
+
+    /// The interest that the other servers have announced, in any order.
+    #[must_use]
+    pub fn subscriptions(&self) -> Vec<SubscriptionView> {
+        let links = self.handles();
+        links
+            .iter()
+            .flat_map(|link| SubscriptionView::all_of(&link.subscriber, &link.account, link.id))
+            .collect()
     }
 
     /// The configured remotes.
@@ -190,10 +204,6 @@ impl LeafLinks {
         let listen = before.port.as_ref().map(|port| port.listen.clone());
         self.quota.change(quotas(config));
         self.settings.send_replace(Arc::new(Settings::new(config, listen, tls, &self.sessions)));
-    }
-
-    pub(super) fn next_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The subject that this node announces on all links of an account. If it comes back, the links form a loop.
@@ -253,6 +263,29 @@ impl LinkHandle {
     fn add_traffic(&self, totals: &mut LeafTotals) {
         totals.received += *self.received.lock();
         totals.sent += self.subscriber.outbound.tally();
+    }
+
+    fn connection(&self) -> ConnectionView {
+        let outbound = &self.subscriber.outbound;
+        let received = *self.received.lock();
+        let subscriptions = self.subscriber.subscriptions.lock().len();
+        ConnectionView {
+            cid: self.id,
+            remote: self.address,
+            started: self.started,
+            idle: clock::since(self.keep_alive.received_at().max(outbound.delivered_at())),
+            round_trip: Some(self.keep_alive.round_trip()).filter(|measured| !measured.is_zero()),
+            pending_bytes: outbound.pending(),
+            received,
+            sent: outbound.tally(),
+            stalls: 0,
+            subscriptions,
+            stopped: None,
+            reason: None,
+            encryption: None,
+            kind: ConnectionKind::Nats,
+            client: self.subscriber.client(),
+        }
     }
 
     fn view(&self, with_subjects: bool) -> LeafView {

@@ -250,22 +250,7 @@ impl SessionHandle {
     /// Its subscriptions, in no particular order.
     #[must_use]
     pub fn subscription_views(&self) -> Vec<SubscriptionView> {
-        let account = self.client().account.clone();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        self.subscriber
-            .subscriptions
-            .lock()
-            .values()
-            .map(|subscription| SubscriptionView {
-                account: account.clone(),
-                cid: self.cid,
-                subject: text(&subscription.filter),
-                queue: text(&subscription.queue),
-                sid: text(&subscription.sid),
-                msgs: subscription.delivered(),
-                max: subscription.max(),
-            })
-            .collect()
+        SubscriptionView::all_of(&self.subscriber, &self.client().account, self.cid)
     }
 }
 
@@ -347,4 +332,22 @@ pub struct SubscriptionView {
     pub msgs: u64,
     /// Removed after that many deliveries; 0 is never.
     pub max: u64,
+}
+
+impl SubscriptionView {
+    /// The subscriptions of the connection `cid`, in any order.
+    pub(crate) fn all_of(subscriber: &Subscriber, account: &AccountName, cid: u64) -> Vec<Self> {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let subscriptions = subscriber.subscriptions.lock();
+        let views = subscriptions.values().map(|subscription| Self {
+            account: account.clone(),
+            cid,
+            subject: text(&subscription.filter),
+            queue: text(&subscription.queue),
+            sid: text(&subscription.sid),
+            msgs: subscription.delivered(),
+            max: subscription.max(),
+        });
+        views.collect()
+    }
 }

@@ -69,6 +69,7 @@ pub struct Sessions {
     readers: Mutex<HashMap<u64, Admission>>,
     closed: Mutex<Closed>,
     next_cid: AtomicU64,
+    total_connections: AtomicU64,
     slow_consumers: AtomicU64,
     stale_connections: AtomicU64,
     stalls: AtomicU64,
@@ -147,6 +148,7 @@ impl Sessions {
             readers: Mutex::default(),
             closed: Mutex::new(Closed::default()),
             next_cid: AtomicU64::new(1),
+            total_connections: AtomicU64::new(0),
             slow_consumers: AtomicU64::new(0),
             stale_connections: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
@@ -184,7 +186,7 @@ impl Sessions {
     /// Creates the handle of a new client, without registering it. Without a writer, its output waits for
     /// [`Outbound::open`].
     pub(crate) fn new_handle(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
-        let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
+        let cid = self.next_client();
         let limits = self.limits.load();
         let outbound = Outbound::new(writer, limits.max_pending, limits.write_deadline);
         let outbound =
@@ -198,7 +200,7 @@ impl Sessions {
 
     /// Creates the handle of an HTTP reader. Nothing is written to it.
     pub(crate) fn new_http_handle(&self, remote: SocketAddr) -> Arc<SessionHandle> {
-        let (cid, outbound) = (self.next_cid.fetch_add(1, Ordering::Relaxed), Outbound::without_socket(0));
+        let (cid, outbound) = (self.next_client(), Outbound::without_socket(0));
         outbound.open(None);
         let handle = SessionHandle::new(cid, Arc::new(outbound), remote, self.clock.now()).into_http();
         handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
@@ -297,6 +299,16 @@ impl Sessions {
         self.handles().iter().flat_map(|handle| handle.subscription_views()).collect()
     }
 
+    /// A number for a client or a leaf link, which `/connz` lists together.
+    pub(crate) fn next_cid(&self) -> u64 {
+        self.next_cid.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn next_client(&self) -> u64 {
+        self.total_connections.fetch_add(1, Ordering::Relaxed);
+        self.next_cid()
+    }
+
     /// The account and the subscriptions of one open connection.
     #[must_use]
     pub fn subscriptions_of(&self, cid: u64) -> Option<(AccountName, Vec<SubscriptionView>)> {
@@ -308,7 +320,7 @@ impl Sessions {
     #[must_use]
     pub fn totals(&self) -> Totals {
         let mut totals = Totals {
-            total_connections: self.next_cid.load(Ordering::Relaxed) - 1,
+            total_connections: self.total_connections.load(Ordering::Relaxed),
             slow_consumers: self.slow_consumers.load(Ordering::Relaxed),
             stale_connections: self.stale_connections.load(Ordering::Relaxed),
             stalls: self.stalls.load(Ordering::Relaxed),

@@ -23,6 +23,7 @@ impl Publisher {
         item: Option<InboundItem>,
     ) -> usize {
         let Some(account) = &self.account else { return 0 };
+        self.stage.server_traffic(&account.name).received.leaves += staged.message.traffic();
         let at = self.routes.find(&self.router, account, staged.to, self.scope, &mut self.stage);
         let route = self.routes.route(at);
         let wanted = Recipients::Named { plain: true, queues };

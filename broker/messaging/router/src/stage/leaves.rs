@@ -7,9 +7,9 @@ use super::{MESSAGE_BYTES_USUAL, Recipients, SLOT_BYTES_USUAL, Stage, Staged, to
 use crate::leaf::encode;
 use crate::leaf::route::{LeafMembers, Via};
 use crate::queue_group::QueueGroup;
-use crate::repeat;
 use crate::route::Route;
 use crate::super_cluster::is_importer_queue;
+use crate::{MessageRef, repeat};
 
 impl Stage {
     /// Picks among the members of a group that are behind links, by weight.
@@ -69,8 +69,8 @@ impl Stage {
             }
             let message = &staged.message;
             let header = if leaf.headers { message.header } else { &[] };
-            slot.tally.msgs += 1;
-            slot.tally.bytes += (header.len() + message.payload.len()) as u64;
+            let traffic = MessageRef { header, ..*message }.traffic();
+            slot.tally += traffic;
             if let Some(responses) = leaf.end.responses.as_ref().filter(|_| !message.reply.is_empty()) {
                 responses.record_request(message.reply);
             }
@@ -85,6 +85,8 @@ impl Stage {
                 slot.to.outbound.allow_large_message(written);
             }
             self.staged += written;
+            let sent = &mut self.server_traffic(account).sent;
+            *(if leaf.cluster.is_some() { &mut sent.clusters } else { &mut sent.leaves }) += traffic;
             copies += 1;
         }
         for group in &mut route.queues {

@@ -83,6 +83,7 @@ impl ClusterReceiver {
         let Arrived { mut staged, addressed, queues, item, is_response, requester } = *arrived;
         let Some((at, end)) = self.current.zip(self.link.leaf.as_ref()) else { return 0 };
         let AccountRoutes { table, routes } = self.accounts.at(at);
+        self.stage.server_traffic(&table.name).received.clusters += staged.message.traffic();
         if end.stays_in_cluster(&table.name, addressed) {
             return 0;
         }

@@ -1,10 +1,12 @@
-//! `/accountz` and `/accstatz`: accounts and their client traffic.
+//! `/accountz` and `/accstatz`: accounts and their traffic.
 
 use std::collections::HashSet;
 
 use levee_config::account::Accounts;
 use levee_protocol::ids::AccountName;
-use levee_reports::accountz::{Account, AccountStats, Accountz, Accstatz};
+use levee_reports::accountz::{Account, AccountStats, AccountTraffic, Accountz, Accstatz};
+use levee_router::outbound::TrafficCount;
+use levee_router::server_traffic::ByLink;
 
 use super::{InvalidParameter, MonitoringSource, Parameters, ServerFacts, sharing};
 use crate::traffic;
@@ -58,7 +60,7 @@ fn describe(
     }
 }
 
-/// Client traffic since startup, by account. Accounts without connections are only listed with `unused`. `acc`
+/// Traffic since startup, by account. Accounts without connections are only listed with `unused`. `acc`
 /// selects accounts by names that are separated by spaces.
 pub(super) fn statistics(
     source: &dyn MonitoringSource,
@@ -85,6 +87,7 @@ pub(super) fn stats_of(
         accounts.names().filter(|name| selected.as_ref().is_none_or(|all| all.contains(name.as_str())));
     let stats = names.map(|name| {
         let (links, clients) = (leaves.count(name), totals.remove(name).unwrap_or_default());
+        let servers = source.server_traffic(name);
         AccountStats {
             acc: name.to_string(),
             name: name.to_string(),
@@ -92,10 +95,21 @@ pub(super) fn stats_of(
             leafnodes: links,
             total_conns: clients.connections + links,
             num_subscriptions: clients.subscriptions,
-            sent: traffic(clients.sent),
-            received: traffic(clients.received),
+            sent: account_traffic(clients.sent, servers.sent),
+            received: account_traffic(clients.received, servers.received),
             slow_consumers: clients.slow_consumers,
         }
     });
     stats.collect()
+}
+
+fn account_traffic(clients: TrafficCount, ByLink { peers, clusters, leaves }: ByLink) -> AccountTraffic {
+    let all = [clients, peers, clusters, leaves];
+    AccountTraffic {
+        msgs: all.iter().map(|part| part.msgs).sum(),
+        bytes: all.iter().map(|part| part.bytes).sum(),
+        gateways: traffic(clusters),
+        routes: traffic(peers),
+        leafs: traffic(leaves),
+    }
 }

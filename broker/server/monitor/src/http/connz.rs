@@ -1,4 +1,4 @@
-//! `/connz`: client connections.
+//! `/connz`: the connections of clients, and leaf links.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -12,6 +12,7 @@ use levee_reports::connz::{Connection, Connz, PeerCertificate};
 use levee_router::ConnectionKind;
 use serde_json::{Map, Value, json};
 
+use super::subsz::Listing;
 use super::{ConnectionFacts, InvalidParameter, MonitoringSource, Parameters, subsz, uptime};
 
 /// Connections in one page unless the request says otherwise.
@@ -23,8 +24,7 @@ pub(super) fn document(
 ) -> Result<Connz, InvalidParameter> {
     let server = source.server();
     let auth = parameters.boolean("auth")?;
-    let subscriptions = parameters.boolean("subs")?;
-    let subscription_details = parameters.get("subs").is_some_and(|text| text == "detail");
+    let listing = Listing::of(parameters)?;
     let offset = parameters.count("offset", 0)?;
     let limit = parameters.count("limit", LIMIT_DEFAULT)?;
     let cid = parameters
@@ -39,7 +39,10 @@ pub(super) fn document(
         (Some("all" | "any"), _) | (None, Some(_)) => State::All,
         (Some(state), _) => return Err(InvalidParameter::State(state.to_owned())),
     };
-    let mut connections = if state == State::Closed { Vec::new() } else { source.connections() };
+    let mut connections = Vec::new();
+    if state != State::Closed {
+        connections.extend(source.connections().into_iter().chain(source.leaf_connections()));
+    }
     if state != State::Open {
         connections.extend(source.closed_connections());
     }
@@ -57,18 +60,14 @@ pub(super) fn document(
     if filter.is_some() && parameters.get("acc").is_none() {
         return Err(InvalidParameter::FilterWithoutAccount);
     }
-    let mut by_connection: HashMap<u64, Vec<SubscriptionView>> = HashMap::new();
-    if subscriptions || filter.is_some() {
-        for subscription in source.subscriptions() {
-            by_connection.entry(subscription.cid).or_default().push(subscription);
-        }
+    let mut by_connection = HashMap::new();
+    if listing != Listing::None || filter.is_some() {
+        by_connection =
+            subsz::by_connection(source.subscriptions().into_iter().chain(source.leaf_subscriptions()));
     }
     if let Some(filter) = filter {
         let is_within = |own: &SubscriptionView| is_subset(own.subject.as_bytes(), filter.as_bytes());
         connections.retain(|one| by_connection.get(&one.cid).is_some_and(|own| own.iter().any(is_within)));
-    }
-    if !subscriptions {
-        by_connection.clear();
     }
     let total = connections.len();
     let page = connections.iter().skip(offset).take(limit).map(|connection| {
@@ -77,13 +76,8 @@ pub(super) fn document(
         } else {
             without_identity(connection, server.now)
         };
-        let mut own = by_connection.remove(&connection.cid).unwrap_or_default();
-        own.sort_by(|a, b| a.subject.cmp(&b.subject));
-        if subscription_details {
-            report.subscriptions_list_detail = own.into_iter().map(subsz::describe).collect();
-        } else {
-            report.subscriptions_list = own.into_iter().map(|subscription| subscription.subject).collect();
-        }
+        let own = by_connection.remove(&connection.cid).unwrap_or_default();
+        (report.subscriptions_list, report.subscriptions_list_detail) = listing.lists(own);
         report
     });
     let connections: Vec<Connection> = page.collect();
@@ -196,6 +190,9 @@ fn without_identity(connection: &ConnectionFacts, now: Timestamp) -> Connection 
         tls_first: encryption.is_some_and(|encryption| encryption.is_first),
         ..Connection::default()
     };
+    if connection.is_leaf {
+        (report.kind, report.protocol) = ("Leafnode".to_owned(), String::new());
+    }
     if connection.kind == ConnectionKind::Mqtt {
         report.mqtt_client = std::mem::take(&mut report.name);
     }

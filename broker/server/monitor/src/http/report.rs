@@ -99,7 +99,7 @@ impl Monitoring {
             Report::Leafz => Document::Leafz(leafz::document(source, parameters)?),
             Report::Problemz => Document::Problemz(source.problem_list()),
             Report::Raftz => Document::Raftz(raftz::document(source, parameters)),
-            Report::Routez => Document::Routez(routez::document(source)),
+            Report::Routez => Document::Routez(routez::document(source, parameters)?),
             Report::Statsz => Document::Statsz(self.statsz().into()),
             Report::Subsz => Document::Subsz(subsz::document(source, parameters)?),
             Report::Varz => {

@@ -1,5 +1,7 @@
 //! `/subsz`: subscriptions.
 
+use std::collections::HashMap;
+
 use levee_frontend::nats::SubscriptionView;
 use levee_protocol::subject::{Filter, is_valid_literal};
 use levee_reports::subsz::{Subscription, Subsz};
@@ -45,8 +47,47 @@ pub(super) fn document(
     })
 }
 
-/// One subscription, as `/connz` shows it too.
-pub(super) fn describe(subscription: SubscriptionView) -> Subscription {
+/// How `/connz` and `/routez` list the subscriptions of a connection.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Listing {
+    None,
+    Subjects,
+    Details,
+}
+
+impl Listing {
+    pub(super) fn of(parameters: &Parameters) -> Result<Self, InvalidParameter> {
+        Ok(match (parameters.boolean("subs")?, parameters.get("subs")) {
+            (false, _) => Self::None,
+            (true, Some(text)) if text == "detail" => Self::Details,
+            (true, _) => Self::Subjects,
+        })
+    }
+
+    /// The fields `subscriptions_list` and `subscriptions_list_detail`.
+    pub(super) fn lists(self, mut own: Vec<SubscriptionView>) -> (Vec<String>, Vec<Subscription>) {
+        own.sort_by(|a, b| a.subject.cmp(&b.subject));
+        match self {
+            Self::None => (Vec::new(), Vec::new()),
+            Self::Subjects => {
+                (own.into_iter().map(|subscription| subscription.subject).collect(), Vec::new())
+            }
+            Self::Details => (Vec::new(), own.into_iter().map(describe).collect()),
+        }
+    }
+}
+
+pub(super) fn by_connection(
+    all: impl IntoIterator<Item = SubscriptionView>,
+) -> HashMap<u64, Vec<SubscriptionView>> {
+    let mut by_connection: HashMap<u64, Vec<SubscriptionView>> = HashMap::new();
+    for subscription in all {
+        by_connection.entry(subscription.cid).or_default().push(subscription);
+    }
+    by_connection
+}
+
+fn describe(subscription: SubscriptionView) -> Subscription {
     let SubscriptionView { account, cid, subject, queue, sid, msgs, max } = subscription;
     Subscription { account: account.to_string(), subject, qgroup: queue, sid, msgs, max, cid }
 }

@@ -70,6 +70,7 @@ impl MonitoringSource for Fixed {
         self.has_listed.store(true, Ordering::Relaxed);
         [(2, 10), (1, 20)]
             .map(|(cid, out_msgs)| ConnectionFacts {
+                is_leaf: false,
                 cid,
                 ip: "127.0.0.1".to_owned(),
                 port: 5000,

@@ -76,6 +76,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
         ],
         Report::Leafz => &[("subscriptions", "subs", Flag), ("account", "acc", Text)],
         Report::Raftz => &[("account", "acc", Text), ("group", "group", Text)],
+        Report::Routez => &[("subscriptions", "subs", Flag), ("subscriptions_detail", "subs", Detail)],
         Report::Subsz => &[
             ("subscriptions", "subs", Flag),
             ("account", "acc", Text),
@@ -83,7 +84,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("offset", "offset", Integer),
             ("limit", "limit", Integer),
         ],
-        Report::Problemz | Report::Routez | Report::Statsz | Report::Varz => &[],
+        Report::Problemz | Report::Statsz | Report::Varz => &[],
     }
 }
 
