@@ -30,9 +30,11 @@ impl Release {
     pub const FIFTH: Self = Self { commit: "f732b644", version: "0.5.0", level: 5 };
     /// The first with sweeps, gaps and site records.
     pub const SIXTH: Self = Self { commit: "e300e2b6", version: "0.6.0", level: 6 };
+    /// The first with early acks, the rules for objects and the log of removals.
+    pub const SEVENTH: Self = Self { commit: "20e6dea8", version: "0.7.0", level: 7 };
     /// Oldest first.
-    pub const ALL: [Self; 6] =
-        [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH, Self::FIFTH, Self::SIXTH];
+    pub const ALL: [Self; 7] =
+        [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH, Self::FIFTH, Self::SIXTH, Self::SEVENTH];
     /// The one that `deploy/lib/releases` optimizes, for the soak.
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 
