@@ -106,6 +106,11 @@ async fn three_servers_of_the_sixth_release_are_upgraded_rolled_back_and_finaliz
     upgrade_roll_back_and_finalize(Release::SIXTH).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_of_the_seventh_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::SEVENTH).await
+}
+
 async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
@@ -188,6 +193,11 @@ async fn snapshots_pass_to_and_from_the_fifth_release() -> Result<()> {
 #[tokio::test]
 async fn snapshots_pass_to_and_from_the_sixth_release() -> Result<()> {
     exchange_snapshots(Release::SIXTH).await
+}
+
+#[tokio::test]
+async fn snapshots_pass_to_and_from_the_seventh_release() -> Result<()> {
+    exchange_snapshots(Release::SEVENTH).await
 }
 
 async fn exchange_snapshots(release: Release) -> Result<()> {

@@ -66,6 +66,16 @@ async fn origins_of_the_sixth_release_can_be_upgraded_first() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn standbys_of_the_seventh_release_keep_working() -> Result<()> {
+    upgrade_both_sites(Release::SEVENTH, Side::West).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn origins_of_the_seventh_release_can_be_upgraded_first() -> Result<()> {
+    upgrade_both_sites(Release::SEVENTH, Side::East).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_source_keeps_its_position_whichever_site_is_upgraded_first() -> Result<()> {
     for first in [Side::East, Side::West] {
         upgrade_with_a_source(first).await.with_context(|| format!("with {} first", first.name()))?;

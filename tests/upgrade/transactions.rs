@@ -41,6 +41,11 @@ async fn transactions_stay_open_through_an_upgrade_from_the_sixth_release_and_it
     upgrade_and_roll_back(Release::SIXTH).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_stay_open_through_an_upgrade_from_the_seventh_release_and_its_rollback() -> Result<()> {
+    upgrade_and_roll_back(Release::SEVENTH).await
+}
+
 async fn upgrade_and_roll_back(release: Release) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
     let brokers = Brokers([Port::take()?, Port::take()?, Port::take()?]);
