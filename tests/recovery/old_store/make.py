@@ -58,10 +58,11 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.reader = self.socket.makefile("rb")
         options = {"user": user, "pass": user, "name": name, "verbose": False, "headers": True}
-        self.socket.sendall(f"CONNECT {json.dumps(options)}\r\nSUB inbox 1\r\n".encode())
+        self.inbox = f"inbox.{self.socket.getsockname()[1]}.{port}"
+        self.socket.sendall(f"CONNECT {json.dumps(options)}\r\nSUB {self.inbox} 1\r\n".encode())
 
     def request(self, subject: str, payload: str = "", headers: Headers | None = None) -> Message:
-        self.socket.sendall(frame(subject, "inbox", payload, headers))
+        self.socket.sendall(frame(subject, self.inbox, payload, headers))
         while True:
             verb, *words = self.reader.readline().decode().split()
             if verb == "PING":
@@ -366,7 +367,7 @@ def archive(name: str, *directories: Path) -> None:
         # RocksDB's text logs hold paths.
         return None if Path(member.name).name.startswith("LOG") else member
 
-    with tarfile.open(HERE / name, "w:gz") as tar:
+    with tarfile.open(HERE / name, "w:xz" if name.endswith(".xz") else "w:gz") as tar:
         for directory in directories:
             tar.add(directory, arcname=directory.name, filter=anonymous)
 
