@@ -5,6 +5,7 @@
 mod fifth;
 mod fourth;
 mod second;
+mod seventh;
 mod sixth;
 mod third;
 
@@ -101,8 +102,8 @@ pub(crate) fn unpack(store: &Path) -> Result<()> {
 
 fn extract(archive: &[u8], store: &Path) -> Result<()> {
     std::fs::create_dir_all(store)?;
-    std::fs::write(store.join("store.tar.gz"), archive)?;
-    let status = Command::new("tar").args(["-xmzf", "store.tar.gz"]).current_dir(store).status()?;
+    std::fs::write(store.join("store.tar"), archive)?;
+    let status = Command::new("tar").args(["-xmf", "store.tar"]).current_dir(store).status()?;
     ensure!(status.success(), "tar: {status}");
     Ok(())
 }

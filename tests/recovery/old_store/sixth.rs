@@ -49,15 +49,7 @@ async fn the_transactions_ttls_and_schedules_of_the_sixth_release_become_due() -
 
     aged.start().await?;
 
-    aged.kafka_shows("kafka_aborted").await?;
-    let client = aged.old.sites.west.client().await?;
-    wait_until("the shorter TTL has ended, and the schedule has fired", PATIENCE, async || {
-        let (kept, logged) = (contents(&client, "FLEETING").await?, contents(&client, "LOGGED").await?);
-        ensure!(kept.iter().map(|message| message.seq).eq([2]), "{kept:?}");
-        ensure!(logged.iter().filter_map(|event| event.header("ce-type")).eq(["sent", "due"]), "{logged:?}");
-        Ok(Some(()))
-    })
-    .await
+    all_becomes_due(&aged).await
 }
 
 #[tokio::test]
@@ -82,9 +74,13 @@ async fn an_export_leaves_out_the_rest_of_an_unfinished_purge() -> Result<()> {
     Ok(())
 }
 
-/// Adds the account whose clients have moved to east.
 async fn unpack(test: &str, age: Duration) -> Result<Option<Aged>> {
-    let Some(aged) = Aged::unpack(test, "sixth", age).await? else { return Ok(None) };
+    unpack_with_depot(test, "sixth", age).await
+}
+
+/// Adds the account whose clients have moved to east.
+pub(super) async fn unpack_with_depot(test: &str, store: &str, age: Duration) -> Result<Option<Aged>> {
+    let Some(aged) = Aged::unpack(test, store, age).await? else { return Ok(None) };
     let depot = "accounts {\n  DEPOT { jetstream: enabled, users: [{ user: depot, password: depot }] }";
     aged.old
         .sites
@@ -94,7 +90,19 @@ async fn unpack(test: &str, age: Duration) -> Result<Option<Aged>> {
     Ok(Some(aged))
 }
 
-async fn read_and_continue(aged: &Aged) -> Result<()> {
+pub(super) async fn all_becomes_due(aged: &Aged) -> Result<()> {
+    aged.kafka_shows("kafka_aborted").await?;
+    let client = aged.old.sites.west.client().await?;
+    wait_until("the shorter TTL has ended, and the schedule has fired", PATIENCE, async || {
+        let (kept, logged) = (contents(&client, "FLEETING").await?, contents(&client, "LOGGED").await?);
+        ensure!(kept.iter().map(|message| message.seq).eq([2]), "{kept:?}");
+        ensure!(logged.iter().filter_map(|event| event.header("ce-type")).eq(["sent", "due"]), "{logged:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+pub(super) async fn read_and_continue(aged: &Aged) -> Result<()> {
     fifth::read_and_continue(aged).await?;
     read_resources(&aged.old).await?;
     moved_clients_are_refused(&aged.old).await?;

@@ -34,6 +34,9 @@ NULL_TEXT = b"\xff\xff"
 class Site(second.Site):
     """Adds the Kafka port."""
 
+    # Further flags for a restore that overwrites a stream.
+    overwrite_flags: tuple[str, ...] = ()
+
     def configure(self, other: second.Site) -> None:
         super().configure(other)
         self.kafka = second.free_port()
