@@ -333,7 +333,6 @@ def test_a_shared_message_goes_to_a_member_that_may_receive_it(start, paho):
     limited = "{user: limited, password: pw, permissions { subscribe { deny: 'm.secret' } } }"
     nodes = start(3, top=f"authorization {{ users: [{{user: full}}, {limited}] }}, no_auth_user: full")
     publisher = paho(nodes[0].mqtt, V5)
-    # A consumer prefers the members on its leader.
     near = leader(nodes, "$MQTT_messages")
     far = next(node for node in nodes if node is not near)
     denied = paho(near.mqtt, V5, prepare=login("limited"))

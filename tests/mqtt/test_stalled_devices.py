@@ -5,7 +5,7 @@ from support.brokers import until
 from support.harness import STEADY
 from support.mqtt_clients import PUBACK, V5, Raw
 
-RECEIVE_MAXIMUM_2 = b"\x21\0\2"
+RECEIVE_MAXIMUM_36 = b"\x21\0\x24"
 
 
 def bound_consumers(nodes):
@@ -20,19 +20,28 @@ def test_stalled_devices_pause_their_consumers_and_later_get_each_message_once(s
     monkeypatch.setenv("GOMEMLIMIT", "16MiB")
     nodes = start(count, top=f"max_pending: 2MB, levee {{ {STEADY} }}", mqtt="ack_wait: '10m'")
     devices = [
-        Raw.connected(node.mqtt, f"device{number}", V5, properties=RECEIVE_MAXIMUM_2)
+        Raw.connected(node.mqtt, f"device{number}", V5, properties=RECEIVE_MAXIMUM_36)
         for number, node in enumerate(nodes * 3)
     ]
+    publisher = Raw.connected(nodes[0].mqtt, "publisher")
+    for number in range(36):
+        publisher.publish(f"settings/{number}", b"on", 1, flags=1)
+        publisher.expect(PUBACK, 1)
+    # These retained messages fill the windows, so the consumers' messages have to wait in the server.
     for device in devices:
         device.subscribe("firmware", 1)
+        device.subscribe("settings/+", 1)
+    unacknowledged = [(device, device.message()[1]) for device in devices for _ in range(36)]
     # Less than `max_pending`, so only the budget that they share can pause them.
-    publisher, parts = Raw.connected(nodes[0].mqtt, "publisher"), [bytes([n]) * 50_000 for n in range(36)]
+    parts = [bytes([n]) * 50_000 for n in range(36)]
     for part in parts:
         publisher.publish("firmware", part, 1)
         publisher.expect(PUBACK, 1)
 
     until(lambda: bound_consumers(nodes) == 0)
 
+    for device, id in unacknowledged:
+        device.ack(PUBACK, id)
     for part in parts:
         for device in devices:
             _, id, payload = device.message()

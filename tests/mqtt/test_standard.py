@@ -10,7 +10,7 @@ from pathlib import Path
 import paho.mqtt.client as mqtt
 import pytest
 from paho.mqtt.packettypes import PacketTypes
-from support.brokers import MOSQUITTO, until
+from support.brokers import MOSQUITTO
 from support.harness import TIMEOUT
 from support.mqtt_clients import DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, properties
 
@@ -353,26 +353,6 @@ def test_a_client_limits_its_messages_in_flight_and_their_size(broker, name):
     subscriber.ack(PUBACK, second[1])
 
     assert [first[2], second[2], subscriber.message()[2]] == [b"0", b"1", b"2"]
-
-
-@pytest.mark.parametrize("qos", [0, 1])
-def test_a_shared_subscription_gives_each_message_to_one_member(broker, name, qos):
-    members, alone, publisher = [broker.client(V3), broker.client(V5)], broker.client(V5), broker.client(V5)
-    for member in members:
-        assert member.subscribe(f"$share/workers/{name}/#", qos) == qos
-    alone.subscribe(f"$share/audit/{name}/#", 1)
-    broker.propagate()
-    sent = [f"{number:02}" for number in range(60)]
-
-    for payload in sent:
-        publisher.client.publish(f"{name}/job", payload, qos)
-
-    assert alone.payloads(60) == sent
-    until(lambda: sum(member.messages.qsize() for member in members) >= 60)
-    shares = [member.payloads(member.messages.qsize()) for member in members]
-    assert sorted(shares[0] + shares[1]) == sent
-    # Servers prefer their own members.
-    assert all(shares) or len(broker.nodes) > 1
 
 
 def test_a_client_without_an_id_is_assigned_one_when_it_reconnects_too(broker):

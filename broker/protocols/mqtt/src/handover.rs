@@ -1,6 +1,6 @@
 //! A shared subscription's message that has reached a member without the permission for its topic.
 //!
-//! A consumer prefers the members on its own server, so a plain redelivery might never reach another one. Instead the member
+//! A plain redelivery goes to any member with room, which is most likely one that may not receive it. Instead the member
 //! offers the subject to all members, and sends the message to the first that may receive it, which then acknowledges it.
 //! Whatever is lost on the way is redelivered after `ack_wait`.
 
@@ -14,6 +14,7 @@ use levee_router::local_client::{Received, Request};
 
 use crate::account::Account;
 use crate::consumer;
+use crate::group::Group;
 use crate::store::{MESSAGES, Store};
 
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,19 +36,19 @@ pub(crate) fn member_subject(consumer: &str, member: &str) -> String {
 /// Finds another member for a message, which has its publisher's subject. `rules` are those of the member that has it now.
 pub(crate) async fn run(account: Arc<Account>, consumer: String, rules: String, message: Received) {
     let store = &account.store;
-    let group = match consumer::group(store, &consumer).await {
+    let group = match Group::load(store, &consumer).await {
         Ok(Some(group)) => group,
         Ok(None) => return,
         Err(error) => return tracing::debug!("failed to hand over a shared MQTT message: {error}"),
     };
-    let response = if group.rules == Some(rules) {
+    let response = if group.rules() == Some(&rules) {
         // No member has ever had the permission.
         Bytes::new()
     } else if offer(store, &consumer, &message).await {
         return;
     } else {
         let Some(ack) = AckReply::parse(&message.reply) else { return };
-        let delay = retry_delay(store.now().since(ack.timestamp).to_std(), ack.attempt, group.idle_max);
+        let delay = retry_delay(store.now().since(ack.timestamp).to_std(), ack.attempt, group.idle_max());
         delay.map_or_else(Bytes::new, |delay| format!("-NAK {}ms", delay.as_millis()).into())
     };
     store

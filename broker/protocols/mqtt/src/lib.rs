@@ -11,6 +11,7 @@
 //! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
 //! | `confirm`, `refusal` | the write to a bus that a publish waits for; the failures that end only one message |
 //! | `consumer`, `cover` | the consumers that queue QoS 1 and 2 messages; their filters |
+//! | `group`, `pull` | the consumer of a shared subscription; a member's requests to it |
 //! | `handover` | a shared subscription's message for a member that may not receive it |
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
 //! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
@@ -26,12 +27,14 @@ mod consumer;
 mod cover;
 mod ending;
 mod frontend;
+mod group;
 mod handover;
 mod headers;
 mod history;
 mod message;
 mod monitoring;
 mod packet;
+mod pull;
 mod refusal;
 mod session;
 mod site;

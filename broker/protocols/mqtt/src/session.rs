@@ -30,7 +30,6 @@ use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use crate::account::Account;
-use crate::consumer;
 use crate::headers::{self, Flags};
 use crate::history::Provenance;
 use crate::message::{self, Message};
@@ -38,6 +37,7 @@ use crate::packet::control::NEVER_EXPIRES;
 use crate::store::{MSG_ID, SESSIONS, Store, StoreError, TTL};
 use crate::subscriptions::Subscription;
 use crate::window::SavedWindow;
+use crate::{consumer, group};
 
 /// The last token of the subject of the unacknowledged deliveries.
 pub(crate) const WINDOW: &str = "out";
@@ -67,7 +67,7 @@ pub(crate) struct Record {
     pub(crate) expiry_secs: u32,
     #[prost(message, optional, boxed, tag = "7")]
     pub(crate) will: Option<Box<Will>>,
-    /// Only recorded for a session that outlives its connection.
+    /// While its client is connected, only recorded for a session that outlives the connection.
     #[prost(message, repeated, tag = "8")]
     pub(crate) subscriptions: Vec<Subscription>,
     /// The creation time of the consumer for which the subscriptions' start sequences hold.
@@ -284,7 +284,11 @@ impl Session {
         let mut next = self.record.clone();
         let has_expired = is_due(next.expires());
         let will = if is_due(next.will_due()) { next.will.take() } else { None };
+        let mut shared = Vec::new();
         if has_expired {
+            shared.extend(
+                next.subscriptions.iter().filter(|one| one.is_shared()).map(|one| one.filter.clone()),
+            );
             // The record stays until its state is deleted, so that a sweep can complete an interrupted deletion.
             next = if next.has_state { Record { expiry_secs: 0, ..next } } else { Record::default() };
         }
@@ -292,8 +296,9 @@ impl Session {
         if let Some(will) = will {
             will.publish(store).await;
         }
+        group::end_unused(store, shared).await;
         if has_expired && self.record.has_state {
-            consumer::delete_own(store, &self.record.id).await?;
+            consumer::delete(store, &consumer::own_name(&self.record.id)).await?;
             self.purge_state(store, ">").await?;
             self.replace(store, Record::default()).await?;
         }

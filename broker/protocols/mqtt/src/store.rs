@@ -14,7 +14,7 @@ use levee_protocol::api::{
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
-use levee_router::local_client::{LocalUser, Requester};
+use levee_router::local_client::{LocalClient, LocalUser, Requester};
 use levee_router::{ClientInfo, ConnectionKind, Router};
 use levee_runtime::clock;
 use levee_stream_handle::{Error, Message, Options, Page, Read, Streams};
@@ -28,7 +28,9 @@ pub(crate) const MSG_ID: &str = "Nats-Msg-Id";
 pub(crate) const TTL: &str = "Nats-TTL";
 
 /// Wildcard filters of MQTT clients do not match it, unlike `_INBOX`.
-const INBOX: &str = "$MQTT.inbox";
+pub(crate) const INBOX: &str = "$MQTT.inbox";
+/// How long a server may take to confirm that it knows the subscriptions.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const PAGE_MESSAGES_MAX: u32 = 256;
 const PAGE_BYTES_MAX: u32 = 1 << 20;
@@ -145,6 +147,16 @@ impl Store {
     pub(crate) fn confirmations(&self, account: &AccountName) -> Requester {
         let start = || Requester::to_streams(self.router(), Self::user(account), INBOX);
         self.confirmations.lock().entry(account.clone()).or_insert_with(start).clone()
+    }
+
+    /// A client for requests whose responses go to another one.
+    pub(crate) fn publisher(&self) -> LocalClient {
+        LocalClient::connect(self.router(), Self::user(&self.account), usize::MAX)
+    }
+
+    /// Waits until the other servers know the subscriptions of this one.
+    pub(crate) async fn flush_subscriptions(&self) {
+        self.parts.peers.flush(FLUSH_TIMEOUT).await;
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {

@@ -9,7 +9,7 @@ use crate::topic::{self, Invalid};
 
 /// The limit on a session's filters and their subjects together, because its record holds them all.
 const BYTES_MAX: usize = 8 << 20;
-/// Each shared subscription has a consumer, which its members check periodically.
+/// Each shared subscription has a consumer, from which its members pull periodically.
 const SHARED_MAX: usize = 1000;
 
 /// Persisted: never renumber.

@@ -22,7 +22,7 @@ pub(crate) struct Window {
     last_id: u16,
     /// Where the sequences are from.
     pub(crate) provenance: Provenance,
-    capacity: usize,
+    capacity: u16,
 }
 
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl Window {
                 last_fork: saved.last_fork,
                 history: saved.history.clone(),
             },
-            capacity: capacity.into(),
+            capacity,
         };
         for entry in &saved.entries {
             let (id, seq) = (entry.id as u16, entry.seq);
@@ -163,8 +163,21 @@ impl Window {
         Some(released)
     }
 
+    pub(crate) fn capacity(&self) -> u16 {
+        self.capacity
+    }
+
+    /// The free slots.
+    pub(crate) fn room(&self) -> usize {
+        usize::from(self.capacity).saturating_sub(self.entries.len() - self.unsent.len())
+    }
+
     pub(crate) fn has_capacity(&self) -> bool {
-        self.entries.len() - self.unsent.len() < self.capacity
+        self.room() > 0
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
     }
 
     /// Whether a new delivery gets a slot and a packet id.
@@ -259,7 +272,12 @@ impl Window {
         Some(entry.ack)
     }
 
-    /// The ack subjects of the unacknowledged messages of shared subscriptions.
+    /// The ack subjects of the unacknowledged messages.
+    pub(crate) fn acks(&self) -> impl Iterator<Item = &Bytes> {
+        self.entries.values().map(|entry| &entry.ack).filter(|ack| !ack.is_empty())
+    }
+
+    /// Those of shared subscriptions.
     pub(crate) fn shared_acks(&self) -> impl Iterator<Item = &Bytes> {
         self.entries.values().filter(|entry| entry.seq == 0 && !entry.ack.is_empty()).map(|entry| &entry.ack)
     }

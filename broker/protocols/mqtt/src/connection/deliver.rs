@@ -107,6 +107,15 @@ impl Queue {
         self.has_retained
     }
 
+    /// The ack subjects of the consumers' messages.
+    pub(super) fn acks(&self) -> impl Iterator<Item = &Bytes> {
+        self.entries.iter().map(|one| &one.message.reply).filter(|ack| !ack.is_empty())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -142,7 +151,7 @@ impl Connection {
     pub(super) async fn deliver(&mut self) -> Result<bool, Ending> {
         self.take_deliveries();
         if self.feed.as_ref().is_some_and(|feed| feed.needs_repair()) {
-            Box::pin(self.repair_feed()).await;
+            Box::pin(self.repair_feed()).await?;
         }
         if self.wants_retained() {
             Box::pin(self.read_retained()).await.map_err(|error| self.account.failed(error))?;

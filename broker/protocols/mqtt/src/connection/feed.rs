@@ -4,6 +4,9 @@
 //! a gap, a repetition or a lost ack, all of which a leader change can cause, it is reset and repeats what is
 //! unacknowledged.
 //!
+//! That consumer delivers no more than the window holds. While the client acknowledges anything, the `ack_wait` of its other
+//! messages is extended, so only a client that has stopped gets or loses them by redelivery.
+//!
 //! The queue counts in the server's budget for unread messages. When it is full, the connection unsubscribes, which pauses the
 //! consumer on whichever server leads it. Once the client has read enough, a reset brings what was dropped.
 
@@ -21,9 +24,10 @@ use tokio::time::Instant;
 use super::Connection;
 use super::burst::SMALL_MAX;
 use super::deliver::Origin;
-use super::shared::{self, Memberships};
+use super::shared::{self, Memberships, UNREQUESTED};
 use crate::consumer::{self, DELIVER_GROUP};
 use crate::cover;
+use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::history::Provenance;
 use crate::site;
@@ -38,6 +42,8 @@ const OWN: u64 = 0;
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay of a reset. Deliveries from before an earlier reset look like a gap, until its first delivery arrives.
 const RESET_DELAY: Duration = Duration::from_millis(200);
+/// How often in an `ack_wait` it is extended.
+const EXTENSIONS_MAX: u32 = 8;
 /// A queue may hold this much, whatever the others hold.
 const QUEUED_BYTES_MIN: usize = 256 << 10;
 /// The precision with which a queue counts in the budget, so that a client which keeps up writes to nothing shared.
@@ -66,6 +72,8 @@ pub(super) struct Feed {
     /// The highest sequence that was queued.
     last_queued: u64,
     reset_at: Option<Instant>,
+    /// Since when messages have waited for the client without an extension of their `ack_wait`.
+    waiting_since: Option<Instant>,
     acks: Vec<Request>,
     /// The last ack of each flush.
     confirmations: Writes<(), Response>,
@@ -74,7 +82,7 @@ pub(super) struct Feed {
 impl Feed {
     pub(super) fn new(store: &Store, client: &Client) -> Self {
         Self {
-            // The consumers' limits on unacknowledged messages bound it.
+            // The window bounds it.
             inbox: LocalClient::within(store.router(), client.unread_share()),
             share: client.unread_share(),
             shared: Memberships::default(),
@@ -83,6 +91,7 @@ impl Feed {
             expected: 1,
             last_queued: 0,
             reset_at: None,
+            waiting_since: None,
             acks: Vec::new(),
             confirmations: Writes::new(),
         }
@@ -93,16 +102,20 @@ impl Feed {
         tokio::select! {
             () = self.inbox.arrival() => {}
             () = self.confirmations.done() => {}
+            Some(()) = self.shared.handed_over() => {}
         }
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         let ack_due = self.confirmations.oldest().map(|sent| sent + ACK_TIMEOUT);
-        [ack_due, self.reset_at, self.shared.check_at].into_iter().flatten().min()
+        [ack_due, self.reset_at, self.shared.next_check(), self.shared.next_pull()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     pub(super) fn needs_repair(&self) -> bool {
-        is_past(self.reset_at) || is_past(self.shared.check_at)
+        is_past(self.reset_at) || is_past(self.shared.next_check())
     }
 
     pub(super) fn acknowledge(&mut self, subject: Bytes) {
@@ -111,7 +124,7 @@ impl Feed {
 
     /// Makes a consumer deliver a message again at once.
     pub(super) fn refuse(&mut self, subject: Bytes) {
-        self.acks.push(Request { subject, header: Bytes::new(), payload: Bytes::from_static(b"-NAK") });
+        self.acks.push(Request { subject, header: Bytes::new(), payload: consumer::NAK });
     }
 
     pub(super) async fn send_acks(&mut self, requester: &Requester) {
@@ -186,10 +199,13 @@ impl Connection {
         feed.check_confirmations();
         let (is_memory_nearly_full, mut taken) = (LazyCell::new(memory::is_nearly_full), 0);
         while let Some(mut message) = feed.inbox.next() {
-            let number = std::str::from_utf8(&message.sid).ok().and_then(|sid| sid.parse().ok());
-            let Some(number) = number else { continue };
+            let sid = std::str::from_utf8(&message.sid).ok().and_then(|sid| sid.parse::<u64>().ok());
+            let Some(sid) = sid else { continue };
+            let (number, is_pulled) = (sid & !UNREQUESTED, sid != OWN && sid & UNREQUESTED == 0);
             let Some(ack) = AckReply::parse(&message.reply) else {
-                if let Some(subscription) = self.subscriptions.get(number) {
+                if is_pulled {
+                    feed.shared.on_status(number, &message);
+                } else if let Some(subscription) = self.subscriptions.get(number) {
                     shared::answer_offer(&self.account, &self.client, subscription, &message);
                 }
                 continue;
@@ -198,6 +214,9 @@ impl Connection {
                 (ack.stream_seq.0, ack.consumer_seq, ack.attempt, ack.pending);
             if !message.subject.starts_with(MESSAGES.prefix.as_bytes()) {
                 continue;
+            }
+            if is_pulled {
+                feed.shared.on_delivery(number, &message, pending);
             }
             message.subject = message.subject.slice(MESSAGES.prefix.len()..);
             let is_full = self.queue.bytes() > feed.allowance(&self.client);
@@ -240,13 +259,37 @@ impl Connection {
         }
     }
 
-    /// Resets the session's own consumer, or checks the shared ones. The connection survives a failure, and retries.
-    pub(super) async fn repair_feed(&mut self) {
+    /// Restarts the `ack_wait` of the messages in the window and the queue, if the client has just acknowledged others.
+    pub(super) fn extend_ack_wait(&mut self) {
         let Some(feed) = &mut self.feed else { return };
+        if self.window.is_empty() && self.queue.len() == 0 {
+            feed.waiting_since = None;
+            return;
+        }
+        let now = clock::monotonic();
+        let since = feed.waiting_since.get_or_insert(now);
+        if !feed.acks.is_empty() && now - *since >= self.client.settings().ack_wait / EXTENSIONS_MAX {
+            *since = now;
+            let extension = |subject: &Bytes| Request {
+                subject: subject.clone(),
+                header: Bytes::new(),
+                payload: consumer::IN_PROGRESS,
+            };
+            // The last ack is confirmed, which must cover the client's own.
+            feed.acks.splice(..0, self.window.acks().chain(self.queue.acks()).map(extension));
+        }
+    }
+
+    /// Resets the session's own consumer, or checks the shared ones. The connection survives a failure that a retry can cure.
+    pub(super) async fn repair_feed(&mut self) -> Result<(), Ending> {
+        let Some(feed) = &mut self.feed else { return Ok(()) };
         let has_capacity = self.queue.bytes() <= feed.allowance(&self.client) / 2;
         let mut repaired = Ok(());
-        if is_past(feed.shared.check_at) {
+        if is_past(feed.shared.next_check()) {
             repaired = self.check_shared().await;
+            if let Err(error @ StoreError::Refused(_)) = repaired {
+                return Err(self.account.failed(error));
+            }
         } else if has_capacity {
             feed.reset_at = None;
             repaired = self.reset_own().await;
@@ -259,6 +302,7 @@ impl Connection {
         if let Err(error) = repaired {
             tracing::debug!("{} - failed to repair an MQTT consumer: {error}", self.client.label());
         }
+        Ok(())
     }
 
     async fn reset_own(&mut self) -> Result<(), StoreError> {
@@ -319,7 +363,7 @@ impl Connection {
             (feed.own, feed.subjects, feed.reset_at) = (None, Vec::new(), None);
         }
         if self.session.record.consumer_created != 0 {
-            consumer::delete_own(&self.account.store, &self.session.record.id).await?;
+            consumer::delete(&self.account.store, &consumer::own_name(&self.session.record.id)).await?;
             self.session.record.consumer_created = 0;
         }
         Ok(())
@@ -327,7 +371,9 @@ impl Connection {
 
     async fn provide_own(&mut self, subjects: Vec<String>) -> Result<(), StoreError> {
         self.session.record.has_state = true;
-        let info = consumer::provide_own(&self.account.store, &self.session.record, &subjects).await?;
+        let capacity = self.window.capacity();
+        let info =
+            consumer::provide_own(&self.account.store, &self.session.record, &subjects, capacity).await?;
         if !self.has_own_consumer() || self.window.provenance.consumer_created != info.created.0 {
             self.adopt_history(info.created.0).await?;
         }
@@ -378,7 +424,8 @@ impl Connection {
     /// Stops all deliveries, and returns the unacknowledged messages of shared subscriptions for other members.
     pub(super) fn return_shared(&mut self) {
         let Some(feed) = &mut self.feed else { return };
-        (feed.own, feed.shared) = (None, Memberships::default());
+        feed.own = None;
+        feed.shared.leave_all(&self.account);
         self.take_deliveries();
         let queued = self.queue.remove(|origin| matches!(origin, Origin::Shared(_)));
         let subjects =

@@ -161,6 +161,8 @@ impl Connection {
             };
             self.complete_writes().map_err(|error| self.account.failed(error))?;
             let has_output = self.deliver().await?;
+            self.pull_shared();
+            self.extend_ack_wait();
             self.flush().await;
 
             let is_reading = !has_input && !self.is_write_bound();
@@ -419,6 +421,12 @@ impl Connection {
         self.return_shared();
         if self.is_persistent() {
             self.stage_window(Then::Nothing);
+        } else {
+            // These end with the session. If the server is the cause, their messages are kept for the client's return.
+            let is_servers_fault =
+                matches!(ending.close, CloseReason::ServerShutdown | CloseReason::StorageFailure);
+            let shared = self.subscriptions.iter().filter(|(_, one)| one.is_shared() && !is_servers_fault);
+            self.session.record.subscriptions = shared.map(|(_, one)| one.clone()).collect();
         }
         if let Err(error) = self.settle().await {
             tracing::debug!("{} - failed to complete the last MQTT writes: {error}", self.client.label());

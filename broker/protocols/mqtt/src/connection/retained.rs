@@ -4,7 +4,6 @@
 //! knows its subscription.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
 
 use futures::future::try_join_all;
 use levee_protocol::ids::Seq;
@@ -22,8 +21,6 @@ use crate::subscriptions::Subscription;
 const QUEUED_BYTES_MAX: usize = 256 << 10;
 /// Pages that are read at once, which share a round of the quorum.
 const CONCURRENCY: usize = 16;
-/// How long a server may take to confirm that it knows the subscriptions.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The retained messages that are still to be read.
 #[derive(Default)]
@@ -80,7 +77,7 @@ impl Connection {
     pub(super) async fn read_retained(&mut self) -> Result<(), StoreError> {
         let (store, RetainedReads { reads, needs_flush }) = (&self.account.store, &mut self.retained);
         if std::mem::take(needs_flush) {
-            store.parts.peers.flush(FLUSH_TIMEOUT).await;
+            store.flush_subscriptions().await;
         }
         let waiting = std::iter::from_fn(|| reads.pop_front());
         let begun: Vec<Read> =
