@@ -259,3 +259,21 @@ def test_a_group_whose_consumer_was_deleted_gets_another(node, paho, name):
     until(lambda: consumers(node, filter))
     member.publish(name, "job")
     assert member.payloads(1) == ["job"]
+
+
+@pytest.mark.parametrize("deleted", ["consumer", "stream"])
+def test_a_session_whose_consumer_was_deleted_is_disconnected_and_gets_another(start, paho, deleted):
+    (node,) = start()
+    device = paho(node.mqtt, V5, "device", expiry=3600)
+    device.subscribe("a", 1)
+    consumer = f"CONSUMER.DELETE.{STREAM}.{consumers(node, 'device')[0]['name']}"
+
+    assert api(node, consumer if deleted == "consumer" else f"STREAM.DELETE.{STREAM}")["success"]
+    Raw.connected(node.mqtt, "publisher").publish("a", b"lost", 1)
+
+    until(lambda: not device.closed.empty())
+    assert device.closed.get() == 0x83
+    until(lambda: "the session's consumer was deleted" in node.log.read_text())
+    device = paho(node.mqtt, V5, "device", expiry=3600)
+    device.publish("a", "next")
+    assert device.payloads(1) == ["next"]

@@ -48,6 +48,11 @@ impl Ending {
         Self::new(CloseReason::DuplicateClientId, reason::SESSION_TAKEN_OVER, text)
     }
 
+    pub(crate) fn queue_deleted() -> Self {
+        let text = "the session's consumer was deleted, and its messages are lost";
+        Self::new(CloseReason::StorageFailure, reason::IMPLEMENTATION_SPECIFIC_ERROR, text)
+    }
+
     pub(crate) fn moved(refusal: String) -> Self {
         Self::new(CloseReason::Kicked, reason::USE_ANOTHER_SERVER, refusal)
     }

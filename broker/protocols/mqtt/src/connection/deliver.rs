@@ -187,12 +187,14 @@ impl Connection {
 
     fn send_live(&mut self, now: Timestamp) {
         let before = self.output.ready_bytes();
-        let Self { client, subscriptions, output, session, queue, .. } = self;
+        let Self { client, subscriptions, output, session, queue, feed, .. } = self;
+        let mut expects_own = false;
         client.receive(|number, message| {
             let Some(subscription) = subscriptions.get(number) else { return };
             let flags = Flags::parse(message.header);
             let is_own = !flags.origin.is_empty() && flags.origin == session.record.id.as_bytes();
             let comes_from_consumer = flags.qos > 0 && (subscription.qos > 0 || subscription.is_shared());
+            expects_own |= comes_from_consumer && !subscription.is_shared();
             if comes_from_consumer || subscription.excludes(message.subject, is_own) {
                 return;
             }
@@ -211,6 +213,9 @@ impl Connection {
             };
             output.put(&delivery, now);
         });
+        if let Some(feed) = feed.as_mut().filter(|_| expects_own && self.window.has_capacity()) {
+            feed.expect_delivery();
+        }
         let added = self.output.ready_bytes() - before;
         self.output.live_bytes += added;
     }

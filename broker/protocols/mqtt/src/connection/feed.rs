@@ -7,18 +7,24 @@
 //! That consumer delivers no more than the window holds. While the client acknowledges anything, the `ack_wait` of its other
 //! messages is extended, so only a client that has stopped gets or loses them by redelivery.
 //!
+//! A push consumer does not report its deletion. But the router brings a copy of each message, so the connection notices that
+//! deliveries are missing, and then looks the consumer up.
+//!
 //! The queue counts in the server's budget for unread messages. When it is full, the connection unsubscribes, which pauses the
 //! consumer on whichever server leads it. Once the client has read enough, a reset brings what was dropped.
 
 use std::cell::LazyCell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use levee_config::memory;
 use levee_protocol::api::AckReply;
 use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester, Response};
 use levee_runtime::budget::Share;
-use levee_runtime::clock;
+use levee_runtime::{clock, tasks};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Connection;
@@ -42,6 +48,8 @@ const OWN: u64 = 0;
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay of a reset. Deliveries from before an earlier reset look like a gap, until its first delivery arrives.
 const RESET_DELAY: Duration = Duration::from_millis(200);
+/// The session's own consumer is looked up if it does not deliver an expected message for this long.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often in an `ack_wait` it is extended.
 const EXTENSIONS_MAX: u32 = 8;
 /// A queue may hold this much, whatever the others hold.
@@ -72,6 +80,11 @@ pub(super) struct Feed {
     /// The highest sequence that was queued.
     last_queued: u64,
     reset_at: Option<Instant>,
+    /// When that consumer is looked up, unless it delivers a message first.
+    lookup_at: Option<Instant>,
+    /// Yields whether it is missing. It is a task, so that a stream without a leader does not hold up QoS 0.
+    lookup: Option<JoinHandle<Option<bool>>>,
+    is_deleted: bool,
     /// Since when messages have waited for the client without an extension of their `ack_wait`.
     waiting_since: Option<Instant>,
     acks: Vec<Request>,
@@ -91,6 +104,9 @@ impl Feed {
             expected: 1,
             last_queued: 0,
             reset_at: None,
+            lookup_at: None,
+            lookup: None,
+            is_deleted: false,
             waiting_since: None,
             acks: Vec::new(),
             confirmations: Writes::new(),
@@ -103,19 +119,32 @@ impl Feed {
             () = self.inbox.arrival() => {}
             () = self.confirmations.done() => {}
             Some(()) = self.shared.handed_over() => {}
+            Some(is_missing) = OptionFuture::from(self.lookup.as_mut()) => {
+                (self.lookup, self.is_deleted) = (None, matches!(is_missing, Ok(Some(true))));
+            }
         }
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         let ack_due = self.confirmations.oldest().map(|sent| sent + ACK_TIMEOUT);
-        [ack_due, self.reset_at, self.shared.next_check(), self.shared.next_pull()]
+        [ack_due, self.reset_at, self.lookup_at, self.shared.next_check(), self.shared.next_pull()]
             .into_iter()
             .flatten()
             .min()
     }
 
     pub(super) fn needs_repair(&self) -> bool {
-        is_past(self.reset_at) || is_past(self.shared.next_check())
+        self.is_deleted
+            || is_past(self.reset_at)
+            || is_past(self.lookup_at)
+            || is_past(self.shared.next_check())
+    }
+
+    /// Notes that the session's own consumer has a message, and the window a slot for it.
+    pub(super) fn expect_delivery(&mut self) {
+        if self.own.is_some() && self.lookup.is_none() {
+            self.lookup_at.get_or_insert_with(|| clock::monotonic() + DELIVERY_TIMEOUT);
+        }
     }
 
     pub(super) fn acknowledge(&mut self, subject: Bytes) {
@@ -229,6 +258,7 @@ impl Connection {
                 }
                 continue;
             }
+            feed.lookup_at = None;
             if is_full || feed.is_paused() {
                 feed.pause_own(&self.account.store);
                 self.queue.detach_newest(std::mem::take(&mut taken));
@@ -280,12 +310,19 @@ impl Connection {
         }
     }
 
-    /// Resets the session's own consumer, or checks the shared ones. The connection survives a failure that a retry can cure.
+    /// Resets or looks up the session's own consumer, or checks the shared ones. The connection survives a failure that a retry can cure.
     pub(super) async fn repair_feed(&mut self) -> Result<(), Ending> {
         let Some(feed) = &mut self.feed else { return Ok(()) };
         let has_capacity = self.queue.bytes() <= feed.allowance(&self.client) / 2;
         let mut repaired = Ok(());
-        if is_past(feed.shared.next_check()) {
+        if feed.is_deleted {
+            self.account.store.distrust_streams();
+            return Err(Ending::queue_deleted());
+        } else if is_past(feed.lookup_at) {
+            let (account, name) = (Arc::clone(&self.account), consumer::own_name(&self.session.record.id));
+            let is_missing = async move { matches!(consumer::info(&account.store, &name).await, Ok(None)) };
+            (feed.lookup_at, feed.lookup) = (None, Some(tasks::spawn("MQTT consumer lookup", is_missing)));
+        } else if is_past(feed.shared.next_check()) {
             repaired = self.check_shared().await;
             if let Err(error @ StoreError::Refused(_)) = repaired {
                 return Err(self.account.failed(error));
@@ -295,6 +332,7 @@ impl Connection {
             repaired = self.reset_own().await;
             if let Some(feed) = self.feed.as_mut().filter(|_| repaired.is_err()) {
                 feed.request_reset();
+                feed.expect_delivery();
             }
         } else {
             feed.reset_at = Some(clock::monotonic() + RESET_DELAY);
@@ -308,12 +346,7 @@ impl Connection {
     async fn reset_own(&mut self) -> Result<(), StoreError> {
         // A restore brings the consumer back as it was, with sequences that the session has passed.
         self.adopt_history(self.window.provenance.consumer_created).await?;
-        match consumer::reset_own(&self.account.store, &self.session.record.id).await {
-            Err(StoreError::Refused(error)) if error.code == 404 => {
-                self.provide_own(self.subscriptions.queued_subjects()).await?;
-            }
-            reset => reset?,
-        }
+        consumer::reset_own(&self.account.store, &self.session.record.id).await?;
         if let Some(feed) = self.feed.as_mut().filter(|feed| feed.is_paused()) {
             feed.receive_own(&self.account.store, &self.session.record.id);
         }
@@ -361,6 +394,7 @@ impl Connection {
         }
         if let Some(feed) = &mut self.feed {
             (feed.own, feed.subjects, feed.reset_at) = (None, Vec::new(), None);
+            (feed.lookup_at, feed.lookup, feed.is_deleted) = (None, None, false);
         }
         if self.session.record.consumer_created != 0 {
             consumer::delete(&self.account.store, &consumer::own_name(&self.session.record.id)).await?;
