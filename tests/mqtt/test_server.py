@@ -214,6 +214,26 @@ def test_overlapping_filters_deliver_one_copy_at_the_highest_qos(node, paho, nam
     assert sorted(received) == [(b"b/c", 2, [1, 2]), (b"x/c", 1, [1])]
 
 
+@pytest.mark.parametrize(("granted", "published"), [(0, 0), (0, 1), (1, 0), (1, 1)])
+def test_overlapping_filters_deliver_one_copy_if_one_has_qos_0(node, paho, name, granted, published):
+    client = paho(node.mqtt, V5)
+    client.subscribe(f"{name}/#", 0, identifier=1)
+    client.subscribe(f"{name}/+", granted, identifier=2)
+    client.subscribe(f"{name}/b", 0, identifier=3)
+
+    def receive(topic):
+        client.publish(f"{name}/{topic}", topic, published)
+        message = client.next()
+        return message.payload, message.qos, sorted(message.properties.SubscriptionIdentifier)
+
+    qos = min(granted, published)
+    assert receive("b") == (b"b", qos, [1, 2, 3])
+    assert receive("c/d") == (b"c/d", 0, [1])
+    client.unsubscribe(f"{name}/#")
+    assert receive("b") == (b"b", qos, [2, 3])
+    assert receive("c") == (b"c", qos, [2])
+
+
 def test_a_wildcard_subscriber_sees_no_internal_traffic(start, paho):
     (node,) = start()
     everything, client = paho(node.mqtt, V3), paho(node.mqtt, V3, "id", expiry=1)

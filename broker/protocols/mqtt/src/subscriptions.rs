@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::subject::Trie;
+use levee_protocol::subject::{self, Trie};
 
 use crate::cover;
 use crate::topic::{self, Invalid};
@@ -95,8 +95,11 @@ pub(crate) struct Subscriptions {
     by_number: BTreeMap<u64, Subscription>,
     by_filter: BTreeMap<String, u64>,
     shared: BTreeSet<u64>,
-    /// Those that the session's own consumer serves.
-    queued: Trie<u64>,
+    unshared: Trie<u64>,
+    /// Whether one of those has ever had a wildcard, without which they cannot overlap.
+    has_wildcards: bool,
+    /// The number of those that the session's own consumer serves.
+    queued_count: usize,
     last_number: u64,
     no_local_count: usize,
     bytes: usize,
@@ -144,12 +147,15 @@ impl Subscriptions {
         let replaced = known.and_then(|number| self.remove(number));
         self.last_number += 1;
         let number = known.unwrap_or(self.last_number);
-        if subscription.is_queued() {
-            subscription.subjects().for_each(|subject| self.queued.insert(subject.as_bytes(), number));
-        }
         if subscription.is_shared() {
             self.shared.insert(number);
+        } else {
+            for subject in subscription.subjects().map(str::as_bytes) {
+                self.has_wildcards |= subject::has_wildcard(subject);
+                self.unshared.insert(subject, number);
+            }
         }
+        self.queued_count += usize::from(subscription.is_queued());
         self.no_local_count += usize::from(subscription.no_local);
         self.bytes += subscription.bytes();
         self.by_filter.insert(subscription.filter.clone(), number);
@@ -160,9 +166,10 @@ impl Subscriptions {
     pub(crate) fn remove(&mut self, number: u64) -> Option<Subscription> {
         let subscription = self.by_number.remove(&number)?;
         for subject in subscription.subjects() {
-            self.queued.remove(subject.as_bytes(), |known| *known == number);
+            self.unshared.remove(subject.as_bytes(), |known| *known == number);
         }
         self.shared.remove(&number);
+        self.queued_count -= usize::from(subscription.is_queued());
         self.no_local_count -= usize::from(subscription.no_local);
         self.bytes -= subscription.bytes();
         self.by_filter.remove(&subscription.filter);
@@ -181,19 +188,28 @@ impl Subscriptions {
         self.no_local_count > 0
     }
 
-    /// Visits the subscriptions for which the session's own consumer delivers this message.
-    pub(crate) fn for_each_queued(&self, subject: &[u8], seq: u64, mut visit: impl FnMut(&Subscription)) {
-        self.queued.for_each_match(subject, |number| {
-            if let Some(subscription) = self.get(*number).filter(|subscription| seq > subscription.after_seq)
-            {
-                visit(subscription);
+    /// Visits the subscriptions that match a subject and are not shared.
+    pub(crate) fn for_each_match(&self, subject: &[u8], mut visit: impl FnMut(u64, &Subscription)) {
+        self.unshared.for_each_match(subject, |number| {
+            if let Some(subscription) = self.get(*number) {
+                visit(*number, subscription);
             }
         });
     }
 
+    /// Whether the router may have delivered a message of this subscription for others too. A push consumer's message keeps its
+    /// own subject, which need not match the subscription.
+    #[inline]
+    pub(crate) fn may_overlap(&self, subscription: &Subscription, subject: &[u8]) -> bool {
+        self.has_wildcards
+            && self.count() > 1
+            && !subscription.is_shared()
+            && subscription.subjects().any(|filter| subject::matches(filter.as_bytes(), subject))
+    }
+
     /// Whether the session needs a consumer of its own.
     pub(crate) fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+        self.queued_count > 0
     }
 
     /// The filters of that consumer.

@@ -136,13 +136,23 @@ struct Wanted {
     qos: Option<u8>,
     retain: bool,
     identifiers: Vec<u32>,
+    /// The lowest of their numbers.
+    oldest: Option<u64>,
 }
 
 impl Wanted {
-    fn add(&mut self, subscription: &Subscription, flags: &Flags<'_>) {
+    #[inline]
+    fn add(&mut self, number: u64, subscription: &Subscription, flags: &Flags<'_>) {
         self.qos = self.qos.max(Some(subscription.granted().min(flags.qos)));
         self.retain |= subscription.retain_as_published && flags.retain;
         self.identifiers.extend(Some(subscription.identifier).filter(|identifier| *identifier > 0));
+        self.oldest = Some(self.oldest.map_or(number, |oldest| oldest.min(number)));
+    }
+
+    #[inline]
+    fn clear(&mut self) {
+        (self.qos, self.retain, self.oldest) = (None, false, None);
+        self.identifiers.clear();
     }
 }
 
@@ -185,17 +195,29 @@ impl Connection {
         }
     }
 
+    /// The router delivers a copy for each subscription. That of the oldest is sent for all of them.
     fn send_live(&mut self, now: Timestamp) {
         let before = self.output.ready_bytes();
         let Self { client, subscriptions, output, session, queue, feed, .. } = self;
-        let mut expects_own = false;
+        let (mut wanted, mut expects_own) = (Wanted::default(), false);
         client.receive(|number, message| {
             let Some(subscription) = subscriptions.get(number) else { return };
             let flags = Flags::parse(message.header);
             let is_own = !flags.origin.is_empty() && flags.origin == session.record.id.as_bytes();
-            let comes_from_consumer = flags.qos > 0 && (subscription.qos > 0 || subscription.is_shared());
+            wanted.clear();
+            let mut add = |number, subscription: &Subscription| {
+                if !subscription.excludes(message.subject, is_own) {
+                    wanted.add(number, subscription, &flags);
+                }
+            };
+            if subscriptions.may_overlap(subscription, message.subject) {
+                subscriptions.for_each_match(message.subject, add);
+            } else {
+                add(number, subscription);
+            }
+            let comes_from_consumer = wanted.qos > Some(0) || (flags.qos > 0 && subscription.is_shared());
             expects_own |= comes_from_consumer && !subscription.is_shared();
-            if comes_from_consumer || subscription.excludes(message.subject, is_own) {
+            if comes_from_consumer || wanted.oldest != Some(number) {
                 return;
             }
             if flags.retain {
@@ -208,8 +230,8 @@ impl Connection {
                 qos: 0,
                 id: 0,
                 is_duplicate: false,
-                retain: flags.retain && subscription.retain_as_published,
-                identifiers: &[subscription.identifier],
+                retain: wanted.retain,
+                identifiers: &wanted.identifiers,
             };
             output.put(&delivery, now);
         });
@@ -303,15 +325,23 @@ impl Connection {
     fn wanted(&self, origin: Origin, subject: &[u8], flags: &Flags<'_>) -> Wanted {
         let mut wanted = Wanted::default();
         let is_own = flags.origin == self.session.record.id.as_bytes();
-        let mut add = |subscription: &Subscription| {
+        let mut add = |number, subscription: &Subscription| {
             if !subscription.excludes(subject, is_own) {
-                wanted.add(subscription, flags);
+                wanted.add(number, subscription, flags);
             }
         };
         match origin {
-            Origin::Own { seq, .. } => self.subscriptions.for_each_queued(subject, seq, add),
+            Origin::Own { seq, .. } => {
+                self.subscriptions.for_each_match(subject, |number, subscription| {
+                    if seq > subscription.after_seq {
+                        add(number, subscription);
+                    }
+                });
+                // If only subscriptions with QoS 0 match, the router has delivered it.
+                wanted.qos = wanted.qos.filter(|qos| *qos > 0);
+            }
             Origin::Shared(number) | Origin::Retained(number) => {
-                self.subscriptions.get(number).into_iter().for_each(&mut add);
+                self.subscriptions.get(number).into_iter().for_each(|subscription| add(number, subscription));
             }
             Origin::CaughtUp => {}
         }

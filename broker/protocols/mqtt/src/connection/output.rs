@@ -24,7 +24,7 @@ pub(super) struct Delivery<'a> {
     pub(super) id: u16,
     pub(super) is_duplicate: bool,
     pub(super) retain: bool,
-    /// The identifiers of the matching subscriptions; 0 for one without.
+    /// The identifiers of the matching subscriptions.
     pub(super) identifiers: &'a [u32],
 }
 
@@ -139,7 +139,7 @@ impl Output {
         if !message.reply.is_empty() && topic::set_topic(&mut self.topic, message.reply) {
             Property::ResponseTopic(&self.topic).put(properties);
         }
-        for identifier in identifiers.iter().filter(|identifier| **identifier > 0) {
+        for identifier in *identifiers {
             Property::SubscriptionId(*identifier).put(properties);
         }
     }
