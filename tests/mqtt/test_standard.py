@@ -1,9 +1,11 @@
 """The standard's behavior. Each test runs against one server, three servers and mosquitto."""
 
+import itertools
 import queue
 import socket
 import struct
 import subprocess
+import threading
 import time
 from pathlib import Path
 
@@ -129,6 +131,52 @@ def test_retained_and_other_messages_keep_their_order(broker, name, qos):
         publisher.client.publish(name, payload, qos, retain=number % 3 == 0)
 
     assert subscriber.payloads(30) == sent
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+def test_a_new_subscriber_never_sees_a_retained_state_go_backwards(broker, name, qos):
+    meter, stop = broker.client(V5), threading.Event()
+
+    def count():
+        values = itertools.count()
+        while not stop.is_set():
+            for value in itertools.islice(values, 8):
+                meter.client.publish(name, str(value), qos, retain=True)
+            meter.publish(f"{name}/pace", "")
+
+    counting = threading.Thread(target=count)
+    counting.start()
+    try:
+        for number in range(20):
+            dashboard = broker.raw(f"{name}{number}")
+            dashboard.subscribe(name, qos)
+            values = [int(dashboard.read()[1][2 + len(name) + 2 * qos :]) for _ in range(12)]
+            dashboard.close()
+
+            assert values == sorted(set(values))
+    finally:
+        stop.set()
+        counting.join()
+
+
+def test_the_backlog_of_a_session_precedes_the_retained_message_of_a_subscription(broker, name):
+    publisher, absent = broker.client(V5), broker.raw(name, V5, **RESUME)
+    absent.subscribe(name, 1)
+    absent.send(DISCONNECT)
+    assert absent.read() is None
+    for value in range(6):
+        publisher.publish(name, str(value), retain=True)
+    device = broker.raw(name, V5, flags=0, properties=RESUME["properties"] + b"\x21\0\1")
+    _, id, first = device.message()
+
+    device.subscribe(name, 1)
+
+    values = [first]
+    for _ in range(6):
+        device.ack(PUBACK, id)
+        _, id, value = device.message()
+        values.append(value)
+    assert b"".join(values) == b"0123455"
 
 
 def test_a_topic_may_have_spaces(broker, name):

@@ -19,6 +19,7 @@ const OWN_PREFIX: &[u8] = b"Nmqtt-";
 /// Headers that direct a stream, which a client must not set on the broker's own streams.
 const STREAM_PREFIX: &[u8] = b"Nats-";
 const QOS: &[u8] = b"Nmqtt-Pub";
+/// `1`, or once the message is stored, its [`Position`].
 const RETAIN: &[u8] = b"Nmqtt-Retain";
 /// The publisher's session, if it has a subscription with No Local.
 const ORIGIN: &[u8] = b"Nmqtt-Origin";
@@ -34,12 +35,39 @@ const REPLY: &str = "Nmqtt-Reply";
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 
+/// Where a retained message is stored.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Position {
+    /// The creation time of the stream. A message may be from another account or cluster, whose sequences mean nothing here.
+    pub(crate) stream: i64,
+    pub(crate) seq: u64,
+}
+
+impl Position {
+    fn parse(value: &[u8]) -> Option<Self> {
+        let (stream, seq) = std::str::from_utf8(value).ok()?.split_once('.')?;
+        Some(Self { stream: stream.parse().ok()?, seq: seq.parse().ok()? })
+    }
+
+    /// Adds it to the block of a retained message from [`set_header`], unless that would then exceed `bytes_max`.
+    pub(crate) fn put(self, header: &mut Vec<u8>, bytes_max: usize) {
+        let (value, line) = (format!("{}.{}", self.stream, self.seq), START.len() + b"0\r\n".len());
+        let is_retained = header.get(line..).is_some_and(|rest| rest.starts_with(RETAIN));
+        if is_retained && header.len() + value.len() <= bytes_max {
+            let at = line + RETAIN.len() + b": ".len();
+            header.splice(at..=at, value.bytes());
+        }
+    }
+}
+
 /// What the broker itself needs to know about a message.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Flags<'a> {
     /// 0 for a message of a NATS client.
     pub(crate) qos: u8,
     pub(crate) retain: bool,
+    /// Only read.
+    pub(crate) position: Option<Position>,
     /// May be empty.
     pub(crate) origin: &'a [u8],
     pub(crate) expires: Option<Timestamp>,
@@ -57,7 +85,7 @@ impl<'a> Flags<'a> {
         for (name, value) in HeaderBlock(header).iter() {
             match (name, value) {
                 (QOS, [qos @ b'0'..=b'2']) => flags.qos = qos - b'0',
-                (RETAIN, _) => flags.retain = true,
+                (RETAIN, _) => (flags.retain, flags.position) = (true, Position::parse(value)),
                 (ORIGIN, _) => flags.origin = value,
                 (EXPIRES, _) => {
                     let millis = std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok());
@@ -226,8 +254,14 @@ mod tests {
             Property::ContentType(b"text/plain"),
             Property::Correlation(b"\r\n\0\xFF"),
         ];
-        let flags =
-            Flags { qos: 2, retain: true, origin: b"S", expires: Some(Timestamp(5_000_000)), reply: b"r" };
+        let flags = Flags {
+            qos: 2,
+            retain: true,
+            origin: b"S",
+            expires: Some(Timestamp(5_000_000)),
+            reply: b"r",
+            position: None,
+        };
         let (mut properties, mut header, mut back) = (Vec::new(), Vec::new(), Vec::new());
         given.iter().for_each(|property| property.put(&mut properties));
 

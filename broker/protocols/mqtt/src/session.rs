@@ -163,27 +163,35 @@ impl Will {
         let flags = Flags { qos: self.qos.min(2) as u8, retain: self.retain, expires, ..Flags::default() };
         let mut header = Vec::new();
         headers::set_header(&mut header, &flags, &self.properties);
-        let will = MessageRef {
+        let plain = MessageRef {
             subject: &self.destination,
             reply: &self.reply,
-            header: &header,
+            header: &[],
             payload: &self.payload,
         };
         let id = nuid::generate(22);
         // As for any retained message, the write comes first. The subscribers get the will even if it fails.
         if self.retain {
-            self.store(store, message::retained_write(will, &id, now)).await;
+            let write = message::retained_write(MessageRef { header: &header, ..plain }, &id, now);
+            if let Some(seq) = self.store(store, write).await {
+                let bytes_max = store.parts.sessions.limits().max_payload.saturating_sub(self.payload.len());
+                store.retained_position(seq).put(&mut header, bytes_max);
+            }
         }
+        let will = MessageRef { header: &header, ..plain };
         store.router().publish_one(&store.account, will);
         for write in message::writes(will, &id, now) {
             self.store(store, write).await;
         }
     }
 
-    async fn store(&self, store: &Store, write: Request) {
-        if let Err(error) = store.write(write).await {
+    /// Returns the sequence.
+    async fn store(&self, store: &Store, write: Request) -> Option<u64> {
+        let stored = store.write(write).await;
+        if let Err(error) = &stored {
             tracing::warn!("failed to store an MQTT will on {}: {error}", self.subject.escape_ascii());
         }
+        stored.ok()
     }
 }
 

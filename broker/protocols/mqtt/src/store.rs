@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::frontend::MqttParts;
+use crate::headers::Position;
 use crate::site::{self, Roles};
 
 pub(crate) const MSG_ID: &str = "Nats-Msg-Id";
@@ -115,6 +116,8 @@ pub(crate) struct Store {
     confirmations: Mutex<HashMap<AccountName, Requester>>,
     /// Whether the streams existed at the last check.
     is_ready: AtomicBool,
+    /// The creation time of the stream of retained messages, as of that check.
+    retained_created: AtomicI64,
     creating: tokio::sync::Mutex<()>,
 }
 
@@ -132,6 +135,7 @@ impl Store {
             roles,
             confirmations: Mutex::default(),
             is_ready: AtomicBool::new(false),
+            retained_created: AtomicI64::new(0),
             creating: Default::default(),
         }
     }
@@ -185,10 +189,9 @@ impl Store {
         let _creating =
             timeout(2 * self.timeout(), self.creating.lock()).await.map_err(|_| StoreError::timed_out())?;
         if !self.is_ready.load(Ordering::Relaxed) {
-            futures::future::try_join_all(
-                [&MESSAGES, &RETAINED, &SESSIONS].map(|stream| self.create(stream)),
-            )
-            .await?;
+            let created = [&RETAINED, &MESSAGES, &SESSIONS].map(|stream| self.create(stream));
+            let created = futures::future::try_join_all(created).await?;
+            self.retained_created.store(created[0].0, Ordering::Relaxed);
             self.is_ready.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -199,9 +202,10 @@ impl Store {
         self.is_ready.store(false, Ordering::Relaxed);
     }
 
-    async fn create(&self, stream: &Stream) -> Result<(), StoreError> {
-        if self.call_if_exists(call::stream_info(stream.name)).await?.is_some() {
-            return Ok(());
+    /// Returns when the stream was created.
+    async fn create(&self, stream: &Stream) -> Result<Timestamp, StoreError> {
+        if let Some(info) = self.call_if_exists(call::stream_info(stream.name)).await? {
+            return Ok(info.created);
         }
         let replicas = self.parts.settings.load().stream_replicas;
         let replicas =
@@ -223,10 +227,17 @@ impl Store {
             config.max_msgs_per_subject = 1;
             config.allow_direct = true;
         }
-        match self.call(call::stream_create(&config)).await {
-            Err(StoreError::Refused(error)) if error.err_code == code::STREAM_NAME_EXISTS => Ok(()),
-            created => created.map(drop),
-        }
+        let info = match self.call(call::stream_create(&config)).await {
+            Err(StoreError::Refused(error)) if error.err_code == code::STREAM_NAME_EXISTS => {
+                self.call(call::stream_info(stream.name)).await?
+            }
+            created => created?,
+        };
+        Ok(info.created)
+    }
+
+    pub(crate) fn retained_position(&self, seq: u64) -> Position {
+        Position { stream: self.retained_created.load(Ordering::Relaxed), seq }
     }
 
     /// Each session has a consumer, so the server's default limit for a stream is too low. The account's limit still applies.

@@ -176,6 +176,11 @@ impl Window {
         self.room() > 0
     }
 
+    /// Whether the session's own consumer may be waiting for an ack before it delivers more.
+    pub(crate) fn holds_back_consumer(&self) -> bool {
+        self.by_seq.len() >= usize::from(self.capacity)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -198,7 +198,7 @@ impl Connection {
     /// The router delivers a copy for each subscription. That of the oldest is sent for all of them.
     fn send_live(&mut self, now: Timestamp) {
         let before = self.output.ready_bytes();
-        let Self { client, subscriptions, output, session, queue, feed, .. } = self;
+        let Self { client, subscriptions, output, session, queue, feed, retained, .. } = self;
         let (mut wanted, mut expects_own) = (Wanted::default(), false);
         client.receive(|number, message| {
             let Some(subscription) = subscriptions.get(number) else { return };
@@ -206,7 +206,7 @@ impl Connection {
             let is_own = !flags.origin.is_empty() && flags.origin == session.record.id.as_bytes();
             wanted.clear();
             let mut add = |number, subscription: &Subscription| {
-                if !subscription.excludes(message.subject, is_own) {
+                if !subscription.excludes(message.subject, is_own) && !retained.covers(number, &flags) {
                     wanted.add(number, subscription, &flags);
                 }
             };
@@ -235,7 +235,9 @@ impl Connection {
             };
             output.put(&delivery, now);
         });
-        if let Some(feed) = feed.as_mut().filter(|_| expects_own && self.window.has_capacity()) {
+        if let Some(feed) = feed.as_mut().filter(|feed| expects_own || feed.has_marked_backlog())
+            && self.window.has_capacity()
+        {
             feed.expect_delivery();
         }
         let added = self.output.ready_bytes() - before;
@@ -326,7 +328,7 @@ impl Connection {
         let mut wanted = Wanted::default();
         let is_own = flags.origin == self.session.record.id.as_bytes();
         let mut add = |number, subscription: &Subscription| {
-            if !subscription.excludes(subject, is_own) {
+            if !subscription.excludes(subject, is_own) && !self.retained.covers(number, flags) {
                 wanted.add(number, subscription, flags);
             }
         };

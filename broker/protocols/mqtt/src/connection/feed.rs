@@ -39,7 +39,7 @@ use crate::history::Provenance;
 use crate::site;
 use crate::store::{MESSAGES, Store, StoreError};
 use crate::subscriptions::Subscription;
-use crate::window::Arrival;
+use crate::window::{Arrival, Window};
 use crate::writes::Writes;
 
 /// The subscription number of the session's own consumer.
@@ -79,6 +79,10 @@ pub(super) struct Feed {
     expected: u64,
     /// The highest sequence that was queued.
     last_queued: u64,
+    /// What that consumer had left at its last delivery.
+    pending: u64,
+    /// At most this many of its messages precede the retained messages of a subscription.
+    marked: u64,
     reset_at: Option<Instant>,
     /// When that consumer is looked up, unless it delivers a message first.
     lookup_at: Option<Instant>,
@@ -103,6 +107,8 @@ impl Feed {
             subjects: Vec::new(),
             expected: 1,
             last_queued: 0,
+            pending: 0,
+            marked: 0,
             reset_at: None,
             lookup_at: None,
             lookup: None,
@@ -145,6 +151,17 @@ impl Feed {
         if self.own.is_some() && self.lookup.is_none() {
             self.lookup_at.get_or_insert_with(|| clock::monotonic() + DELIVERY_TIMEOUT);
         }
+    }
+
+    /// Marks the messages that the session's own consumer has not delivered yet. Its next delivery reports their number.
+    pub(super) fn mark_backlog(&mut self, window: &Window) {
+        if self.own.is_some() && (self.pending > 0 || window.holds_back_consumer()) {
+            self.marked = u64::MAX;
+        }
+    }
+
+    pub(super) fn has_marked_backlog(&self) -> bool {
+        self.marked > 0
     }
 
     pub(super) fn acknowledge(&mut self, subject: Bytes) {
@@ -272,6 +289,8 @@ impl Connection {
                 feed.reset_at = None;
             }
             feed.expected = delivery + 1;
+            (feed.pending, feed.marked) =
+                (pending, feed.marked.saturating_sub(u64::from(attempt == 1)).min(pending));
             // Of a message that a reset repeats, only the ack subject matters. The rest would keep new ones out of the queue.
             let ack = || Bytes::copy_from_slice(&message.reply);
             match if self.window.is_new(seq) { Arrival::New } else { self.window.classify(seq) } {
@@ -319,6 +338,8 @@ impl Connection {
             self.account.store.distrust_streams();
             return Err(Ending::queue_deleted());
         } else if is_past(feed.lookup_at) {
+            // The backlog may have expired.
+            (feed.pending, feed.marked) = (0, 0);
             let (account, name) = (Arc::clone(&self.account), consumer::own_name(&self.session.record.id));
             let is_missing = async move { matches!(consumer::info(&account.store, &name).await, Ok(None)) };
             (feed.lookup_at, feed.lookup) = (None, Some(tasks::spawn("MQTT consumer lookup", is_missing)));
@@ -395,6 +416,7 @@ impl Connection {
         if let Some(feed) = &mut self.feed {
             (feed.own, feed.subjects, feed.reset_at) = (None, Vec::new(), None);
             (feed.lookup_at, feed.lookup, feed.is_deleted) = (None, None, false);
+            (feed.pending, feed.marked) = (0, 0);
         }
         if self.session.record.consumer_created != 0 {
             consumer::delete(&self.account.store, &consumer::own_name(&self.session.record.id)).await?;
@@ -415,8 +437,9 @@ impl Connection {
         let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store, &self.client)));
         if feed.own.is_none() {
             feed.expected = info.delivered.consumer_seq + 1;
+            feed.pending = info.num_ack_pending + info.num_pending;
             // Just after a leader change, a young consumer reports its unacknowledged messages as pending.
-            if info.num_ack_pending > 0 || info.num_pending > 0 {
+            if feed.pending > 0 {
                 consumer::reset_own(store, &self.session.record.id).await?;
                 feed.expected = 1;
             } else if self.window.has_unsent() {

@@ -15,6 +15,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use levee_frontend::client::Reservation;
+use levee_protocol::api::PubAck;
 use levee_router::local_client::{Request, Response};
 use levee_router::publisher::ConfirmingStream;
 use prost::Message as _;
@@ -144,7 +145,14 @@ impl Connection {
     fn advance_queue(&mut self, at: usize) -> Result<(), StoreError> {
         // All are taken before the first is published, which refreshes the routes: these must be newer than the commits.
         let done: Vec<_> = std::iter::from_fn(|| self.held.queues[at].take_done()).collect();
-        for (response, entry) in done {
+        for (response, mut entry) in done {
+            if let (RETAINED, Some(Ok(response)), Entry::Publish(publish)) = (at, &response, &mut entry)
+                && let Ok(stored) = PubAck::decode(&response.payload)
+            {
+                let Message { header, payload, .. } = &mut publish.message;
+                let bytes_max = self.client.limits().max_payload.saturating_sub(payload.len());
+                self.account.store.retained_position(stored.seq.0).put(header, bytes_max);
+            }
             let outcome = response.map(|response| match &entry {
                 Entry::Confirm(confirmation, _) => confirmation.end(&self.account.store, response),
                 Entry::Publish(_) | Entry::Write(..) => check_stored(response).map_err(StoreError::from),

@@ -295,6 +295,7 @@ impl Connection {
         self.held.shrink();
         self.writes.shrink();
         self.queue.shrink();
+        self.retained.shrink();
         self.output.shrink();
         self.output.ready().extend_from_slice(&[kind::PINGRESP, 0]);
     }

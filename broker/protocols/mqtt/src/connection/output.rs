@@ -40,6 +40,8 @@ pub(super) struct Output {
     /// Waits for that save, and for the next if `needs_save`.
     held: Vec<u8>,
     needs_save: bool,
+    /// Whether a retained message may be among the waiting packets, which its updates must not overtake.
+    holds_retained: bool,
     tally: TrafficCount,
     topic: Vec<u8>,
     properties: Vec<u8>,
@@ -55,6 +57,7 @@ impl Output {
             saving: None,
             held: Vec::new(),
             needs_save: false,
+            holds_retained: false,
             tally: TrafficCount::default(),
             topic: Vec::new(),
             properties: Vec::new(),
@@ -94,6 +97,7 @@ impl Output {
         self.ready.extend(self.saving.take().unwrap_or_default());
         if !self.needs_save {
             self.ready.append(&mut self.held);
+            self.holds_retained = false;
         }
     }
 
@@ -117,7 +121,8 @@ impl Output {
             return false;
         }
         let (topic, properties, payload) = (&self.topic[..], &self.properties[..], message.payload);
-        let is_held = delivery.source == Source::Stored && self.is_holding();
+        let is_held = (delivery.source == Source::Stored || self.holds_retained) && self.is_holding();
+        self.holds_retained |= is_held && retain;
         let out = if is_held { &mut self.held } else { &mut self.ready };
         let publish = Publish { topic, qos, id, is_duplicate, retain, properties, payload };
         let is_sent = publish.put(out, self.version, self.packet_bytes_max);

@@ -178,7 +178,7 @@ impl Connection {
         // A bridge publishes before it subscribes, and would get those retained messages back.
         let needs_origin = self.is_bridge || self.subscriptions.has_no_local();
         let origin = if needs_origin { self.session.record.id.as_bytes() } else { &[] };
-        let flags = Flags { qos: publish.qos, retain: publish.retain, origin, expires, reply: &[] };
+        let flags = Flags { qos: publish.qos, retain: publish.retain, origin, expires, ..Flags::default() };
         headers::set_header(&mut buffers.header, &flags, publish.properties);
         Ok(())
     }

@@ -91,7 +91,7 @@ impl Connection {
             return Ok(false);
         }
         let wanted = granted.iter().filter(|one| one.wants_retained);
-        self.request_retained(wanted.map(|one| (one.number, one.replaced.is_some())).collect());
+        self.request_retained(wanted.map(|one| (one.number, one.replaced.is_some())).collect()).await?;
         for (packet, codes) in packets.iter().zip(codes) {
             control::put_suback(self.output.ready(), self.version, packet.packet_id, &codes);
         }
@@ -220,6 +220,7 @@ impl Connection {
     /// Returns its filter.
     fn remove_subscription(&mut self, number: u64) -> Option<String> {
         self.client.unsubscribe(number);
+        self.retained.forget(number);
         self.subscriptions.remove(number).map(|removed| removed.filter)
     }
 
