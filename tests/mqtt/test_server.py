@@ -1,11 +1,12 @@
 """What Levee adds to the standard, on one server: NATS, access control, transports, limits and bad input."""
 
+import json
 import signal
 import ssl
 import subprocess
 
 import pytest
-from support.brokers import Mosquitto, NatsServer, leader, until
+from support.brokers import Levee, Mosquitto, NatsServer, leader, until
 from support.harness import LEVEE, TIMEOUT, free_port
 from support.mqtt_clients import (
     CONNACK,
@@ -51,6 +52,19 @@ def test_subjects_headers_and_refusals_are_those_of_nats_server(start, paho):
         return seen + [Raw(node.mqtt, first).read() for first in refused]
 
     assert observe(start()[0]) == observe(start(kind=NatsServer)[0])
+
+
+@pytest.mark.parametrize("kind", [Levee, NatsServer])
+def test_connect_and_disconnect_events_have_the_client_id(start, paho, kind):
+    accounts = "SYS { users: [{user: admin}] }, A { jetstream: enabled, users: [{user: a, password: pw}] }"
+    (node,) = start(kind=kind, top=f"accounts {{ {accounts} }}, system_account: SYS, no_auth_user: admin")
+    events = Nats(node.port, "$SYS.ACCOUNT.A.*")
+
+    paho(node.mqtt, V3, "sensor-17", prepare=login("a")).disconnect()
+
+    clients = (json.loads(line).get("client", {}) for line in events.file if line.startswith(b"{"))
+    ids = (client.get("client_id") for client in clients if client.get("client_type") == "mqtt")
+    assert [next(ids), next(ids)] == ["sensor-17"] * 2
 
 
 def test_a_nats_service_answers_an_mqtt_5_request(node, paho, name):

@@ -28,6 +28,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("server/monitor/src/lib.rs", "fills that field"),
     ("server/monitor/src/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
     ("server/monitor/src/system/options.rs", "the same filter in a system request"),
+    ("server/monitor/src/system/events.rs", "nats-server's `client_id` field"),
     ("base/reports/src/connz.rs", "the same field in the report"),
 ];
 

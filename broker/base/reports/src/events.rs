@@ -74,6 +74,9 @@ pub struct Client {
     pub lang: String,
     #[serde(skip_serializing_if = "is_default")]
     pub ver: String,
+    /// The id that a device has given itself.
+    #[serde(skip_serializing_if = "is_default")]
+    pub client_id: String,
 }
 
 /// A client whose connection has ended.

@@ -9,7 +9,7 @@ use levee_protocol::ids::AccountName;
 use levee_reports::encode;
 use levee_reports::events::{Client, ClosedClient, Connect, Disconnect, Event, EventBody};
 use levee_reports::system::Heartbeat;
-use levee_router::MessageRef;
+use levee_router::{ConnectionKind, MessageRef};
 use levee_runtime::{nuid, tasks};
 use serde::Serialize;
 
@@ -193,5 +193,6 @@ fn describe(connection: &ConnectionView, user: &str) -> Client {
         name: client.name.clone(),
         lang: client.lang.clone(),
         ver: client.version.clone(),
+        client_id: if connection.kind == ConnectionKind::Mqtt { client.name.clone() } else { String::new() },
     }
 }
