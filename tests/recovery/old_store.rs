@@ -2,6 +2,7 @@
 //! it, give the same responses as the first release, and keep working on it. `old_store/make.py` wrote the
 //! store and recorded the responses.
 
+mod clusters;
 mod fifth;
 mod fourth;
 mod second;
