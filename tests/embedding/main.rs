@@ -4,7 +4,6 @@
 #[expect(dead_code, reason = "only its own program calls its `main`")]
 mod example;
 mod line;
-mod older_releases;
 mod streams;
 
 use async_nats::jetstream::{self, stream};

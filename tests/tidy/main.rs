@@ -5,7 +5,6 @@
 
 mod endpoints;
 mod frontends;
-mod legacy;
 mod manual;
 mod sites;
 
