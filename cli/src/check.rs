@@ -12,7 +12,7 @@ mod tiering;
 
 use std::process::ExitCode;
 
-use levee_broker::config::{Config, Disk, Flags, Source};
+use levee_config::{Config, Disk, Flags, Source};
 use serde::Serialize;
 
 use crate::config::links;

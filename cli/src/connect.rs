@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
-use levee_broker::config::{Log, LogFormat};
+use levee_config::{Log, LogFormat};
 use levee_connect::{Config, Inbox, Nats, OpenInbox, Received};
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_nats::{ConnectOptions, Event, ServerAddr, ServerError};
 use futures::future::BoxFuture;
-use levee_broker::auth::account_access::ACCESS_DENIED;
+use levee_auth::account_access::ACCESS_DENIED;
 use levee_client::{Client, Denials};
 use levee_protocol::api::call;
 use levee_protocol::api::duration_text::parse_with_days;

@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use levee_broker::config::{Log, LogFormat};
-use levee_broker::is_debug_only_target;
-use levee_broker::runtime::names;
+use levee_config::{Log, LogFormat};
+use levee_raft::is_debug_only_target;
+use levee_runtime::names;
 use serde_json::{Map, Value, json};
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;

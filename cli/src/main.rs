@@ -52,7 +52,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use futures::future::LocalBoxFuture;
-use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
+use levee_config::{LEVEE_VERSION, NATS_VERSION};
 use levee_protocol::api::code;
 
 /// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, Command, CommandFactory as _, ValueHint};
 use clap_mangen::Man;
-use levee_broker::config::LEVEE_VERSION;
+use levee_config::LEVEE_VERSION;
 
 use crate::serve::{self, Name};
 use crate::table::print;

@@ -1,6 +1,6 @@
 //! The protocols that this program serves besides NATS.
 
-use levee_broker::node::Protocols;
+use levee_node::Protocols;
 
 /// A new protocol is one more line here.
 pub(crate) fn all() -> Protocols {

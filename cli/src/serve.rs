@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use levee_broker::config::{
+use levee_config::{
     Addresses, Config, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget, Source,
 };
-use levee_broker::node::{Node, Stopped, unmigrated_streams};
-use levee_broker::runtime::tasks::Stop;
+use levee_node::{Node, Stopped, unmigrated_streams};
+use levee_runtime::tasks::Stop;
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};

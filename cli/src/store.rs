@@ -1,5 +1,5 @@
 //! `levee store`: inspects, verifies and exports the store of a stopped server. The reading is in
-//! [`levee_broker::offline`].
+//! [`levee_offline`].
 
 mod key;
 mod report;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use levee_broker::offline::{self, Access, Export, Selection, Task};
+use levee_offline::{self as offline, Access, Export, Selection, Task};
 
 use self::key::KeySource;
 use crate::progress::{Progress, Unit, Visibility};

@@ -12,9 +12,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use futures::future::join_all;
-use levee_broker::config::{LEVEE_VERSION, memory_total};
-use levee_broker::runtime::clock::Clock;
+use levee_config::{LEVEE_VERSION, memory_total};
 use levee_protocol::api::call;
+use levee_runtime::clock::Clock;
 use serde_json::{Value, json};
 
 use self::bundle::Bundle;

@@ -1,7 +1,7 @@
 //! Operating system settings applied before a node starts, and the share of open files left for clients.
 
-use levee_broker::config::{Config, JetStream, disk_free};
-use levee_broker::net::descriptors;
+use levee_config::{Config, JetStream, disk_free};
+use levee_runtime::net::descriptors;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::serve::END_WITH_PARENT;

@@ -1,4 +1,4 @@
-//! A program that embeds a server, written against the public items of commit 5e52818.
+//! Programs that embed a server: the example of the manual, and some with protocols of their own.
 #![allow(clippy::unwrap_used)]
 
 #[expect(dead_code, reason = "only its own program calls its `main`")]
@@ -7,16 +7,8 @@ mod line;
 mod streams;
 
 use async_nats::jetstream::{self, stream};
-use levee_broker::config::{Config, Disk, Flags};
-use levee_broker::node::{Extensions, Node};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-const EXTENSIONS: Extensions = Extensions {
-    gateway: Some(levee_gateway::frontend),
-    mqtt: Some(levee_mqtt::protocol),
-    console: Some(levee_console::routes),
-};
 
 /// An MQTT 3.1.1 CONNECT of the client `d`, and a QoS 1 PUBLISH of `hi` to `a/b`.
 const MQTT_PUBLISH: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01d\x32\x09\0\x03a/b\0\x01hi";
@@ -24,7 +16,7 @@ const MQTT_PUBLISH: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01d\x32\x09\0\x0
 const MQTT_ACKS: &[u8; 8] = b"\x20\x02\0\0\x40\x02\0\x01";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_embeds_a_server_with_every_extension() {
+async fn the_example_serves_mqtt_and_the_console() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("levee.conf");
     let text = format!(
@@ -33,11 +25,8 @@ async fn a_program_embeds_a_server_with_every_extension() {
         dir.path().join("store"),
     );
     std::fs::write(&path, text).unwrap();
-    let flags = Flags::parse(["-c".to_owned(), path.display().to_string()]).unwrap();
-    let config = Config::load(Config::levee_defaults(), &flags, &Disk).unwrap();
-    assert!(config.mqtt.is_some() && config.levee.event_gateway.is_some());
 
-    let node = Node::start_with_extensions(config.clone(), EXTENSIONS).await.unwrap();
+    let node = example::start(["-c".to_owned(), path.display().to_string()]).await.unwrap();
 
     let addresses = node.addresses();
     let streams = jetstream::new(async_nats::connect(addresses.client.to_string()).await.unwrap());
@@ -45,7 +34,8 @@ async fn a_program_embeds_a_server_with_every_extension() {
     streams.create_stream(settings).await.unwrap();
     assert_eq!(streams.publish("a.c", "first".into()).await.unwrap().await.unwrap().sequence, 1);
 
-    let mut device = TcpStream::connect(addresses.mqtt.unwrap().to_string()).await.unwrap();
+    let (_, mqtt) = node.protocol_addresses().into_iter().find(|(scheme, _)| *scheme == "mqtt").unwrap();
+    let mut device = TcpStream::connect(mqtt.to_string()).await.unwrap();
     device.write_all(MQTT_PUBLISH).await.unwrap();
     let mut acks = [0; 8];
     device.read_exact(&mut acks).await.unwrap();
@@ -57,7 +47,6 @@ async fn a_program_embeds_a_server_with_every_extension() {
     browser.read_to_string(&mut page).await.unwrap();
     assert!(page.starts_with("HTTP/1.0 200"), "{page}");
 
-    node.reload(config).unwrap().apply();
     node.stop().await;
 }
 

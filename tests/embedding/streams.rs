@@ -2,16 +2,17 @@
 
 use std::sync::{Arc, OnceLock};
 
-use levee_broker::config::frontends::BlockReader;
-use levee_broker::config::{Config, Disk, Flags};
-use levee_broker::frontend::Frontend;
-use levee_broker::jetstream::JetStream;
-use levee_broker::node::{FrontendParts, Node, Protocol, Protocols};
-use levee_broker::router::local_client::LocalUser;
-use levee_broker::router::{ClientInfo, Router};
-use levee_broker::runtime::tasks;
+use levee_config::frontends::BlockReader;
+use levee_config::{Config, Disk, Flags};
+use levee_extension::{FrontendParts, Protocol};
+use levee_frontend::Frontend;
+use levee_jetstream::JetStream;
+use levee_node::{Node, Protocols};
 use levee_protocol::api::{MessageSelector, StreamConfig, call};
 use levee_protocol::ids::{AccountName, Seq};
+use levee_router::local_client::LocalUser;
+use levee_router::{ClientInfo, Router};
+use levee_runtime::tasks;
 use levee_stream_handle::{Message, Options, Read, Streams};
 
 /// Takes the router of the node that it is attached to.

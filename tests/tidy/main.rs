@@ -68,7 +68,7 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-console", &["levee-gateway", "levee-monitor", "levee-kafka-wire"]),
     ("levee-mqtt", &["levee-extension"]),
     ("levee-kafka", &["levee-extension", "levee-kafka-wire", "levee-kafka-groups"]),
-    ("levee-broker", &["levee-node", "levee-offline", "levee-gateway", "levee-mqtt"]),
+    ("levee-broker", &["levee-node"]),
     ("levee-client", &["levee-protocol"]),
     ("levee-failover", &["levee-protocol"]),
     ("levee-backup", &["levee-client", "levee-runtime", "levee-tier"]),
@@ -76,7 +76,8 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     (
         "levee-cli",
         &[
-            "levee-broker",
+            "levee-node",
+            "levee-offline",
             "levee-console",
             "levee-kafka",
             "levee-mqtt",
@@ -88,8 +89,7 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that reach streams only through the broker, and the crates below it that they must not name.
-const ABOVE_THE_BROKER: &[&str] =
-    &["levee-gateway", "levee-console", "levee-kafka", "levee-mqtt", "levee-cli"];
+const ABOVE_THE_BROKER: &[&str] = &["levee-gateway", "levee-console", "levee-kafka", "levee-mqtt"];
 const BEHIND_THE_BROKER: &[&str] = &["levee-broker-core", "levee-storage", "levee-raft", "levee-tier"];
 
 /// Crates that see everything and that no crate of the product sees.
@@ -145,6 +145,15 @@ const NOT_IN_PURE_CRATES: &[&str] = &["tokio", "rand", "rocksdb", "openraft", "t
 const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
+    // The commands reach streams only through a server. These files check a store's key, filter Raft's log lines, and predict
+    // the server's refusals.
+    (
+        "levee_storage",
+        &["broker/", "raft/", "storage/", "cli/src/check/encryption.rs", "cli/src/reload/watch.rs"],
+    ),
+    ("levee_raft", &["broker/", "raft/", "cli/src/logging.rs"]),
+    ("levee_broker_core", &["broker/", "cli/src/apply/plan/streams.rs"]),
+    ("levee_tier", &["broker/", "cli/backup/"]),
     // Only `write.rs` proposes messages (broker/design/streams.md). Redis has a keyword of the same name.
     (
         "BLOCK",

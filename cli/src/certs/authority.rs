@@ -1,7 +1,7 @@
 //! The certificate authority: creating one, loading one, and signing server certificates. Keys are ECDSA P-256.
 
 use anyhow::{Context as _, ensure};
-use levee_broker::net::certificate::{Certificate, server_uri};
+use levee_runtime::net::certificate::{Certificate, server_uri};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _, SanType,

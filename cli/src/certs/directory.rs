@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use levee_broker::net::certificate::Certificate;
+use levee_runtime::net::certificate::Certificate;
 use time::OffsetDateTime;
 
 use super::Subject;

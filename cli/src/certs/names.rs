@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use levee_broker::net::certificate::Certificate;
+use levee_runtime::net::certificate::Certificate;
 use x509_parser::extensions::GeneralName;
 
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use anyhow::Context as _;
-use levee_broker::net::certificate::Certificate;
+use levee_runtime::net::certificate::Certificate;
 
 use super::{DEFAULT_SITE, Directory, Subject, names};
 

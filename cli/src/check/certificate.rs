@@ -4,12 +4,11 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use levee_broker::config::is_loopback;
-use levee_broker::config::tls::Tls;
-use levee_broker::config::{Config, Disk, Listen, Source};
-use levee_broker::net::certificate::Certificate;
-use levee_broker::runtime::clock::Clock;
+use levee_config::tls::Tls;
+use levee_config::{Config, Disk, Listen, Source, is_loopback};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_runtime::clock::Clock;
+use levee_runtime::net::certificate::Certificate;
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::server::ParsedCertificate;

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use levee_broker::config::Config;
+use levee_config::Config;
 
 use super::{Finding, Verdict};
 

@@ -1,7 +1,7 @@
 //! Findings about a configuration that loads: its warnings, its files, and ports without authentication or TLS.
 
-use levee_broker::config::Config;
-use levee_broker::node::unmigrated_streams;
+use levee_config::Config;
+use levee_node::unmigrated_streams;
 
 use super::{Finding, Verdict, files};
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use indicatif::HumanBytes;
-use levee_broker::config::{JetStream, disk_free};
-use levee_broker::runtime::clock::monotonic;
+use levee_config::{JetStream, disk_free};
 use levee_protocol::time::Nanos;
+use levee_runtime::clock::monotonic;
 
 use super::{Finding, Verdict};
 use crate::table::duration;

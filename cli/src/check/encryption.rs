@@ -1,6 +1,7 @@
 //! Whether the configured key opens the store.
 
-use levee_broker::config::{JetStream, KeyMatch, match_key};
+use levee_config::JetStream;
+use levee_storage::{KeyMatch, match_key};
 
 use super::{Finding, Verdict};
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use levee_broker::config::Config;
-use levee_broker::config::operator::Resolver;
+use levee_config::Config;
+use levee_config::operator::Resolver;
 use rustix::fs::{Access, access};
 
 /// A message for each that this user could not open. None is opened or created.

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use levee_broker::cluster::RouteTls;
-use levee_broker::config::tls::Keys;
-use levee_broker::config::{Config, Source};
-use levee_broker::net::certificate::Certificate;
+use levee_cluster::RouteTls;
+use levee_config::tls::Keys;
+use levee_config::{Config, Source};
+use levee_runtime::net::certificate::Certificate;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::{CertificateError, Error};
 use x509_parser::time::ASN1Time;

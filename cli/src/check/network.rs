@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
-use levee_broker::config::{Config, Listen};
-use levee_broker::net::tcp;
+use levee_config::{Config, Listen};
+use levee_runtime::net::tcp;
 
 use super::{Finding, Verdict};
 

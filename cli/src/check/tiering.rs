@@ -1,6 +1,6 @@
 //! Whether the server can use its object store.
 
-use levee_broker::config::levee::Tiering;
+use levee_config::levee::Tiering;
 
 use super::{Finding, Verdict};
 

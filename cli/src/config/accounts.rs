@@ -1,9 +1,9 @@
 //! Adds and removes the accounts and users in `accounts.conf`, and changes passwords.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use levee_broker::auth::users::Secret;
-use levee_broker::config::grammar::outline::{Item, Shape};
-use levee_broker::config::{Account, Config};
+use levee_auth::users::Secret;
+use levee_config::grammar::outline::{Item, Shape};
+use levee_config::{Account, Config};
 
 use super::contexts::{self, Login};
 use super::directory::ClusterDir;

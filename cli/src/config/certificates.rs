@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use levee_broker::net::certificate::Certificate;
+use levee_runtime::net::certificate::Certificate;
 use time::Date;
 
 use super::contexts::AUTHORITY;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use levee_broker::auth::users::Secret;
-use levee_broker::config::Config;
+use levee_auth::users::Secret;
+use levee_config::Config;
 
 use super::directory::{ACCOUNTS, CONFIGURATION, ClusterDir, Member};
 use super::load::{self, Loaded, ServerFiles};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use levee_broker::config::grammar::outline::{self, Item, Shape};
+use levee_config::grammar::outline::{self, Item, Shape};
 
 /// Each edit parses the file again, so items from before it must not be used after it.
 #[derive(Clone)]

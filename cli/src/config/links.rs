@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use levee_broker::config::Source;
+use levee_config::Source;
 
 /// For whoever copies a server's directory with another tool than `scp`.
 pub(crate) const ADVICE: &str = "To copy the file that a link names, pass -L to cp or rsync, and -h to tar";

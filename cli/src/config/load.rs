@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{anyhow, bail, ensure};
-use levee_broker::config::{Config, Disk, Flags, Source};
+use levee_config::{Config, Disk, Flags, Source};
 
 use super::directory::{ACCOUNTS, CONFIGURATION, ClusterDir, Member};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use levee_broker::config::grammar::outline::{Item, Shape};
+use levee_config::grammar::outline::{Item, Shape};
 
 use super::address::{has_host, to_bind, with_host};
 use super::directory::{ACCOUNTS, CONFIGURATION, ClusterDir, Member, accounts_target, entries};

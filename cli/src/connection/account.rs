@@ -6,7 +6,7 @@ use std::ops::Deref;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use levee_broker::auth::account_access::NAME_MARKER;
+use levee_auth::account_access::NAME_MARKER;
 use levee_client::Client;
 use levee_protocol::ids::AccountName;
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use levee_broker::config::{Disk, Source};
+use levee_config::{Disk, Source};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::config::{Config, ConfigError, JetStream, Source, match_key};
-use levee_broker::monitor::configuration::ConfigurationProblems;
+use levee_config::{Config, ConfigError, JetStream, Source};
+use levee_monitor::configuration::ConfigurationProblems;
+use levee_storage::match_key;
 
 use super::inputs::UsedFiles;
 use crate::check::handshake::{self, Fault};

@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use levee_broker::config::levee::Tiering;
-use levee_broker::config::{Config, Disk, Encryption, Flags};
+use levee_config::levee::Tiering;
+use levee_config::{Config, Disk, Encryption, Flags};
 
 const VARIABLE: &str = "LEVEE_STORE_KEY";
 const FILE_BYTES_MAX: usize = 64 << 10;

@@ -1,7 +1,7 @@
 //! The reports of `levee store` as text.
 
 use indicatif::{HumanBytes, HumanCount};
-use levee_broker::offline::{Export, Problem, Report, Sequences, ServerReport, StreamReport};
+use levee_offline::{Export, Problem, Report, Sequences, ServerReport, StreamReport};
 use levee_protocol::api::{StorageType, StreamState};
 
 use crate::table::{self, NONE, count, printable};

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use anyhow::anyhow;
-use levee_broker::config::grammar::{self, Block, Position};
-use levee_broker::config::{Config, ConfigError, Disk, Flags, Source};
+use levee_config::grammar::{self, Block, Position};
+use levee_config::{Config, ConfigError, Disk, Flags, Source};
 use serde_json::{Value, json};
 
 use super::mask::{MASKED, Mask};

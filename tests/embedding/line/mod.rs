@@ -3,8 +3,8 @@
 mod protocol;
 
 use futures::StreamExt as _;
-use levee_broker::config::{Config, ConfigError, Flags, Source};
-use levee_broker::node::{Node, Protocols};
+use levee_config::{Config, ConfigError, Flags, Source};
+use levee_node::{Node, Protocols};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -94,7 +94,10 @@ fn its_block_is_parsed_and_validated() {
 
 #[tokio::test]
 async fn a_node_without_the_protocol_refuses_its_block() {
-    let error = Node::start(load(&protocols(), LISTEN, ANN).unwrap()).await.err().unwrap().to_string();
+    let config = load(&protocols(), LISTEN, ANN).unwrap();
+
+    let error =
+        Node::start_with_protocols(config, Protocols::default(), None).await.err().unwrap().to_string();
 
     assert!(error.ends_with("levee.line is set, but this program does not have that protocol"), "{error}");
 }

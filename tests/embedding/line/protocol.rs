@@ -2,17 +2,17 @@
 //! It then sends `PUB <subject> <text>` or `SUB <subject>`, and gets `OK` or `DENIED`, and `MSG <subject> <text>`.
 
 use bytes::BytesMut;
-use levee_broker::config::frontends::{BlockReader, Field, FrontendBlock, ReadBlock};
-use levee_broker::config::tls::Tls;
-use levee_broker::config::{Config, ConfigError, Listen, Problem};
-use levee_broker::frontend::Frontend;
-use levee_broker::frontend::client::{Client, ClientHandler, ClientPort, Event};
-use levee_broker::net::tcp::ReadHalf;
-use levee_broker::node::{FrontendParts, Protocol};
-use levee_broker::router::closing::CloseReason;
-use levee_broker::router::outbound::TrafficCount;
-use levee_broker::router::{ConnectionKind, MessageRef};
-use levee_broker::runtime::tasks;
+use levee_config::frontends::{BlockReader, Field, FrontendBlock, ReadBlock};
+use levee_config::tls::Tls;
+use levee_config::{Config, ConfigError, Listen, Problem};
+use levee_extension::{FrontendParts, Protocol};
+use levee_frontend::Frontend;
+use levee_frontend::client::{Client, ClientHandler, ClientPort, Event};
+use levee_router::closing::CloseReason;
+use levee_router::outbound::TrafficCount;
+use levee_router::{ConnectionKind, MessageRef};
+use levee_runtime::net::tcp::ReadHalf;
+use levee_runtime::tasks;
 use serde_json::{Value, json};
 
 const DEFAULT_PORT: u16 = 4747;

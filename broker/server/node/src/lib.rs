@@ -128,7 +128,7 @@ impl Node {
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
     /// Those that pull from consumers stay until [`stop`](Self::stop), which waits for their acks.
     pub fn lame_duck(&self) -> BoxFuture<'_, ()> {
-        // Boxed for the reason given at `start`.
+        // Boxed for the reason given at `start_with_protocols`.
         Box::pin(self.drain_clients())
     }
 
@@ -153,7 +153,7 @@ impl Node {
 
     /// Transfers leadership, closes clients, and checkpoints in-memory state.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
-        // Boxed for the reason given at `start`.
+        // Boxed for the reason given at `start_with_protocols`.
         Box::pin(self.stop_parts())
     }
 
@@ -275,7 +275,7 @@ mod tests {
             lame_duck_grace_period: Duration::ZERO,
             ..Config::default()
         };
-        let node = Node::start(config, Protocols::default(), None).await.unwrap();
+        let node = Node::start_with_protocols(config, Protocols::default(), None).await.unwrap();
         assert_eq!(node.peers.client_urls().0, [node.addresses().client.to_string()]);
 
         node.lame_duck().await;

@@ -141,7 +141,8 @@ mod tests {
     async fn a_node_applies_reloadable_settings_and_rejects_the_rest() {
         let listen = Listen { host: "127.0.0.1".to_owned(), port: 0 };
         let config = Config { listen, ..Config::default() };
-        let node = Node::start(config.clone(), crate::Protocols::default(), None).await.unwrap();
+        let node =
+            Node::start_with_protocols(config.clone(), crate::Protocols::default(), None).await.unwrap();
 
         let renamed = Config { server_name: Some("other".to_owned()), max_payload: 9, ..config.clone() };
         assert!(node.reload(renamed).is_err());

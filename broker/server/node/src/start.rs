@@ -46,7 +46,7 @@ impl Node {
     ///
     /// The future is boxed, because the body of an `async fn` is compiled in the crate that awaits it. Every program would
     /// compile this one, and all tasks that it spawns.
-    pub fn start(
+    pub fn start_with_protocols(
         config: Config,
         protocols: Protocols,
         console: Option<ConsoleFactory>,

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
-use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
+use levee_broker_core::consumer::ConsumerPreview;
+use levee_broker_core::stream::{check_consumer_limits, check_update};
 use levee_client::Error;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::stream_metadata::check_new_keys;
