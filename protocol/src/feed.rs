@@ -17,7 +17,6 @@ mod cut;
 #[doc(hidden)]
 pub mod gap;
 mod lineage;
-mod released;
 mod runs;
 mod transactions;
 
@@ -27,7 +26,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::cut::{Cut, CutState, Erasures};
 pub use self::lineage::{Lineage, Promotion};
-pub use self::released::Epoch;
 pub use self::runs::Runs;
 pub use self::transactions::{TransactionSummary, TransactionTable};
 use crate::api::schedule::ScheduleMark;

@@ -38,7 +38,6 @@ pub mod mirror;
 pub mod permission;
 pub mod reader;
 pub mod record;
-mod released;
 pub mod spelling;
 pub mod subject;
 pub mod time;

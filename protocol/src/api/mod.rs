@@ -113,7 +113,8 @@ pub use consumer_request::{
     ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest, UnpinRequest,
 };
 pub use consumer_span::SpanState;
-pub use endpoint::{Endpoint, Request, Scope};
+pub use endpoint::Scope;
+pub use endpoints::{Endpoint, Request};
 pub use envelope::{Strictness, parse_request};
 pub use error::{ApiError, code};
 pub use message::{

@@ -1,7 +1,5 @@
 //! Commands of a stream's group. All but `RaiseLevel` carry the leader's time; apply clamps it to be
 //! non-decreasing.
-//!
-//! This module is internal, so the enum can grow. `released.rs` has the legacy type that other programs see.
 
 use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, SpanState, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;

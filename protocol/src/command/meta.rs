@@ -1,12 +1,9 @@
 //! Commands of the meta group: cluster membership, streams and their placement.
 
-mod released;
-
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::released::MetaCommand;
 use crate::api::{Placement, StreamConfig};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{AccountName, GroupId, NodeId};

@@ -1,7 +1,5 @@
 //! Commands of the meta group. The names of variants and fields are persisted, except those of the
 //! variants that serde skips, which `codec/meta.rs` encodes.
-//!
-//! This module is internal, so the enum can grow. `meta/released.rs` has the legacy type that other programs see.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -13,14 +13,8 @@ pub mod site;
 mod stored_names;
 pub mod tier;
 
-pub mod stream {
-    //! The commands of a stream's group, as of release 0.5.0.
-
-    pub use crate::released::StreamCommand;
-}
-
 pub use codec::{Encoded, Undecodable};
-pub use meta::MetaCommand;
+pub use entry::StreamCommand;
+pub use meta_entry::MetaCommand;
 pub use origin::OriginClaim;
 pub use progress::{ConsumerProgress, Progress};
-pub use stream::StreamCommand;

@@ -43,7 +43,6 @@ pub mod operator;
 mod options;
 pub mod permissions;
 mod plain_passwords;
-mod released;
 mod reload;
 mod resources;
 mod routes;

@@ -26,7 +26,6 @@ mod options;
 mod peer_frames;
 pub mod proxy;
 pub mod readiness;
-mod released;
 mod remote_api;
 pub mod rpcs;
 pub mod services;

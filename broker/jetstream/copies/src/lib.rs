@@ -12,6 +12,5 @@
 
 pub mod backup;
 pub mod mirror;
-pub mod released;
 pub mod replication;
 pub mod tiering;

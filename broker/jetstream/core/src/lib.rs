@@ -25,7 +25,6 @@ pub mod feed;
 pub mod invariants;
 pub mod meta;
 pub mod mirror;
-mod released;
 pub mod resource_copies;
 pub mod rows;
 pub mod stream;

@@ -20,7 +20,6 @@ pub mod nodes;
 pub mod peer_info;
 pub mod permits;
 pub mod quota;
-mod released;
 pub mod remote_request;
 pub mod resources;
 pub mod server;

@@ -6,7 +6,6 @@
 
 pub mod consumer;
 pub mod log;
-pub mod released;
 pub mod spans;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]

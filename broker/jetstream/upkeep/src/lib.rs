@@ -20,6 +20,5 @@ pub mod membership;
 pub mod rebuild;
 pub mod reconcile;
 pub mod recovery;
-mod released;
 pub mod repair;
 pub mod scrub;

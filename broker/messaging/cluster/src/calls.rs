@@ -1,6 +1,4 @@
 //! The kinds of calls (RPCs) between nodes. The numbers are part of the wire protocol: never renumber or reuse them.
-//!
-//! This module is internal, so the enum can grow. `released.rs` has the legacy type that other programs see.
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -117,4 +115,28 @@ pub enum Call {
     PassPulls = 186,
     /// What an account's clients were waiting for when the peer's site sent them away. Feature level 7.
     WaitingReaders = 187,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_pinned() {
+        macro_rules! pinned {
+            ($($name:ident $number:literal,)*) => { $(assert_eq!(Call::$name as u8, $number);)* };
+        }
+
+        pinned! {
+            Api 1, Adopt 2, Invite 3, StreamInfos 4, Reachable 5, Origin 6, Publish 7, IsRemoved 9,
+            Leave 10, MoveComplete 11, Restore 16, Stopping 17, Catalog 18, ConsumerTiers 23, ServedPulls 25,
+            Health 32, LevelApplied 33, LinkStatus 40, DrainRepublish 46, FeedTunnel 47, OfferLeaders 50,
+            Capacity 51, LostMessages 60, SkipLost 61, Scrub 65, Digest 66, RebuildOutlier 67, TierReport 68,
+            OfflineReason 70, RecoverySurvey 75, RecoveryFence 76, RecoveryForce 77, RecoveryRemove 78,
+            Resources 80, TriggerStatus 81, HasConsumer 88, Echo 90, LastContact 97, PushAccounts 140,
+            PullAccounts 141, ConsoleReport 160, LogPositions 170, LogAddress 171, ConsumerGroup 172,
+            LogAddresses 173, TransactionCoordinator 175, EndTransaction 176, BrokerState 177, GroupRequest 178,
+            ConsumerParts 180, Pins 185, PassPulls 186, WaitingReaders 187, Clients 195, Configuration 211,
+        }
+    }
 }

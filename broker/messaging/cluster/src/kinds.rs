@@ -1,7 +1,5 @@
 //! The kinds of forwards (one-way messages) between nodes. The numbers are part of the wire protocol: never renumber or reuse them.
 
-pub use crate::released::Call;
-
 /// One-way messages, sent with [`Peers::forward`](super::Peers::forward).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]

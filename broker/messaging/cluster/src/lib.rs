@@ -51,7 +51,6 @@ mod pause;
 mod receive;
 mod refusal;
 mod refused;
-mod released;
 mod round_trip;
 pub mod routes;
 pub mod rpc;
@@ -98,15 +97,13 @@ pub use self::connection::Connection;
 pub use self::credentials::Credentials;
 use self::credentials::PeerCredentials;
 pub use self::gate::{accept, serve};
-use self::refusal::PeerRefusal;
-use self::refusal::Refusals;
+use self::refusal::{PeerRefusal, Refusals};
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 use self::timeouts::Timeouts;
-pub use self::tls::RouteTls;
 #[doc(hidden)]
 pub use self::tls::verifier_by_name;
-pub use self::tls::{client_config_by_name, client_config_for_hub};
+pub use self::tls::{RouteTls, client_config_by_name, client_config_for_hub};
 
 /// The identity that a node advertises to its peers.
 #[derive(Clone, Debug)]

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::calls::Call;
-use crate::{CallError, Peers, released};
+use crate::{CallError, Peers};
 
 /// The encoding of `true`.
 pub const YES: &[u8] = b"yes";
@@ -25,11 +25,8 @@ pub const NO: &[u8] = b"no";
 
 /// One kind of RPC, implemented by a unit struct.
 pub trait Rpc: Send + 'static {
-    /// The kind's number on the wire. An implementation must set it.
-    const KIND: released::Call = released::Call::from_current(Self::CALL).expect("a later RPC has no KIND");
-    /// Levee's own RPCs set this in place of `KIND`, which has the legacy type.
-    #[doc(hidden)]
-    const CALL: Call = Self::KIND.to_current();
+    /// The kind, whose number is sent on the wire.
+    const CALL: Call;
     /// The response to a request that does not decode. The handler is not called then.
     const IF_MALFORMED: &'static [u8] = b"";
     /// The caller's message.
@@ -233,24 +230,6 @@ mod tests {
         assert_encoding("uid".to_owned(), b"uid");
         assert_eq!(Proto(2_u32).into_wire(), &b"\x08\x02"[..]);
         assert_eq!(Json([1, 2]).into_wire(), "[1,2]");
-    }
-
-    #[test]
-    fn an_rpc_may_name_its_kind_in_either_table() {
-        struct Released;
-        impl Rpc for Released {
-            const KIND: released::Call = released::Call::Echo;
-            type Request = ();
-            type Response = ();
-        }
-        struct Current;
-        impl Rpc for Current {
-            const CALL: Call = Call::Echo;
-            type Request = ();
-            type Response = ();
-        }
-
-        assert_eq!((Released::CALL, Released::KIND), (Current::CALL, Current::KIND));
     }
 
     #[test]

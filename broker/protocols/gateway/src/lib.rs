@@ -41,7 +41,6 @@ mod problem;
 mod programs;
 mod protocol;
 mod read;
-mod released;
 mod routes;
 mod schedule;
 mod server;

@@ -57,7 +57,7 @@ impl Node {
         })
     }
 
-    /// Like [`Self::start`], but returns `None` if `cancel` is set before clients are accepted. Dropping the future instead would
+    /// Like [`Self::start_with_protocols`], but returns `None` if `cancel` is set before clients are accepted. Dropping the future instead would
     /// leave the groups running, and to the peers it would look like a crash.
     pub fn start_unless(
         config: Config,

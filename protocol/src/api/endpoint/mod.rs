@@ -1,9 +1,5 @@
 //! The `$JS.API` endpoints of release 0.6.0: subject, scope and response type.
 
-mod released;
-
-pub use self::released::{Endpoint, Request};
-
 /// The node that handles a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Scope {

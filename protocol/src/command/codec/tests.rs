@@ -7,7 +7,7 @@ use super::*;
 use crate::api::site::records::RecordKind;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
-use crate::command::meta::{MetaCommand as ReleasedMeta, NodeRegistration};
+use crate::command::meta::NodeRegistration;
 use crate::command::meta_entry::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement,
@@ -17,7 +17,6 @@ use crate::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use crate::feed::{Changes, Removals, Runs};
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::record::{BlockBuilder, RecordFlags, RecordRef};
-use crate::released::StreamCommand as Released;
 use crate::time::Nanos;
 
 fn names() -> impl Strategy<Value = ConsumerName> {
@@ -512,10 +511,6 @@ fn bytes_of_each_meta_command_are_pinned() {
     for bytes in released_meta_commands() {
         let command = MetaCommand::decode(&bytes).unwrap();
         assert_eq!(command.encode().into_bytes(), bytes);
-        let released = ReleasedMeta::decode(&bytes).unwrap();
-        assert_eq!(released.encode().into_bytes(), bytes);
-        assert_eq!(json(&released), bytes[1..]);
-        assert_eq!(released.to_entry(), command);
         commands.push(command);
     }
 
@@ -590,19 +585,18 @@ fn a_level_of_a_newer_release_does_not_decode() {
 #[test]
 fn a_renewal_has_the_bytes_of_an_added_standby_with_one_more_field() {
     let (now, standby) = (Timestamp(1), RemoteStream { site: "w".into(), stream: "S".into() });
-    let added = Released::Site { now, command: SiteCommand::AddStandby(standby.clone()) };
+    let added = StreamCommand::Site { now, command: SiteCommand::AddStandby(standby.clone()) };
     let renewal = StreamCommand::RenewLease { now, registration: Registration { standby, contact_seq: 0 } };
 
     pinned(&renewal, "4109010000000000000032060a01771201537800");
-    assert_eq!(Released::decode(renewal.encode().into_bytes()), Ok(added));
+    pinned(&added, "4109010000000000000032060a0177120153");
 }
 
 #[test]
-fn a_request_for_a_gap_is_unknown_to_the_released_enum() {
+fn bytes_of_a_request_for_a_gap_are_pinned() {
     let command = StreamCommand::RequestGap { now: Timestamp(1) };
 
     pinned(&command, "68090100000000000000");
-    assert_eq!(Released::from_entry(command), None);
 }
 
 #[test]
@@ -611,17 +605,4 @@ fn a_return_has_the_bytes_of_a_delivery_with_attempt_0() {
     let command = StreamCommand::Return { now: Timestamp(1), name, incarnation: 5, seq: Seq(7) };
 
     pinned(&command, "1609010000000000000012140a016310051a0d10071801290100000000000000");
-    let released = Released::decode(command.encode().into_bytes()).unwrap();
-    assert_eq!(released.to_entry(), command);
-    assert_eq!(Released::from_entry(command), Some(released));
-}
-
-proptest! {
-    #[test]
-    fn the_released_enum_has_the_same_bytes(command in commands()) {
-        let released = Released::decode(command.encode().into_bytes()).unwrap();
-
-        prop_assert_eq!(released.encode(), command.encode());
-        prop_assert_eq!(released.to_entry(), command);
-    }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::meta::MetaMachine;
-use levee_broker_core::stream::{MessageView, ReadError, ReadFailed, StreamMachine};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_meta::permits::Permits;
 use levee_protocol::api::message::{DirectGet, DirectStatus, UpTo};
 use levee_protocol::api::{GetRequest, MessageSelector};
@@ -318,7 +318,7 @@ fn answer(
             return Err(Wait::Repair(error));
         }
         Err(Refused::Read(error)) => {
-            if let ReadError::Other(_) | ReadError::Uncached = error.kind() {
+            if let ReadFailed::Other(_) | ReadFailed::Uncached = error {
                 tracing::error!("stream '{stream}': {error}");
             }
             answer.header(HeaderBuilder::status(500, &error.to_string()));

@@ -36,8 +36,6 @@ mod peers;
 mod read_queue;
 mod rebalance;
 mod recover;
-#[doc(hidden)]
-pub mod released;
 mod request_limiter;
 mod scrub;
 mod site;

@@ -199,10 +199,6 @@ impl Duty for Receivers {
     fn stop(&self) {
         Self::stop(self);
     }
-
-    fn as_receivers(&self) -> Option<&dyn levee_replica::released::ReceiverControl> {
-        Some(self)
-    }
 }
 
 /// Deregisters the receivers of a stream that has become a standby, if its new origin reads under other names, as it does below

@@ -25,7 +25,7 @@ use levee_protocol::time::Timestamp;
 
 use crate::consumer::pending_scan::{PendingScan, live};
 use crate::consumer::settle::{AckState, Run};
-use crate::stream::{MessageView, ReadError, ReadFailed, StreamMachine};
+use crate::stream::{MessageView, ReadFailed, StreamMachine};
 use crate::threshold::Threshold;
 
 /// Records read by one scan.
@@ -278,7 +278,7 @@ impl Backlog {
             }
             if dropped >= SKIPPED_MAX.get() {
                 self.is_interrupted = true;
-                return Err(ReadError::Other("the search past purged messages yields".into()).into());
+                return Err(ReadFailed::Other("the search past purged messages yields".into()));
             }
             let read = match &marks.selection {
                 Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks),

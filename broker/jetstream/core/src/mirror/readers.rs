@@ -26,7 +26,6 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{FetchMode, Puller, identity_of, position, server};
 use crate::consumer::Ledger;
-pub use crate::released::{preregister_command, tracking_command};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// The value that nats-server uses for such a consumer.

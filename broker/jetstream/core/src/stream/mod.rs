@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`view`], `reads`, `read_error` | read access to stored messages |
+//! | [`view`], `reads` | read access to stored messages |
 //! | [`outcome`] | changes, replies, events |
 //! | `state` | replicated state and its checkpoint rows |
 //! | `messages`, `messages/` | counters, live sequences and all removal paths |
@@ -76,7 +76,6 @@ pub mod outcome;
 mod possible_loss;
 pub mod publish;
 mod query;
-mod read_error;
 mod reads;
 mod removal_log;
 pub mod restore;
@@ -105,8 +104,6 @@ pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
 #[doc(hidden)]
 pub use publish::objects::ObjectChunks;
-#[doc(hidden)]
-pub use read_error::ReadError;
 #[doc(hidden)]
 pub use reads::tallied::WantedTally;
 #[doc(hidden)]

@@ -7,7 +7,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
-use crate::stream::{ReadError, SubjectSpans, WantedTally};
+use crate::stream::{SubjectSpans, WantedTally};
 use crate::threshold::Threshold;
 
 /// Outlines per time slice: some milliseconds, if they are in memory.
@@ -55,7 +55,7 @@ pub trait MessageView {
         SCAN_BUDGET.get()
     }
 
-    /// Fails with [`ReadError::Uncached`] if the reader builds this tally, and then repeats the read. Otherwise the query
+    /// Fails with [`ReadFailed::Uncached`] if the reader builds this tally, and then repeats the read. Otherwise the query
     /// examines the subjects in one piece.
     #[doc(hidden)]
     fn miss_tally(&self, _wanted: WantedTally) -> Result<(), ReadFailed> {
@@ -94,15 +94,24 @@ pub enum ReadFailed {
     /// The contents of the message with this sequence are in the object store. Apply rules read only its outline.
     #[error("message {0} is in the object store")]
     Tiered(Seq),
-    /// Any other failure.
+    /// The message is not in memory. The reader releases the stream's lock, loads it, and repeats the read.
+    #[error("a stored message is not in memory")]
+    Uncached,
+    /// Any other failure, with its cause.
     #[error("reading stored messages failed: {0}")]
     Other(String),
 }
 
 impl ReadFailed {
+    /// Whether this is [`Self::Uncached`].
+    #[must_use]
+    pub const fn is_uncached(&self) -> bool {
+        matches!(self, Self::Uncached)
+    }
+
     /// The error for a live message that is missing from the store.
     #[must_use]
     pub fn missing(seq: Seq) -> Self {
-        ReadError::Other(format!("message {seq} should be stored and is not")).into()
+        Self::Other(format!("message {seq} should be stored and is not"))
     }
 }

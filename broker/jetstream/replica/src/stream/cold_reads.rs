@@ -1,6 +1,6 @@
 //! Reads of messages that wait for the disk without the stream's lock (broker/design/reads.md).
 //!
-//! Under the lock, a reader sees only what is in memory, and fails with [`ReadError::Uncached`] at anything else. The lock is
+//! Under the lock, a reader sees only what is in memory, and fails with [`ReadFailed::Uncached`] at anything else. The lock is
 //! then released, the missed messages are loaded, and the reader runs again on the stream's current state. A missing tally of
 //! subjects is built in the same way.
 //!
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_broker_core::stream::{
-    MessageView, ReadError, ReadFailed, StreamMachine, SubjectSpan, SubjectSpans, WantedTally,
+    MessageView, ReadFailed, StreamMachine, SubjectSpan, SubjectSpans, WantedTally,
 };
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
@@ -132,7 +132,7 @@ impl CachedMessages<'_> {
         scan_cached: impl Fn(Seq, &mut V) -> Result<(), Uncached>,
     ) -> Result<(), ReadFailed> {
         if self.miss.borrow().is_some() {
-            return Err(ReadError::Uncached.into());
+            return Err(ReadFailed::Uncached);
         }
         let window_at = |seq| self.loaded.and_then(|loaded| loaded.window(seq, detail));
         let mut at = from;
@@ -147,7 +147,7 @@ impl CachedMessages<'_> {
             at = Seq(uncached.seqs.start);
             if window_at(at).is_none() {
                 self.miss.replace(Some(Miss::Scan { from, detail, visited: visited.get(), uncached }));
-                return Err(ReadError::Uncached.into());
+                return Err(ReadFailed::Uncached);
             }
         }
     }
@@ -168,7 +168,7 @@ impl MessageView for CachedMessages<'_> {
         } else if miss.is_none() {
             *miss = Some(Miss::Records(vec![seq]));
         }
-        Err(ReadError::Uncached.into())
+        Err(ReadFailed::Uncached)
     }
 
     fn scan(
@@ -216,7 +216,7 @@ impl MessageView for CachedMessages<'_> {
             return Ok(());
         }
         self.wanted_tally.set(Some(wanted));
-        Err(ReadError::Uncached.into())
+        Err(ReadFailed::Uncached)
     }
 
     fn first_bounds(&self) -> Option<(Seq, Seq)> {

@@ -10,7 +10,6 @@ use levee_protocol::api::StreamInfo;
 use levee_protocol::ids::ConsumerName;
 use parking_lot::RwLock;
 
-use crate::released::ReceiverControl;
 use crate::stream::{Leader, Replica, StreamHost};
 
 /// One kind of work of one leader, which calls its duties in the order of their registration.
@@ -36,11 +35,6 @@ pub trait Duty: Any + Send + Sync {
 
     /// Ends its tasks, although references to the leader may remain.
     fn stop(&self) {}
-
-    /// Lets the released [`Leader::receivers`] find the duty that reads origins.
-    fn as_receivers(&self) -> Option<&dyn ReceiverControl> {
-        None
-    }
 }
 
 type Constructor = Box<dyn Fn() -> Box<dyn Duty> + Send + Sync>;

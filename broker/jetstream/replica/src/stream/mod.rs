@@ -48,7 +48,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use levee_broker_core::stream::{Event, MessageView, ReadError, ReadFailed, StreamMachine, SubjectSpans};
+use levee_broker_core::stream::{Event, MessageView, ReadFailed, StreamMachine, SubjectSpans};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
@@ -346,6 +346,6 @@ impl MessageView for StoredMessages<'_> {
 fn read_failed(error: levee_storage::Error) -> ReadFailed {
     match error {
         levee_storage::Error::Tiered(seq) => ReadFailed::Tiered(seq),
-        other => ReadError::Other(other.to_string()).into(),
+        other => ReadFailed::Other(other.to_string()),
     }
 }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::stream::{MessageView, ReadError, ReadFailed, SubjectSpans};
+use levee_broker_core::stream::{MessageView, ReadFailed, SubjectSpans};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -73,9 +73,9 @@ impl MessageView for MonitoredMessages<'_> {
 impl MonitoredMessages<'_> {
     /// Returns the error for clients. That of the store may name files.
     fn report(&self, read: FailedRead, error: ReadFailed) -> ReadFailed {
-        let ReadError::Other(cause) = error.kind() else { return error };
-        self.mark_unreadable(read, &cause);
-        ReadError::Other("the server's log has the cause".to_owned()).into()
+        let ReadFailed::Other(cause) = &error else { return error };
+        self.mark_unreadable(read, cause);
+        ReadFailed::Other("the server's log has the cause".to_owned())
     }
 
     fn mark_unreadable(&self, read: FailedRead, error: &str) {

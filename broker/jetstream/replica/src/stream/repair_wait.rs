@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use levee_broker_core::stream::{MessageView, ReadError, ReadFailed, SubjectSpans};
+use levee_broker_core::stream::{MessageView, ReadFailed, SubjectSpans};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -73,7 +73,7 @@ impl RepairedMessages<'_> {
             };
             let corrupt = error.finding().and_then(|finding| Some((finding.item, finding.sequences?)));
             let Some((item, (first, last))) = corrupt else {
-                return Err(ReadError::Other(error.to_string()).into());
+                return Err(ReadFailed::Other(error.to_string()));
             };
             let now = clock::monotonic();
             let left = deadline.get_or_insert_with(|| now + wait_max()).saturating_duration_since(now);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::{ReadError, ReadFailed, SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
+use levee_broker_core::stream::{ReadFailed, SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::{clock, tasks};
 use levee_storage::{SpanOrigin, StoredSpan};
@@ -154,7 +154,7 @@ fn store(replica: &Replica, draft: SpanDraft, generation: u32) -> Result<bool, R
         if applied_next == RELOADING || replica.messages.generation() != generation {
             return Ok(false);
         }
-        let lacking = || ReadError::Other("the store lacks live messages".into());
+        let lacking = || ReadFailed::Other("the store lacks live messages".into());
         let (span, parts) = draft.finish(machine).ok_or_else(lacking)?;
         let origin = SpanOrigin { generation, applied_next };
         replica.messages.put_subject_span(stored(span), parts, origin).map(|()| true).map_err(read_failed)

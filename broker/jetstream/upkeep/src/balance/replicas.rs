@@ -25,7 +25,6 @@ use levee_storage::SpaceClass;
 use prost::Message;
 
 use crate::balance::Balancer;
-pub use crate::released::command;
 
 /// Short enough for the response to reach a client that waits five seconds.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);

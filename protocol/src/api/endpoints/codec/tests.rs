@@ -1,12 +1,11 @@
 use super::*;
-use crate::api::Call;
-use crate::api::call;
 use crate::api::dry_run::Declaration;
 use crate::api::site::clients::{Detail, HomeState};
 use crate::api::site::inventory::{Inventory, RangeDigest};
 use crate::api::site::protection::Exclusions;
 use crate::api::site::witnesses::Witnesses;
 use crate::api::site::{OriginLoss, ProtectRule};
+use crate::api::{Call, call};
 use crate::command::site::RemoteStream;
 use crate::ids::Seq;
 use crate::time::Timestamp;
@@ -21,7 +20,7 @@ fn pin<T: Carried, R>(call: Call<R>, path: &str, body: &str) -> Endpoint {
     assert_eq!((call.target.to_string().as_str(), str::from_utf8(&call.body)), (path, Ok(body)));
     assert_eq!(identify(path, body), T::ENDPOINT);
     assert_eq!(T::decode(body.as_bytes()).unwrap().encode(), call.body);
-    assert_eq!(call.target.endpoint().current(), T::ENDPOINT.carrier());
+    assert_eq!(call.target.endpoint, T::ENDPOINT.carrier());
     T::ENDPOINT
 }
 

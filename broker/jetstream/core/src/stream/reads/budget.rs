@@ -8,7 +8,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
-use crate::stream::{MessageView, ReadError, ReadFailed, SubjectSpans, WantedTally};
+use crate::stream::{MessageView, ReadFailed, SubjectSpans, WantedTally};
 
 /// A view that serves a limited number of outlines in ascending order, and fails when more are read.
 pub struct ScanBudget<'a> {
@@ -51,7 +51,7 @@ impl ScanBudget<'_> {
 
     fn check(&self) -> Result<(), ReadFailed> {
         if self.is_exhausted.get() {
-            return Err(ReadError::Other("scan budget exceeded".into()).into());
+            return Err(ReadFailed::Other("scan budget exceeded".into()));
         }
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::cell::Cell;
 use levee_protocol::record::{Record, RecordRef};
 
 use super::*;
-use crate::stream::ReadError;
 use crate::stream::index::tallies::STEP_SUBJECTS;
 
 const NOW: Timestamp = Timestamp(1);
@@ -29,7 +28,7 @@ impl MessageView for Tallying<'_> {
 
     fn miss_tally(&self, wanted: WantedTally) -> Result<(), ReadFailed> {
         self.1.set(Some(wanted));
-        Err(ReadError::Uncached.into())
+        Err(ReadFailed::Uncached)
     }
 }
 

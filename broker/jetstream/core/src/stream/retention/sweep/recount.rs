@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 
 use foldhash::HashMap;
 
-use crate::stream::ReadError;
 use crate::stream::index::subjects::IndexedMessage;
 use crate::stream::messages::{Messages, Removals, indexed_bytes};
 use crate::stream::reads::Reads;
@@ -75,11 +74,10 @@ impl Recount {
         let from = self.totals.through.max(last) + 1;
         self.totals.add(messages, (from, self.through), reads)?;
         if self.totals.count != self.count {
-            return Err(ReadError::Other(format!(
+            return Err(ReadFailed::Other(format!(
                 "messages between {from} and {} should be stored and are not",
                 self.through
-            ))
-            .into());
+            )));
         }
         if self.through < messages.last {
             return Ok(false);

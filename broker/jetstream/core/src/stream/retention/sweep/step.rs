@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use levee_protocol::subject::Filter;
 
 use super::{Rule, Sweep};
-use crate::stream::ReadError;
 use crate::stream::index::subjects::IndexedMessage;
 use crate::stream::messages::{Messages, Removals, indexed_bytes};
 use crate::stream::reads::Reads;
@@ -87,11 +86,10 @@ impl StreamMachine {
                 let limit = settings.limits.per_subject.unwrap_or(u64::MAX);
                 let found = messages.find(&Sought::default(), |_| true, run, count, reads)?;
                 if found.len() as u64 != messages.live_within(run.0, run.1) {
-                    return Err(ReadError::Other(format!(
+                    return Err(ReadFailed::Other(format!(
                         "messages between {} and {} should be stored and are not",
                         run.0, run.1
-                    ))
-                    .into());
+                    )));
                 }
                 for (subject, held) in found {
                     // A subject over its limit has no earlier message: `Limits::enforce_subject` sees to that.
