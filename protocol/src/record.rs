@@ -34,24 +34,6 @@ pub mod compressed;
 pub mod single;
 pub mod summary;
 
-/// The former name of [`summary`], with the former names of its types.
-#[deprecated(since = "0.2.0", note = "renamed to `summary`")]
-pub mod outline {
-    use super::summary;
-
-    /// The former name of [`summary::BlockSummary`].
-    #[deprecated(since = "0.2.0", note = "renamed to `summary::BlockSummary`")]
-    pub type Outline = summary::BlockSummary;
-
-    /// The former name of [`summary::SummaryReader`].
-    #[deprecated(since = "0.2.0", note = "renamed to `summary::SummaryReader`")]
-    pub type OutlineReader<'a> = summary::SummaryReader<'a>;
-
-    /// The former name of [`summary::RecordSummary`].
-    #[deprecated(since = "0.2.0", note = "renamed to `summary::RecordSummary`")]
-    pub type RecordOutline<'a> = summary::RecordSummary<'a>;
-}
-
 use bytes::Bytes;
 
 use self::compressed::{Codec, is_compressed};
@@ -416,13 +398,6 @@ impl Block {
         let last = self.count.checked_sub(1).filter(|_| self.bytes[1] & HAS_SUMMARY != 0)?;
         let (text, subject_len, header_len, payload_len) = layout(&self.bytes, self.start(last));
         Some(self.bytes.slice(text + subject_len + header_len + payload_len..self.table()))
-    }
-
-    /// The former name of [`Self::summary`].
-    #[deprecated(since = "0.2.0", note = "renamed to `summary`")]
-    #[must_use]
-    pub fn outline(&self) -> Option<Bytes> {
-        self.summary()
     }
 
     /// The sequence of the first record, if records have sequences of their own.

@@ -82,10 +82,6 @@ use self::tls::{ClusterTls, Tls};
 pub use self::websocket::{Origin, WebSocket};
 use crate::stream_limits::BatchLimits;
 
-/// The former name of [`ActiveConfig`].
-#[deprecated(since = "0.2.0", note = "renamed to `ActiveConfig`")]
-pub type InForce = ActiveConfig;
-
 /// The version reported to clients, which gate features on it: the nats-server version that Levee emulates.
 pub const NATS_VERSION: &str = "2.15.1";
 /// The version of this product.

@@ -115,17 +115,6 @@ impl BatchWriter {
         COMMIT_MARKER.write(0, 0, &mut self.out);
     }
 
-    /// Makes the consumer continue at `offset + 1`, by an empty batch if the records end before `offset`.
-    #[deprecated(note = "some clients do not pass an empty batch; use `extend_through` and `gap`")]
-    pub fn cover_through(&mut self, offset: i64) {
-        if offset > self.last_offset {
-            self.last_offset = offset;
-            self.open_batch(-1, 0);
-            self.open.iter_mut().for_each(|(_, header)| header.count = 0);
-            self.close_batch();
-        }
-    }
-
     /// The number of bytes that [`finish`](Self::finish) would return.
     #[must_use]
     pub fn len(&self) -> usize {

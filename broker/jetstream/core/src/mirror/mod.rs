@@ -31,7 +31,3 @@ pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
 pub use copier::{Copied, Copier};
 pub use position::{OriginLineage, mirror_is_ahead};
 pub use puller::{FetchMode, MirrorStatus, Puller};
-
-/// The name of [`OriginLineage`] in the third release.
-#[deprecated(note = "use `OriginLineage`")]
-pub type OriginEpochs = OriginLineage;

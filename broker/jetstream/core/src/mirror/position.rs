@@ -158,20 +158,6 @@ impl OriginLineage {
             ..Origin::default()
         }
     }
-
-    /// The incarnation for a stream at the feature level of the third release.
-    #[must_use]
-    #[deprecated(note = "use `incarnation_at`")]
-    pub fn incarnation(&self, answer: &FetchAnswer, has: &Origin) -> Origin {
-        self.incarnation_at(answer, has, FeatureLevel::V3)
-    }
-
-    /// [`Reader::identity`] for this position.
-    #[must_use]
-    #[deprecated(note = "use `reported`")]
-    pub fn reported_identity(&self, has: &Origin) -> String {
-        self.reported(has).0
-    }
 }
 
 /// The error of a mirror at `seq` whose origin has other messages after `shared`.

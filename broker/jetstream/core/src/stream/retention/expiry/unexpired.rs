@@ -88,16 +88,6 @@ impl StreamMachine {
         !self.restoring && (self.has_due_ttl(now) || self.max_age().is_some_and(is_aged))
     }
 
-    /// The earliest time, not before `now`, at which ticks remove every message that is expired at `now`.
-    #[deprecated(note = "it is always `now`, because a message expires when a tick can remove it")]
-    pub fn expired_removable_at(
-        &self,
-        now: Timestamp,
-        _view: &dyn MessageView,
-    ) -> Result<Timestamp, ReadFailed> {
-        Ok(now)
-    }
-
     pub(super) fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
         self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
             && !self.messages.exempt.contains(seq)
