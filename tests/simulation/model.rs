@@ -16,9 +16,8 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use levee_protocol::api::{ConsumerCreateAction, DiscardPolicy, RetentionPolicy, StreamConfig};
-use levee_protocol::command::ConsumerProgress;
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::Settlement;
+use levee_protocol::command::{ConsumerProgress, StreamCommand};
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::record::{Block, Record, RecordFlags, RecordRef, stored_bytes};
 use levee_protocol::subject::Filter;

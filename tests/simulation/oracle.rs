@@ -9,7 +9,7 @@ use bytes::Bytes;
 use levee_broker_core::consumer::Delivery;
 use levee_broker_core::stream::{PublishReply, Reply, StreamMachine};
 use levee_protocol::api::{AckKind, ConsumerConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::record::{Block, Record};
 use levee_protocol::wire::headers::HeaderBlock;

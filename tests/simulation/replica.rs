@@ -5,7 +5,7 @@ use std::sync::{Arc, Once, Weak};
 
 use levee_broker_core::stream::ReadFailed;
 use levee_jetstream::JetStream;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{NodeId, Seq};
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
 use levee_replica::stream::Replica;

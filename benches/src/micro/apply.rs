@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use levee_broker_core::stream::{EntryId, MessageView, PublishReply, ReadFailed, Reply, StreamMachine};
 use levee_protocol::api::StreamConfig;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};

@@ -9,7 +9,7 @@ use levee_broker_core::stream::{EntryId, MessageView, ReadFailed, StreamMachine}
 use levee_protocol::api::{
     AckKind, AckPolicy, AckReply, ConsumerConfig, ConsumerCreateAction, PullRequest, StreamConfig,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};

@@ -35,7 +35,7 @@ use std::time::Duration;
 use async_nats::{Message, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use levee_protocol::api::endpoint::Caller;
+use levee_protocol::api::endpoints::Caller;
 use levee_protocol::api::{Call, Target};
 
 pub use crate::denials::Denials;

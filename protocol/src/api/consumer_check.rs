@@ -35,7 +35,7 @@ impl ConsumerCreateRequest {
     /// Makes the request agree with the subject it came on, and checks the name. `None`: a name must be
     /// generated.
     #[doc(hidden)]
-    pub fn bind_to(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
+    pub fn bind(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
         if self.stream_name != subject.stream {
             return Err(ApiError::stream_mismatch());
         }

@@ -6,7 +6,7 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | `endpoints`, [`endpoint`] | the table of `$JS.API` subjects, and the codec of requests that share one; its legacy form, for other programs |
+//! | [`endpoints`] | the table of `$JS.API` subjects, and the codec of requests that share one |
 //! | [`error`] | the table of API errors |
 //! | [`call`] | typed requests for clients: subject, body and decoded response |
 //! | [`envelope`] | the JSON around every answer, and how requests are read |
@@ -62,7 +62,6 @@ mod decimal;
 #[doc(hidden)]
 pub mod dry_run;
 pub mod duration_text;
-pub mod endpoint;
 #[doc(hidden)]
 pub mod endpoints;
 pub mod envelope;
@@ -113,8 +112,7 @@ pub use consumer_request::{
     ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest, UnpinRequest,
 };
 pub use consumer_span::SpanState;
-pub use endpoint::Scope;
-pub use endpoints::{Endpoint, Request};
+pub use endpoints::{Endpoint, Request, Scope};
 pub use envelope::{Strictness, parse_request};
 pub use error::{ApiError, code};
 pub use message::{

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::{ConsumerCreateAction, PurgeRequest, SpanState};
-use crate::command::entry::StreamCommand;
+use crate::command::StreamCommand;
 use crate::command::progress::Progress;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;

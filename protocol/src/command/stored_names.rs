@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::MetaCommand;
 use super::meta::{NodeRegistration, StreamAssignment};
-use super::meta_entry::MetaCommand;
 use crate::api::ConsumerConfig;
 
 const NOW: &str = r#""now": "2026-01-02T03:04:05.000000006Z""#;

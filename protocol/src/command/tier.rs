@@ -188,7 +188,7 @@ impl TierBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::entry::StreamCommand;
+    use crate::command::StreamCommand;
     use crate::record::RecordRef;
     use crate::record::summary::page::SummaryPages;
     use crate::time::Timestamp;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use levee_broker_core::stream::{MessageView, PublishReply, Reply, StreamMachine};
 use levee_protocol::api::site::Role;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feed::{Lineage, Promotion};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;

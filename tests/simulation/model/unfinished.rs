@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use levee_broker_core::stream::StreamMachine;
 use levee_broker_core::threshold;
 use levee_protocol::api::StreamConfig;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 

@@ -2,7 +2,7 @@
 
 use levee_broker_core::stream::PublishReply;
 use levee_protocol::api::{DiscardPolicy, PurgeRequest, RetentionPolicy, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Nanos;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use levee_broker_core::feed::{CopyBudget, FeedReader, FeedSender, Next, seed, standby};
 use levee_broker_core::stream::{Reply, StreamMachine};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::mirror::{FetchRequest, Reader};

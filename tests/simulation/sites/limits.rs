@@ -5,7 +5,7 @@
 use levee_broker_core::feed::{FeedSender, Next, standby};
 use levee_protocol::api::site::{refreshed_config, standby_config};
 use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Runs, Subscribe};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use levee_broker_core::feed::standby;
 use levee_broker_core::stream::{Change, Outcome, PublishReply, StreamMachine};
 use levee_protocol::api::{DiscardPolicy, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;

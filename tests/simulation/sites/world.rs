@@ -8,7 +8,7 @@ use levee_broker_core::feed::{CopyBudget, standby};
 use levee_broker_core::stream::PublishReply;
 use levee_protocol::api::site::{Role, diverged_config, refreshed_config, standby_config};
 use levee_protocol::api::{DiscardPolicy, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;

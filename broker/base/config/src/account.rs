@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::AccountLimits;
-use levee_protocol::api::endpoint;
-use levee_protocol::api::endpoints::Request;
+use levee_protocol::api::endpoints::{Caller, Request};
 use levee_protocol::ids::AccountName;
 
 use crate::Config;
@@ -124,9 +123,9 @@ impl Accounts {
     pub fn may_request(&self, account: &AccountName, request: &Request<'_>) -> bool {
         let is_system = self.is_shared || *account == self.system;
         match request.endpoint.caller() {
-            endpoint::Caller::Anyone => true,
-            endpoint::Caller::System => is_system,
-            endpoint::Caller::Owner => is_system || account.as_str() == request.account,
+            Caller::Anyone => true,
+            Caller::System => is_system,
+            Caller::Owner => is_system || account.as_str() == request.account,
         }
     }
 }

@@ -16,9 +16,8 @@ use std::fmt::Write;
 use std::ops::ControlFlow;
 
 use levee_protocol::api::{ConsumerConfig, PurgeRequest, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress, Undecodable};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand, Undecodable};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};

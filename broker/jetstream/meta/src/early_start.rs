@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use levee_broker_core::meta::{MetaMachine, MetaReply};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::GroupId;
 use levee_storage::{Error, LogEntry, Storage, Sync, kind};
 
@@ -91,7 +91,7 @@ fn leaves_unused(machine: &mut MetaMachine, entry: &LogEntry) -> bool {
         kind::BLANK => true,
         kind::MEMBERSHIP => entry.id.index == 0,
         _ => MetaCommand::decode(&entry.payload).is_ok_and(|command| {
-            let reply = machine.apply_command(entry.id.index, &command);
+            let reply = machine.apply(entry.id.index, &command);
             matches!(reply, MetaReply::LevelRaised | MetaReply::Rejected(_))
                 || matches!(&command, MetaCommand::RegisterNode { node, .. } if node.cluster_address.is_empty())
         }),

@@ -29,9 +29,8 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
-use crate::Meta;
-use crate::advisory;
 use crate::server::Server;
+use crate::{Meta, advisory};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// An admission can trigger a new sample. Between two regular samples, those visit about this many replicas at most. A budget of
@@ -627,8 +626,8 @@ impl Quota {
 mod tests {
     use levee_broker_core::meta::MetaReply;
     use levee_protocol::api::StreamConfig;
+    use levee_protocol::command::MetaCommand;
     use levee_protocol::command::meta::NodeRegistration;
-    use levee_protocol::command::meta_entry::MetaCommand;
     use levee_protocol::ids::StreamName;
     use levee_protocol::time::Timestamp;
 
@@ -660,7 +659,7 @@ mod tests {
                 tags: Vec::new(),
                 unique_tag: String::new(),
             };
-            meta.apply_command(id, &MetaCommand::RegisterNode { now, node });
+            meta.apply(id, &MetaCommand::RegisterNode { now, node });
         }
         for (number, num_replicas) in streams.iter().enumerate() {
             let config = StreamConfig {
@@ -677,7 +676,7 @@ mod tests {
                 limits: AccountLimits::default(),
                 restoring: false,
             };
-            assert!(matches!(meta.apply_command(4, &create), MetaReply::Created(_)));
+            assert!(matches!(meta.apply(4, &create), MetaReply::Created(_)));
         }
         meta
     }
@@ -786,7 +785,7 @@ mod tests {
         assert_eq!(found(&quota), [300]);
 
         let (account, name) = (AccountName::parse("A").unwrap(), StreamName::parse("S1").unwrap());
-        meta.apply_command(5, &MetaCommand::DeleteStream { now: Timestamp(2), account, name });
+        meta.apply(5, &MetaCommand::DeleteStream { now: Timestamp(2), account, name });
         look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [0]);
         assert!(quota.usage.lock().is_empty());

@@ -19,8 +19,7 @@ pub use levee_broker_core::resource_copies::RECEIPTS;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::command::meta_entry::{MetaCommand, SiteRecordChange};
+use levee_protocol::command::meta::{MetaCommand, ResourceChange, SiteRecordChange};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
@@ -99,7 +98,7 @@ async fn respond(
         Ok(admitted) => admitted,
         Err(error) => return Some(Json(Err(error))),
     };
-    let changed = match meta.propose_command(&MetaCommand::from_resource_change(change)).await {
+    let changed = match meta.propose(&MetaCommand::from_resource_change(change)).await {
         Ok(MetaReply::Rejected(error)) => Err(error),
         // The barrier makes the count include the change.
         Ok(_) => match group.read_barrier().await {

@@ -9,7 +9,7 @@ pub mod testing;
 use std::sync::{Arc, OnceLock};
 
 use levee_broker_core::meta::{MetaMachine, MetaReply, Touched};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Group, ProposeError};
 use levee_storage::Storage;
@@ -155,7 +155,7 @@ impl Meta {
 
     /// Proposes a command and returns its reply. Fails on every node but the leader.
     #[doc(hidden)]
-    pub async fn propose_command(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
+    pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
         let group = self.group().ok_or(ProposeError::NotLeader { leader: None })?;
         let (_, reply) = group.propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<MetaReply>().expect("the meta machine answers with a MetaReply"))

@@ -9,17 +9,16 @@ pub use levee_cluster::testing::{peers, peers_beside};
 use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
-use levee_meta::Identity;
-use levee_meta::Meta;
 use levee_meta::bootstrap::Bootstrap;
 use levee_meta::machine::Machine;
 use levee_meta::nodes::Nodes;
 use levee_meta::quota::Quota;
 use levee_meta::server::Server;
 pub use levee_meta::testing::{apply, mark_caught_up, notify_change};
+use levee_meta::{Identity, Meta};
 use levee_protocol::api::{AccountLimits, ServerLimits, StreamConfig};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::Timestamp;
 use levee_raft::{Groups, JoinMode, LocalNetwork};
@@ -159,7 +158,7 @@ pub async fn decide(
         limits: AccountLimits::default(),
         restoring,
     };
-    match host.nodes.meta().propose_command(&command).await.unwrap() {
+    match host.nodes.meta().propose(&command).await.unwrap() {
         MetaReply::Created(assignment) => *assignment,
         other => panic!("{other:?}"),
     }

@@ -17,13 +17,12 @@ use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::kinds::Forward;
 use levee_cluster::rpc::{self, Body, Malformed, Rpc};
-use levee_meta::Meta;
-use levee_meta::advisory;
 use levee_meta::bootstrap::MembershipAdvert;
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
+use levee_meta::{Meta, advisory};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, GroupStatus};
@@ -261,7 +260,7 @@ async fn add_missing_replicas(server: &Server, last: &mut (Vec<NodeId>, u64)) {
         return;
     }
     let command = MetaCommand::FillUp { now: server.clock().now(), alive };
-    if let Err(error) = server.nodes.meta().propose_command(&command).await {
+    if let Err(error) = server.nodes.meta().propose(&command).await {
         tracing::debug!("can't add replicas to under-replicated streams yet: {error}");
     }
 }
@@ -381,7 +380,7 @@ async fn register(server: &Server, node: &NodeRegistration, replacements: &mut R
         return replacements.attempt(server, &holder, node).await;
     }
     let command = MetaCommand::RegisterNode { now: server.clock().now(), node: node.clone() };
-    matches!(server.nodes.meta().propose_command(&command).await, Ok(MetaReply::Registered))
+    matches!(server.nodes.meta().propose(&command).await, Ok(MetaReply::Registered))
 }
 
 /// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
@@ -394,7 +393,7 @@ async fn start_new_cluster(nodes: &Nodes) -> bool {
     let peers = nodes.peers();
     let supported = peers.all_peers().into_iter().filter_map(|peer| peers.levels(peer.node));
     let level = supported.map(|levels| levels.max).fold(FeatureLevel::LATEST, Ord::min);
-    level <= current || nodes.meta().propose_command(&MetaCommand::RaiseLevel { level }).await.is_ok()
+    level <= current || nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await.is_ok()
 }
 
 #[cfg(test)]

@@ -33,10 +33,9 @@ use serde_json::Value;
 
 use self::author::Author;
 use crate::gateway::Gateway;
-use crate::policy;
 use crate::problem::Problem;
 use crate::server::Connection;
-use crate::shares;
+use crate::{policy, shares};
 
 /// How long a request waits for JetStream, which itself gives up after 4 s without a leader.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -263,7 +262,7 @@ impl Client {
 
     /// Fails unless the user may send this request to the JetStream API.
     #[doc(hidden)]
-    pub fn require_endpoint(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
+    pub fn require_api(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
         self.require(&endpoint.target(arguments).subject())
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn created_by(gateway: &Gateway, node: &BusNode, user: &Client) -> Ve
         config.subjects == [dead_letter_filter(bus)]
             && node.triggers.values().any(|trigger| trigger.value.dead_letter_sink.is_none())
             && events.as_ref().is_none_or(|(_, first)| *first <= created)
-            && user.require_endpoint(Endpoint::StreamDelete, &[&bus.dead_letter_stream]).is_ok()
+            && user.require_api(Endpoint::StreamDelete, &[&bus.dead_letter_stream]).is_ok()
     };
     let owns_dead_letters = dead_letters.is_some_and(|(config, created)| {
         is_marked(&config, name) || (predates_marks && has_likely_created(&config, created))

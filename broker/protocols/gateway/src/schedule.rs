@@ -181,7 +181,7 @@ impl Timer {
 
 /// Fails unless the user may write this schedule.
 pub(crate) fn require(client: &Client, bus: &LiveBus, name: &str) -> Result<(), Problem> {
-    client.require_endpoint(Endpoint::StreamUpdate, &[&bus.rules.stream])?;
+    client.require_api(Endpoint::StreamUpdate, &[&bus.rules.stream])?;
     client.require(&Schedule::subject(&bus.name, name))
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_protocol::api::site::Role;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_replica::log;
@@ -27,7 +27,7 @@ pub(crate) async fn pin(server: Arc<Server>) {
             let position = log::positions(&server.jetstream.host, &[first]).await.remove(&first);
             let Some(position) = position.filter(|position| position.role == Role::Origin) else { continue };
             let command = MetaCommand::PinTopicId { account, name, born: position.lineage.born };
-            if nodes.meta().propose_command(&command).await.is_err() {
+            if nodes.meta().propose(&command).await.is_err() {
                 // The next leader continues.
                 break;
             }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use levee_broker_core::meta::MetaMachine;
 use levee_meta::identity::NODE_ID_ROW;
 use levee_meta::machine;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::topic::is_or_partition_of;
 use levee_storage::ReadOnlyStore;
@@ -178,7 +178,7 @@ fn apply_all(machine: &mut MetaMachine, log: &StoredLog<'_>) -> Result<(), Probl
         let Some(entry) = log.command(index).map_err(stopped)? else { continue };
         let command =
             MetaCommand::decode(&entry.payload).map_err(|error| stopped(Problem::new(error.to_string())))?;
-        machine.apply_command(index, &command);
+        machine.apply(index, &command);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use levee_broker_core::consumer::Ledger;
 use levee_broker_core::stream::{Change, EntryId, StreamMachine};
 use levee_protocol::api::{StorageType, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_replica::stream::{StoredMessages, machine};
 use levee_storage::{MessageStore, ReadOnlyStore};

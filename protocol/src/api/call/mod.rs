@@ -29,9 +29,8 @@ pub use self::backup::*;
 pub use self::decode::{PubAckResponse, ResponseError, check};
 pub use self::jetstream::*;
 pub use self::levee::*;
-use crate::api::endpoint::Caller;
-use crate::api::endpoints::Endpoint;
 use crate::api::endpoints::codec::Carried;
+use crate::api::endpoints::{Caller, Endpoint};
 use crate::api::site::AccountRequest;
 
 /// The prefix of the API of the server that a client is connected to.

@@ -11,7 +11,7 @@ fn stream(body: &str) -> StreamConfig {
 fn create(subject: &str, body: &str, stream: &StreamConfig) -> Result<ConsumerConfig, ApiError> {
     let mut request: ConsumerCreateRequest = parse_request(body.as_bytes(), Strictness::Strict)?;
     let subject = format!("$JS.API.CONSUMER.{subject}");
-    request.bind_to(&Endpoint::parse(&subject, None).unwrap())?;
+    request.bind(&Endpoint::parse(&subject, None).unwrap())?;
     let adjust = Adjust::from_pedantic(request.pedantic);
     request.config.apply_defaults_and_validate(stream, &ServerLimits::default(), adjust)?;
     Ok(request.config)

@@ -5,8 +5,7 @@
 
 use super::{Encoded, Undecodable, from_json, json, supported};
 use crate::api::site::records::RecordKind;
-use crate::command::meta::ResourceChange;
-use crate::command::meta_entry::{MetaCommand, ProtectedNameChange, SiteRecordChange};
+use crate::command::meta::{MetaCommand, ProtectedNameChange, ResourceChange, SiteRecordChange};
 
 /// The first part of a site record's path. Persisted.
 const SITE: &str = "site";

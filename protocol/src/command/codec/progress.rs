@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Undecodable, consumer_name, framed, message, number};
-use crate::command::entry::StreamCommand;
+use crate::command::StreamCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
 };

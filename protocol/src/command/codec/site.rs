@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Undecodable, framed, message, number};
-use crate::command::entry::StreamCommand;
+use crate::command::StreamCommand;
 use crate::command::site::{Registration, SiteCommand};
 use crate::time::Timestamp;
 

@@ -7,8 +7,8 @@ use super::*;
 use crate::api::site::records::RecordKind;
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
+use crate::command::MetaCommand;
 use crate::command::meta::NodeRegistration;
-use crate::command::meta_entry::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement,
 };

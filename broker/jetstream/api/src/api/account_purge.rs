@@ -4,8 +4,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::response::PurgeInitiated;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_replica::stream::remote_info;
 
@@ -32,7 +32,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         for name in names {
             let now = cx.jetstream.server.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
-            match cx.jetstream.nodes.meta().propose_command(&command).await {
+            match cx.jetstream.nodes.meta().propose(&command).await {
                 Ok(MetaReply::Deleted(stream)) => deleted.push(stream.group),
                 // Another request may have deleted it meanwhile.
                 Ok(MetaReply::Rejected(_)) => {}
@@ -70,7 +70,7 @@ async fn delete_resources(cx: &Context<'_>, account: &AccountName) -> Result<(),
             cx.jetstream
                 .nodes
                 .meta()
-                .propose_command(&command)
+                .propose(&command)
                 .await
                 .map(drop)
                 .map_err(|error| removal_failed(&error))

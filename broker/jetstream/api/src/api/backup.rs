@@ -18,8 +18,8 @@ use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::response::Done;
 use levee_protocol::api::site::IMPORT_SITE;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::PARTITIONS_MAX;
@@ -141,7 +141,7 @@ async fn replace(cx: &Context<'_>) -> ApiResult {
     let mut old = meta.read(|meta| meta.streams_named(cx.account, name.as_str()));
     old.retain(|old| !staged.contains(&old.group));
     let command = MetaCommand::ReplaceStream { account: cx.account.clone(), name, staged };
-    let new = match meta.propose_command(&command).await {
+    let new = match meta.propose(&command).await {
         Ok(MetaReply::Partitions(new)) => new,
         Ok(MetaReply::Rejected(error)) => return Err(error),
         Ok(_) => return Err(ApiError::not_available()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::time::Timestamp;
 use levee_replica::stream::{LeaderHandle, Replica, ticker};
 

@@ -8,12 +8,11 @@ use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::Reply;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::envelope;
 use levee_protocol::api::kept_options::keeps;
 use levee_protocol::api::{
-    Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, key_token,
+    Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, envelope, key_token,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;
@@ -37,7 +36,7 @@ const DRIVER_TIMEOUT: Duration = Duration::from_millis(3500);
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
-    let given = request.bind_to(&cx.request)?;
+    let given = request.bind(&cx.request)?;
     let page = sourcing::take_number(&mut request.config, terms::PAGE_KEY);
     if let Some(info) = sourcing::earlier_terms(&led, page) {
         return Ok(cx.request.endpoint.success(&info));

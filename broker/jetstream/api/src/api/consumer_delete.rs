@@ -5,7 +5,7 @@ use std::sync::Arc;
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, envelope};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
 

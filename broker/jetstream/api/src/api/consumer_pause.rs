@@ -1,10 +1,9 @@
 //! `$JS.API.CONSUMER.PAUSE.*`: an empty request resumes.
 
 use levee_broker_core::stream::Reply;
-use levee_protocol::api::envelope;
 use levee_protocol::api::response::ConsumerPaused;
-use levee_protocol::api::{ApiError, ConsumerPauseRequest};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::api::{ApiError, ConsumerPauseRequest, envelope};
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_replica::stream::LeaderHandle;

@@ -6,7 +6,7 @@ use levee_protocol::api::endpoints::codec;
 use levee_protocol::api::response::ConsumerReset;
 use levee_protocol::api::site::terms::TermPageRequest;
 use levee_protocol::api::{AckPolicy, ApiError};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::{DEAD_LETTER, DEFAULT_DEAD_LETTER};
-use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::endpoints::Request;
+use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::envelope::{Strictness, parse_request};
 use levee_protocol::api::{
     ApiError, Call, ConsumerCreateRequest, ResponseError, RestoreRequest, StreamConfigRequest, call,
@@ -92,7 +91,7 @@ fn requested(request: &Request<'_>, body: &[u8]) -> Option<(Owner, String)> {
     let mut stream = match request.endpoint {
         Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => {
             let mut create: ConsumerCreateRequest = parse_request(body, Strictness::Lenient).ok()?;
-            let name = create.bind_to(request).ok().flatten();
+            let name = create.bind(request).ok().flatten();
             return Some((Owner::Consumer(name), create.config.metadata.remove(DEAD_LETTER)?));
         }
         Endpoint::StreamCreate | Endpoint::StreamUpdate => {

@@ -780,9 +780,8 @@ fn size(record: &Record) -> usize {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{AccountLimits, StreamConfig, StreamSource};
-    use levee_protocol::command::entry::StreamCommand;
     use levee_protocol::command::meta::NodeRegistration;
-    use levee_protocol::command::meta_entry::MetaCommand;
+    use levee_protocol::command::{MetaCommand, StreamCommand};
     use levee_protocol::ids::NodeId;
     use levee_protocol::record::BlockBuilder;
     use levee_replica::stream::testing::Logged;
@@ -800,7 +799,7 @@ mod tests {
             tags: Vec::new(),
             unique_tag: String::new(),
         };
-        machine.apply_command(1, &MetaCommand::RegisterNode { now, node });
+        machine.apply(1, &MetaCommand::RegisterNode { now, node });
         let origin = StreamConfig {
             name: "O".into(),
             subjects: vec!["o".into()],
@@ -820,7 +819,7 @@ mod tests {
             let (account, config, alive) = (account.clone(), Box::new(config), alive.clone());
             let limits = AccountLimits::default();
             let create = MetaCommand::CreateStream { now, account, config, alive, limits, restoring: true };
-            machine.apply_command(2, &create);
+            machine.apply(2, &create);
         }
         let readable = |machine: &MetaMachine| {
             let itself = own(machine, &account, &name("O")).is_some();
@@ -830,7 +829,7 @@ mod tests {
 
         let groups: Vec<GroupId> = machine.all_streams().map(|stream| stream.group).collect();
         for group in groups {
-            machine.apply_command(3, &MetaCommand::EndRestore { now, group, complete: true });
+            machine.apply(3, &MetaCommand::EndRestore { now, group, complete: true });
         }
 
         assert_eq!(readable(&machine), (true, 1));

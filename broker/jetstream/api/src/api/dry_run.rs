@@ -73,7 +73,7 @@ async fn try_stream(
         Box::pin(site::check_new_standby(cx, &config)).await?;
         stream_create::command(cx, config, false)?
     };
-    match run_blocking(|| copy.apply_command(0, &command)) {
+    match run_blocking(|| copy.apply(0, &command)) {
         MetaReply::Rejected(error) => Err(shortage.explain(error)),
         _ => Ok(()),
     }

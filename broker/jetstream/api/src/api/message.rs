@@ -1,10 +1,11 @@
 //! `$JS.API.STREAM.MSG.GET.*` and `$JS.API.STREAM.MSG.DELETE.*`: single messages, through the leader.
 
 use levee_broker_core::stream::{ReadFailed, Reply};
-use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Done, MessageFound};
-use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, MessageSelector, StoredMessage};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::api::{
+    ApiError, GetRequest, MessageDeleteRequest, MessageSelector, StoredMessage, envelope,
+};
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_raft::Confirmation;

@@ -73,9 +73,8 @@ use levee_meta::advisory;
 use levee_meta::leader_wait::LeaderWait;
 use levee_meta::unavailable::outcome_unknown;
 use levee_protocol::api::advisory::ClientInfo;
-use levee_protocol::api::endpoint::Scope;
-use levee_protocol::api::endpoints::{Endpoint, Request};
-use levee_protocol::api::{ApiError, endpoint, envelope, level};
+use levee_protocol::api::endpoints::{self, Endpoint, Request, Scope};
+use levee_protocol::api::{ApiError, envelope, level};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_replica::stream::read_queue::Load;
@@ -255,7 +254,7 @@ fn refusal(
         return Some(endpoint.failure(&error));
     }
     let accounts = jetstream.server.accounts();
-    if endpoint.caller() != endpoint::Caller::Anyone || accounts.limits(account).is_some() {
+    if endpoint.caller() != endpoints::Caller::Anyone || accounts.limits(account).is_some() {
         return None;
     }
     let error = ApiError::not_enabled_for_account();

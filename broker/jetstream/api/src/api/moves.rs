@@ -4,9 +4,8 @@
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::envelope;
-use levee_protocol::api::{ApiError, MoveRequest};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::api::{ApiError, MoveRequest, envelope};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_replica::stream::remote_info;
 
@@ -68,7 +67,7 @@ fn source_node(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>
 }
 
 async fn propose_move(cx: &Context<'_>, account: &AccountName, command: &MetaCommand) -> ApiResult {
-    match cx.jetstream.nodes.meta().propose_command(command).await {
+    match cx.jetstream.nodes.meta().propose(command).await {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(&cx.jetstream.server, account, cx.request.stream, Action::Modify);
             // A retry would find this move already in progress.

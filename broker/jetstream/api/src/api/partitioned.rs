@@ -7,14 +7,14 @@ use levee_broker_core::meta::protection;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::consumer_span::MISSING_KEY;
-use levee_protocol::api::endpoint::Scope;
-use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::envelope;
+use levee_protocol::api::endpoints::{Endpoint, Scope};
 use levee_protocol::api::response::{Purged, StreamDescribed};
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest, code};
+use levee_protocol::api::{
+    ApiError, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest, code, envelope,
+};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, StreamName};
 use levee_protocol::topic::{self, KeyRule};
@@ -185,7 +185,7 @@ pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
     let position = log::positions(&cx.jetstream.host, &[group]).await.remove(&group);
     let born = position.map_or(created.0, |position| position.lineage.born);
     let pin = MetaCommand::PinTopicId { account: cx.account.clone(), name, born };
-    meta.propose_command(&pin).await.map(drop).map_err(|error| cx.failed(&error))
+    meta.propose(&pin).await.map(drop).map_err(|error| cx.failed(&error))
 }
 
 /// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive. A site that protects the

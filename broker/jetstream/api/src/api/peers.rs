@@ -4,11 +4,10 @@
 
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
-use levee_protocol::api::envelope;
 use levee_protocol::api::response::Done;
-use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest};
+use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest, envelope};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::NodeId;
 use levee_replica::stream::members::peer_id;
 use levee_upkeep::recovery;
@@ -27,7 +26,7 @@ pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
         from: holder(cx, &assignment, &peer).ok_or_else(ApiError::peer_not_member)?,
         alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.nodes.meta().propose_command(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Ok(cx.request.endpoint.success(&Done::OK)),
         Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(_) => Err(ApiError::not_available()),
@@ -65,7 +64,7 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
         node: server.id,
         alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.nodes.meta().propose_command(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Removed) => {
             tracing::info!("server {} ({}) is removed from the cluster on request", server.name, server.id);
             advisory::server_removed(&cx.jetstream.server, &server);
@@ -83,7 +82,7 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
         node: server.id,
         alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.nodes.meta().propose_command(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Evacuated) => {
             tracing::info!("evacuating server {} on request", server.name);
             Ok(cx.request.endpoint.success(&Done::OK))

@@ -22,7 +22,7 @@ pub(super) async fn plan(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn start_move(cx: &Context<'_>) -> ApiResult {
     let request: ReplicaMove = envelope::parse_request(cx.body, Strictness::Strict)?;
     if let Some(command) = replicas::move_command(&cx.jetstream.server, &request).await? {
-        match cx.jetstream.nodes.meta().propose_command(&command).await {
+        match cx.jetstream.nodes.meta().propose(&command).await {
             Ok(MetaReply::Updated { assignment, .. }) => {
                 advisory::stream_action(
                     &cx.jetstream.server,

@@ -10,7 +10,7 @@ use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerInfo, DeliverPolicy, RetentionPolicy,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};

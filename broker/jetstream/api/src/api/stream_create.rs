@@ -9,14 +9,13 @@ use levee_meta::quota::Quota;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::envelope;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
     Adjust, ApiError, StreamConfig, StreamConfigRequest, StreamSource, compression, confirmation,
-    consumer_policy, republish, stream_check, stream_metadata,
+    consumer_policy, envelope, republish, stream_check, stream_metadata,
 };
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{NodeId, StreamName};
 use levee_protocol::{subject, topic};

@@ -7,7 +7,7 @@ use levee_protocol::api::advisory::Action;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::site::protection::PruneRequest;
 use levee_protocol::api::{ApiError, envelope};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
@@ -41,7 +41,7 @@ async fn delete(cx: &Context<'_>) -> ApiResult {
         account: cx.account.clone(),
         name: cx.stream()?,
     };
-    let deleted = match cx.jetstream.nodes.meta().propose_command(&command).await {
+    let deleted = match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Rejected(error)) => return Err(error),
         Ok(MetaReply::Deleted(assignment)) => vec![*assignment],
         Ok(MetaReply::Partitions(partitions)) => partitions,

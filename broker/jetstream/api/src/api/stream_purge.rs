@@ -1,10 +1,9 @@
 //! `$JS.API.STREAM.PURGE.*`
 
 use levee_broker_core::stream::{ReadFailed, Reply};
-use levee_protocol::api::envelope;
 use levee_protocol::api::response::Purged;
-use levee_protocol::api::{ApiError, PurgeRequest};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::api::{ApiError, PurgeRequest, envelope};
+use levee_protocol::command::StreamCommand;
 use levee_replica::stream::Replica;
 use levee_runtime::blocking::run_blocking;
 

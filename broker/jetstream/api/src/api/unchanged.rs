@@ -9,8 +9,7 @@ use std::sync::Arc;
 use levee_broker_core::consumer::CreateRequest;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{ConsumerCreated, Reply};
-use levee_protocol::command::entry::StreamCommand;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;
 
@@ -32,7 +31,7 @@ pub(super) async fn decide_stream(
     {
         return Ok(reply);
     }
-    meta.propose_command(command).await
+    meta.propose(command).await
 }
 
 /// The reply to a create or an update of a consumer.
@@ -83,7 +82,7 @@ fn reply_if_unchanged(led: &LeaderHandle, command: &StreamCommand) -> Option<Rep
 mod tests {
     use levee_protocol::api::ApiError;
     use levee_protocol::api::endpoints::Endpoint;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::{AccountName, ConsumerName};
     use levee_storage::kind::INLINE;
     use serde_json::json;

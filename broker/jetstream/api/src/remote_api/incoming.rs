@@ -12,8 +12,7 @@ use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Incoming, Ser
 use levee_copies::replication::names;
 use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use levee_meta::resources::export;
-use levee_protocol::api::endpoint::Caller;
-use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::endpoints::{Caller, Endpoint};
 use levee_protocol::api::{AckReply, ApiError};
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;

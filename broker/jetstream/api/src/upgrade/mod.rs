@@ -17,7 +17,7 @@ use levee_meta::nodes::Nodes;
 use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_replica::stream::StreamHost;
@@ -74,7 +74,7 @@ pub(crate) async fn finalize(nodes: &Nodes) -> Result<UpgradeFinalized, ApiError
         if !blockers.is_empty() {
             return Err(ApiError::upgrade_not_finalized(blockers.join("; ")));
         }
-        let raised = nodes.meta().propose_command(&MetaCommand::RaiseLevel { level }).await;
+        let raised = nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await;
         raised.map_err(|error| unavailable::failed("raising the feature level", &error))?;
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
         // Followers apply the entry a moment later, and the operator's next request may go to one of them.

@@ -274,7 +274,7 @@ fn copy_bytes(record: RecordRef<'_>) -> usize {
 mod tests {
     use levee_protocol::api::{PurgeRequest, StreamConfig};
     use levee_protocol::archive::{Bounds, Name, Reader};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
     use levee_raft::ReplicatedMachine;

@@ -35,8 +35,7 @@ use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{ApiError, ConsumerConfig, SpanState, StorageType, StreamState};
 use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::archive::{BadArchive, Bounds, Entry, Name, Reader};
-use levee_protocol::command::entry::StreamCommand;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::subject::has_empty_token;
@@ -222,7 +221,7 @@ async fn end(nodes: &Nodes, group: GroupId, complete: bool) -> bool {
 /// Proposes the end of a restore. `None` if the outcome is unknown.
 async fn end_here(server: &Server, group: GroupId, complete: bool) -> Option<bool> {
     let command = MetaCommand::EndRestore { now: server.clock().now(), group, complete };
-    match server.nodes.meta().propose_command(&command).await {
+    match server.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Some(true),
         Ok(MetaReply::Deleted(_)) => Some(false),
         // Already ended, by an earlier attempt of this request or by deletion of the stream.

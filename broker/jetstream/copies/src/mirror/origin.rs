@@ -10,7 +10,7 @@ use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::resources;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_replica::stream::{LeaderHandle, Replica, StreamHost};
@@ -195,7 +195,7 @@ pub(crate) async fn track_reader(
     for _ in 0..4 {
         let now = replica.now(server.clock());
         let noted =
-            replica.read_messages(|machine, view| readers::tracking_entry(machine, view, request, now));
+            replica.read_messages(|machine, view| readers::tracking_command(machine, view, request, now));
         let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
         match replica.commit(&command).await {
             Ok(Reply::Rejected(error)) => return Err(error),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use levee_broker_core::mirror::pushed::represents_reader;
 use levee_broker_core::mirror::readers;
 use levee_meta::Meta;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, GroupId, StreamName};
 use levee_protocol::time::Nanos;
 use levee_raft::Group;

@@ -762,7 +762,7 @@ async fn propose(
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
     use levee_replica::testing::{lead, serving};

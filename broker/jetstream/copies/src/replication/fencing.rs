@@ -12,7 +12,7 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, Rollback, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::StandbyPosition;

@@ -11,7 +11,7 @@ use levee_broker_core::stream::{LateArrivals, ReadFailed};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, PromoteRequest, standby_config};
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo, code};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::{Changes, ImportPart, Lineage, OriginState, Update};
 use levee_protocol::ids::AccountName;

@@ -10,7 +10,7 @@ use levee_cluster::site::{Channel, ChannelReceiver, Incoming};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::DIVERGED_FROM_KEY;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Registration, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe, Update};

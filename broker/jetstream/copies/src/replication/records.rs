@@ -9,8 +9,8 @@ use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::Replication;
 use levee_protocol::api::{ApiError, StreamConfig, call};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::OriginState;
 use levee_protocol::ids::{AccountName, StreamName};
@@ -50,7 +50,7 @@ async fn update_one(replicator: &Replicator, stream: &StreamAssignment) {
         let Some(command) = nodes.meta().read(|meta| meta.record_name(stream, &state, nodes.domain())) else {
             return;
         };
-        if let Ok(MetaReply::Rejected(error)) = nodes.meta().propose_command(&command).await
+        if let Ok(MetaReply::Rejected(error)) = nodes.meta().propose(&command).await
             && error != ApiError::resource_changed()
         {
             return tracing::warn!(
@@ -87,7 +87,7 @@ pub(super) async fn sweep(replicator: Weak<Replicator>) {
         let is_leading = meta.group().is_some_and(|meta| meta.leadership().borrow().leading);
         let found = if is_leading { needless(&replicator).await } else { BTreeMap::new() };
         for (key, command) in &found {
-            if before.get(key) == Some(command) && meta.propose_command(command).await.is_err() {
+            if before.get(key) == Some(command) && meta.propose(command).await.is_err() {
                 break;
             }
         }

@@ -6,7 +6,7 @@ use levee_broker_core::feed::{seed, standby};
 use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
 use levee_meta::local_api::LocalApi;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::{Runs, Update};
 use levee_protocol::record::Block;

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use levee_broker_core::stream::tier::{UploadPlan, object_path};
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use levee_protocol::ids::Seq;
 use levee_raft::ProposeError;

@@ -13,8 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use levee_protocol::api::RetentionPolicy;
-use levee_protocol::command::entry::StreamCommand;
-use levee_protocol::command::{ConsumerProgress, Progress, Undecodable};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand, Undecodable};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;

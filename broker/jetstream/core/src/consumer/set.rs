@@ -253,7 +253,7 @@ impl ByFilter {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{AckPolicy, ConsumerCreateAction, RetentionPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
 

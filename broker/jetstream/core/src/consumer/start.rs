@@ -76,7 +76,7 @@ fn has_only_newest(stream: &StreamMachine) -> bool {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
 
     use super::*;
     use crate::consumer::tests::{World, no_acks};

@@ -31,8 +31,7 @@ use levee_protocol::api::{
     AckKind, AckPolicy, AckReply, ConsumerConfig, ConsumerCreateAction, ConsumerInfo, PullRequest,
     StreamConfig,
 };
-use levee_protocol::command::Progress;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::{Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::subject::Filter;

@@ -2,7 +2,7 @@
 
 use levee_protocol::api::site::{InfoRequest, Role, promoted_config, standby_config};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Runs, Subscribe, Update};

@@ -53,8 +53,8 @@ pub mod voters;
 mod tests;
 
 use levee_protocol::api::ApiError;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -114,7 +114,7 @@ pub enum MetaReply {
 impl MetaMachine {
     /// Applies one committed command.
     #[doc(hidden)]
-    pub fn apply_command(&mut self, log_index: u64, command: &MetaCommand) -> MetaReply {
+    pub fn apply(&mut self, log_index: u64, command: &MetaCommand) -> MetaReply {
         let answer = match command {
             MetaCommand::RegisterNode { now, node } => {
                 self.advance_clock(*now);

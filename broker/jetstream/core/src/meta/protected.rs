@@ -7,8 +7,7 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{IMPORT_SITE, Replication, Role};
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::codec::meta::DocumentKey;
-use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::{MetaCommand, ProtectedNameChange};
+use levee_protocol::command::meta::{MetaCommand, ProtectedNameChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::AccountName;
@@ -245,8 +244,7 @@ mod tests {
         let stream = meta.add_unplaced(&account, &name, config);
         let command = meta.record_name(&stream, state, "west");
         meta.delete_stream(&account, &name).unwrap();
-        command
-            .is_some_and(|command| meta.apply_command(stream.group.0, &command) == MetaReply::ResourceChanged)
+        command.is_some_and(|command| meta.apply(stream.group.0, &command) == MetaReply::ResourceChanged)
     }
 
     #[test]
@@ -278,7 +276,7 @@ mod tests {
 
         assert!(record(&mut meta, "A", &state));
         for command in &commands {
-            meta.apply_command(100, command);
+            meta.apply(100, command);
         }
 
         let loaded = MetaMachine::load(meta.dirty_rows().into_iter()).unwrap();

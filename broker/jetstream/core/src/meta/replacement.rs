@@ -95,8 +95,8 @@ fn fate(stream: &StreamAssignment, lost: NodeId, alive: &[NodeId]) -> Fate {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
+    use levee_protocol::command::MetaCommand;
     use levee_protocol::command::meta::Move;
-    use levee_protocol::command::meta_entry::MetaCommand;
     use levee_protocol::ids::{AccountName, StreamName};
 
     use super::*;
@@ -133,7 +133,7 @@ mod tests {
 
     fn replace(meta: &mut MetaMachine, name: &str, alive: &[u64]) -> MetaReply {
         let (now, node) = (Timestamp(1), node(NEW, name));
-        meta.apply_command(1, &MetaCommand::ReplaceNode { now, lost: LOST, node, alive: ids(alive) })
+        meta.apply(1, &MetaCommand::ReplaceNode { now, lost: LOST, node, alive: ids(alive) })
     }
 
     fn stream(meta: &MetaMachine) -> StreamAssignment {

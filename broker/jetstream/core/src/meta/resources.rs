@@ -130,14 +130,14 @@ pub(super) fn check_capacity<'a>(documents: impl Iterator<Item = &'a String>) ->
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::meta_entry::MetaCommand;
+    use levee_protocol::command::MetaCommand;
 
     use super::*;
 
     fn change(machine: &mut MetaMachine, index: u64, path: &str, revision: u64, body: Option<&str>) -> bool {
         let (account, path) = (AccountName::global(), path.split('/').map(str::to_owned).collect());
         let change = ResourceChange { account, path, revision, body: body.map(str::to_owned) };
-        machine.apply_command(index, &MetaCommand::ChangeResource(change)) == MetaReply::ResourceChanged
+        machine.apply(index, &MetaCommand::ChangeResource(change)) == MetaReply::ResourceChanged
     }
 
     fn paths(machine: &MetaMachine) -> Vec<String> {

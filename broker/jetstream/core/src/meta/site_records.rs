@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::records::{RecordKind, SiteRecord, UnreadableRecord};
 use levee_protocol::command::codec::meta::DocumentKey;
-use levee_protocol::command::meta_entry::SiteRecordChange;
+use levee_protocol::command::meta::SiteRecordChange;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 
@@ -165,14 +165,14 @@ mod tests {
     use levee_protocol::api::site::clients::{Home, HomeState};
     use levee_protocol::api::site::protection::{Exclusions, Notice, Policy};
     use levee_protocol::api::site::records::Stopped;
-    use levee_protocol::command::meta_entry::MetaCommand;
+    use levee_protocol::command::MetaCommand;
     use levee_protocol::ids::StreamName;
 
     use super::*;
     use crate::meta::protection;
 
     fn apply(meta: &mut MetaMachine, index: u64, change: SiteRecordChange) -> MetaReply {
-        meta.apply_command(index, &MetaCommand::ChangeSiteRecord(change))
+        meta.apply(index, &MetaCommand::ChangeSiteRecord(change))
     }
 
     /// A machine that has restarted with a record about `east` that does not parse.

@@ -3,8 +3,8 @@
 use levee_protocol::api::{
     AccountLimits, ExternalStream, Placement, StorageType, StreamConfig, StreamSource,
 };
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::time::Timestamp;
@@ -17,10 +17,7 @@ const NOW: Timestamp = Timestamp(1_000_000_000);
 pub(super) fn cluster(nodes: u64) -> MetaMachine {
     let mut meta = MetaMachine::new();
     for id in 1..=nodes {
-        assert_eq!(
-            meta.apply_command(id, &register(id, &format!("n{id}"), "127.0.0.1:1")),
-            MetaReply::Registered
-        );
+        assert_eq!(meta.apply(id, &register(id, &format!("n{id}"), "127.0.0.1:1")), MetaReply::Registered);
     }
     meta
 }
@@ -47,7 +44,7 @@ fn alive(nodes: &[u64]) -> Vec<NodeId> {
 
 pub(super) fn create(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> MetaReply {
     let config = Box::new(config.clone());
-    meta.apply_command(
+    meta.apply(
         9,
         &MetaCommand::CreateStream {
             now: NOW,
@@ -70,7 +67,7 @@ fn restore(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> Meta
         limits: AccountLimits::default(),
         restoring: true,
     };
-    meta.apply_command(9, &command)
+    meta.apply(9, &command)
 }
 
 #[test]
@@ -78,7 +75,7 @@ fn a_stream_that_is_restored_holds_its_name_and_subjects_and_is_hidden_until_it_
     let mut meta = cluster(1);
     let (config, account) = (config("A", &["a"], 1), AccountName::global());
     let end = |meta: &mut MetaMachine, group, complete| {
-        meta.apply_command(9, &MetaCommand::EndRestore { now: NOW, group, complete })
+        meta.apply(9, &MetaCommand::EndRestore { now: NOW, group, complete })
     };
     let first = created(restore(&mut meta, &config, &[1]));
 
@@ -104,7 +101,7 @@ fn a_stream_that_is_restored_holds_its_name_and_subjects_and_is_hidden_until_it_
 
 fn update(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> MetaReply {
     let config = Box::new(config.clone());
-    meta.apply_command(
+    meta.apply(
         9,
         &MetaCommand::UpdateStream {
             now: NOW,
@@ -119,7 +116,7 @@ fn update(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> MetaR
 
 fn delete(meta: &mut MetaMachine, name: &str) -> MetaReply {
     let name = StreamName::parse(name).unwrap();
-    meta.apply_command(9, &MetaCommand::DeleteStream { now: NOW, account: AccountName::global(), name })
+    meta.apply(9, &MetaCommand::DeleteStream { now: NOW, account: AccountName::global(), name })
 }
 
 fn created(reply: MetaReply) -> StreamAssignment {
@@ -283,7 +280,7 @@ fn tagged_cluster(unique_tag: &str) -> MetaMachine {
             tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
             unique_tag: unique_tag.to_owned(),
         };
-        meta.apply_command(id, &MetaCommand::RegisterNode { now: NOW, node });
+        meta.apply(id, &MetaCommand::RegisterNode { now: NOW, node });
     }
     meta
 }
@@ -311,7 +308,7 @@ fn an_offline_replica_is_in_a_zone_of_its_own() {
     let mut meta = tagged_cluster("az:");
     let MetaCommand::RegisterNode { now, mut node } = register(5, "n5", "127.0.0.1:1") else { panic!() };
     node.tags = vec!["az:c".to_owned()];
-    meta.apply_command(5, &MetaCommand::RegisterNode { now, node });
+    meta.apply(5, &MetaCommand::RegisterNode { now, node });
     let config = config("A", &["a"], 3);
 
     assert_eq!(meta.offline_for_create(&config, &alive(&[1, 2, 3]), &alive(&[4, 5])), Ok(alive(&[5])));
@@ -329,7 +326,7 @@ fn a_stream_grows_onto_an_offline_node_only_if_the_online_ones_give_it_a_full_qu
     };
     assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[])), "its leader may be of an earlier release");
 
-    meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
 
     assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[3])));
     assert_eq!(check(&meta, 3, &[1, 4, 5]), Ok(alive(&[])));
@@ -372,7 +369,7 @@ fn a_node_that_is_excluded_keeps_its_replicas_and_gets_no_others() {
         unreachable!()
     };
     node.tags = vec!["!jetstream".to_owned()];
-    meta.apply_command(4, &MetaCommand::RegisterNode { now, node });
+    meta.apply(4, &MetaCommand::RegisterNode { now, node });
 
     assert_eq!(created(create(&mut meta, &config("NEW", &["new"], 2), &[1, 2, 3])).replicas, alive(&[2, 3]));
     let text = "no suitable peers for placement, exclude tag set";
@@ -389,10 +386,10 @@ fn a_last_resort_gets_only_the_replicas_that_no_other_node_can_take() {
         unreachable!()
     };
     node.tags = vec![LAST_RESORT_TAG.to_owned()];
-    meta.apply_command(4, &MetaCommand::RegisterNode { now, node });
+    meta.apply(4, &MetaCommand::RegisterNode { now, node });
     created(create(&mut meta, &config("OLD", &["old"], 1), &all));
     assert_eq!(replicas(&meta, "OLD"), [1], "the rule of earlier levels");
-    meta.apply_command(5, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
+    meta.apply(5, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
 
     for name in ["A", "B", "C"] {
         assert!(!created(create(&mut meta, &config(name, &[name], 2), &all)).replicas.contains(&NodeId(1)));
@@ -421,7 +418,7 @@ fn a_node_reserves_the_max_bytes_of_its_streams() {
 #[test]
 fn a_standalone_node_matches_every_placement() {
     let mut meta = MetaMachine::new();
-    meta.apply_command(1, &register(1, "n1", ""));
+    meta.apply(1, &register(1, "n1", ""));
 
     let made = created(create(&mut meta, &placed("A", 1, &["nowhere", "!else"]), &[1]));
     assert_eq!(made.replicas, alive(&[1]));
@@ -481,25 +478,25 @@ fn an_update_that_changes_nothing_is_not_a_new_revision() {
 fn a_node_name_belongs_to_one_node_until_it_leaves() {
     let mut meta = cluster(2);
 
-    assert_eq!(meta.apply_command(3, &register(3, "n1", "x:1")), MetaReply::NameTaken { by: NodeId(1) });
-    assert_eq!(meta.apply_command(4, &register(1, "n1", "moved:1")), MetaReply::Registered);
+    assert_eq!(meta.apply(3, &register(3, "n1", "x:1")), MetaReply::NameTaken { by: NodeId(1) });
+    assert_eq!(meta.apply(4, &register(1, "n1", "moved:1")), MetaReply::Registered);
     assert_eq!(meta.node(NodeId(1)).unwrap().cluster_address, "moved:1");
     assert_eq!(remove(&mut meta, 1, &[2]), MetaReply::Removed);
-    assert_eq!(meta.apply_command(6, &register(3, "n1", "x:1")), MetaReply::Registered);
-    assert_eq!(meta.apply_command(7, &register(1, "again", "x:1")), MetaReply::WasRemoved, "for good");
+    assert_eq!(meta.apply(6, &register(3, "n1", "x:1")), MetaReply::Registered);
+    assert_eq!(meta.apply(7, &register(1, "again", "x:1")), MetaReply::WasRemoved, "for good");
 }
 
 fn remove(meta: &mut MetaMachine, node: u64, nodes: &[u64]) -> MetaReply {
-    meta.apply_command(9, &MetaCommand::RemoveNode { now: NOW, node: NodeId(node), alive: alive(nodes) })
+    meta.apply(9, &MetaCommand::RemoveNode { now: NOW, node: NodeId(node), alive: alive(nodes) })
 }
 
 fn evacuate(meta: &mut MetaMachine, node: u64, nodes: &[u64]) -> MetaReply {
-    meta.apply_command(9, &MetaCommand::EvacuateNode { now: NOW, node: NodeId(node), alive: alive(nodes) })
+    meta.apply(9, &MetaCommand::EvacuateNode { now: NOW, node: NodeId(node), alive: alive(nodes) })
 }
 
 fn fill_up(meta: &mut MetaMachine, nodes: &[u64]) {
     assert_eq!(
-        meta.apply_command(9, &MetaCommand::FillUp { now: NOW, alive: alive(nodes) }),
+        meta.apply(9, &MetaCommand::FillUp { now: NOW, alive: alive(nodes) }),
         MetaReply::ReplicasAdded
     );
 }
@@ -507,7 +504,7 @@ fn fill_up(meta: &mut MetaMachine, nodes: &[u64]) {
 fn move_replica(meta: &mut MetaMachine, stream: &str, from: u64, nodes: &[u64]) -> MetaReply {
     let name = StreamName::parse(stream).unwrap();
     let (account, from, alive) = (AccountName::global(), NodeId(from), alive(nodes));
-    meta.apply_command(9, &MetaCommand::MoveReplica { now: NOW, account, name, from, alive })
+    meta.apply(9, &MetaCommand::MoveReplica { now: NOW, account, name, from, alive })
 }
 
 fn replicas(meta: &MetaMachine, stream: &str) -> Vec<u64> {
@@ -542,17 +539,17 @@ fn a_replica_moves_only_with_a_target_node_and_a_live_quorum() {
 fn move_stream(meta: &mut MetaMachine, stream: &str, from: Option<u64>, nodes: &[u64]) -> MetaReply {
     let (account, name) = (AccountName::global(), StreamName::parse(stream).unwrap());
     let (from, alive, tags) = (from.map(NodeId), alive(nodes), Vec::new());
-    meta.apply_command(9, &MetaCommand::MoveStream { now: NOW, account, name, from, tags, alive })
+    meta.apply(9, &MetaCommand::MoveStream { now: NOW, account, name, from, tags, alive })
 }
 
 fn cancel_move(meta: &mut MetaMachine, stream: &str) -> MetaReply {
     let (account, name) = (AccountName::global(), StreamName::parse(stream).unwrap());
-    meta.apply_command(9, &MetaCommand::CancelMove { now: NOW, account, name })
+    meta.apply(9, &MetaCommand::CancelMove { now: NOW, account, name })
 }
 
 fn end_move(meta: &mut MetaMachine, stream: &str, at: &[NodeId]) {
     let group = assignment(meta, stream).group;
-    let ended = meta.apply_command(9, &MetaCommand::EndMove { now: NOW, group, replicas: at.to_vec() });
+    let ended = meta.apply(9, &MetaCommand::EndMove { now: NOW, group, replicas: at.to_vec() });
     assert_eq!(ended, MetaReply::MoveEnded);
 }
 
@@ -655,7 +652,7 @@ fn a_removed_node_has_its_replicas_reassigned_and_missing_ones_are_added_later()
     assert_eq!(replicas(&meta, "ONE"), [3], "no other node has its data");
     assert!(!meta.can_add_missing_replicas(&alive(&[1, 2])));
 
-    meta.apply_command(9, &register(4, "n3", "x:1"));
+    meta.apply(9, &register(4, "n3", "x:1"));
     assert!(meta.can_add_missing_replicas(&alive(&[1, 2, 4])));
     fill_up(&mut meta, &[1, 2, 4]);
     assert_eq!(replicas(&meta, "THREE"), [1, 2, 4]);
@@ -718,7 +715,7 @@ proptest! {
         steps in prop::collection::vec((0_u8..18, 0_usize..5, 1_u64..7, 1_i32..4, 1_u32..4, 0_u8..3), 0..60),
     ) {
         let mut meta = cluster(4);
-        meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
         for (step, stream, node, replicas, partitions, subject) in steps {
             let (name, now) = (["A", "A", "A~0", "A~2", "B"][stream], NOW);
             let mut config = config(name, &[&format!("s.{subject}")], replicas);
@@ -736,21 +733,21 @@ proptest! {
                 (3, ..) => restore(&mut meta, &config, &up),
                 (4, ..) => delete(&mut meta, name),
                 (5, ..) => remove(&mut meta, node, &up),
-                (6, ..) => meta.apply_command(9, &recover),
-                (7, ..) => meta.apply_command(9, &register(node + 4, &format!("n{node}"), "127.0.0.1:1")),
-                (8, ..) => meta.apply_command(9, &MetaCommand::FillUp { now, alive: alive(&up) }),
-                (9, ..) => meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 }),
+                (6, ..) => meta.apply(9, &recover),
+                (7, ..) => meta.apply(9, &register(node + 4, &format!("n{node}"), "127.0.0.1:1")),
+                (8, ..) => meta.apply(9, &MetaCommand::FillUp { now, alive: alive(&up) }),
+                (9, ..) => meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 }),
                 (10, Some(one), _) => move_stream(&mut meta, &one.config.name, None, &up),
                 (11, Some(one), _) => cancel_move(&mut meta, &one.config.name),
                 (12, Some(StreamAssignment { group, replicas, .. }), _) => {
-                    meta.apply_command(9, &MetaCommand::EndMove { now, group, replicas })
+                    meta.apply(9, &MetaCommand::EndMove { now, group, replicas })
                 }
                 (13, Some(StreamAssignment { group, .. }), _) => {
-                    meta.apply_command(9, &MetaCommand::EndRestore { now, group, complete: subject > 0 })
+                    meta.apply(9, &MetaCommand::EndRestore { now, group, complete: subject > 0 })
                 }
                 (14, _, Some(old)) => {
                     let (lost, node) = (old.id, NodeRegistration { id: NodeId(node + 20), ..old });
-                    meta.apply_command(9, &MetaCommand::ReplaceNode { now, lost, node, alive: alive(&up) })
+                    meta.apply(9, &MetaCommand::ReplaceNode { now, lost, node, alive: alive(&up) })
                 }
                 _ => create(&mut meta, &config, &up),
             };
@@ -842,7 +839,7 @@ fn the_time_of_a_command_that_changes_nothing_else_is_kept() {
     meta.dirty_rows();
 
     let (account, name) = (AccountName::global(), StreamName::parse("NONE").unwrap());
-    refusal(meta.apply_command(9, &MetaCommand::DeleteStream { now: Timestamp(NOW.0 + 7), account, name }));
+    refusal(meta.apply(9, &MetaCommand::DeleteStream { now: Timestamp(NOW.0 + 7), account, name }));
 
     let rows = meta.dirty_rows();
     assert_eq!(MetaMachine::load(rows.into_iter()).unwrap().clock, Timestamp(NOW.0 + 7));
@@ -965,7 +962,7 @@ fn an_account_reserves_no_more_than_its_limit() {
     let mut create = |account: &str, config: Box<StreamConfig>| {
         let account = AccountName::parse(account).unwrap();
         let alive = alive(&[1, 2, 3]);
-        match meta.apply_command(
+        match meta.apply(
             9,
             &MetaCommand::CreateStream { now: NOW, account, config, alive, limits, restoring: false },
         ) {
@@ -986,7 +983,7 @@ fn an_account_reserves_no_more_than_its_limit() {
 
     let mut update = |max_bytes, num_replicas| {
         let (account, config) = (AccountName::parse("A").unwrap(), with("a", max_bytes, num_replicas));
-        match meta.apply_command(
+        match meta.apply(
             9,
             &MetaCommand::UpdateStream {
                 now: NOW,
@@ -1015,8 +1012,8 @@ fn a_raised_level_reaches_old_and_new_streams_survives_a_checkpoint_and_never_fa
     let refused = meta.require_level("a standby mirror", FeatureLevel::V2).unwrap_err();
     assert!(refused.description.contains("`levee upgrade finalize`"), "{refused}");
 
-    meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
-    meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V1 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V1 });
     create(&mut meta, &config("NEW", &["new"], 1), &[1]);
 
     let loaded = MetaMachine::load(meta.dirty_rows().into_iter()).unwrap();
@@ -1030,7 +1027,7 @@ fn a_cluster_whose_level_is_not_set_yet_does_not_ask_for_an_upgrade() {
     let mut meta = MetaMachine::new();
     assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Err(ApiError::not_available()));
 
-    meta.apply_command(1, &MetaCommand::RaiseLevel { level: FeatureLevel::LATEST });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::LATEST });
 
     assert!(!meta.is_level_pending());
     assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Ok(()));
@@ -1039,8 +1036,8 @@ fn a_cluster_whose_level_is_not_set_yet_does_not_ask_for_an_upgrade() {
 #[test]
 fn partitions_are_created_grown_and_deleted_together_or_not_at_all() {
     let (mut meta, account) = (MetaMachine::new(), AccountName::global());
-    meta.apply_command(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
-    (1..=3).for_each(|id| drop(meta.apply_command(2, &register(id, &format!("n{id}"), "address"))));
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+    (1..=3).for_each(|id| drop(meta.apply(2, &register(id, &format!("n{id}"), "address"))));
     let with = |name: &str, count: &str| StreamConfig {
         metadata: [("levee.partitions".into(), count.into())].into(),
         ..config(name, &["s.>"], 3)
@@ -1056,7 +1053,7 @@ fn partitions_are_created_grown_and_deleted_together_or_not_at_all() {
             limits,
             leader: None,
         };
-        !matches!(meta.apply_command(9, &command), MetaReply::Rejected(_))
+        !matches!(meta.apply(9, &command), MetaReply::Rejected(_))
     };
     let streams = |meta: &MetaMachine| meta.all_streams().cloned().collect::<Vec<_>>();
     create(&mut meta, &with("S", "1"), &[1, 2, 3]);
@@ -1075,7 +1072,7 @@ fn partitions_are_created_grown_and_deleted_together_or_not_at_all() {
         assert!(matches!(create(&mut meta, &refused, &[1, 2, 3]), MetaReply::Rejected(_)), "{refused:?}");
     }
     assert_eq!(create(&mut meta, &with("S", "3"), &[1, 2, 3]), MetaReply::Partitions(partitions));
-    meta.apply_command(
+    meta.apply(
         9,
         &MetaCommand::DeleteStream {
             now: NOW,

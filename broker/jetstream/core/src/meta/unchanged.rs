@@ -1,7 +1,7 @@
 //! Recognizes a create or an update of a stream that would change nothing, so that it needs no entry in the log.
 
 use levee_protocol::api::ApiError;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::topic::PartitionName;
 
@@ -24,7 +24,7 @@ impl MetaMachine {
         self.whole_config(account, &config.name)?;
         let mut copy = self.copy_of_stream(account, PartitionName::stream_of(&config.name))?;
         let count = copy.all_streams().count();
-        let reply = copy.apply_command(0, command);
+        let reply = copy.apply(0, command);
         let is_unchanged = copy.all_streams().count() == count
             && copy.streams_of(account).all(|(name, stream)| self.stream(account, name) == Some(stream));
         let is_final = match &reply {
@@ -101,7 +101,7 @@ mod tests {
             commands in prop::collection::vec(commands(), 1..30),
         ) {
             let mut meta = cluster(3);
-            meta.apply_command(4, &MetaCommand::RaiseLevel { level: FeatureLevel(level) });
+            meta.apply(4, &MetaCommand::RaiseLevel { level: FeatureLevel(level) });
             for mut command in commands {
                 if let MetaCommand::CreateStream { account, config, .. }
                 | MetaCommand::UpdateStream { account, config, .. } = &mut command
@@ -113,7 +113,7 @@ mod tests {
                     let before: Vec<_> = meta.all_streams().cloned().collect();
                     let early = meta.reply_if_unchanged(&command);
 
-                    let reply = meta.apply_command(9, &command);
+                    let reply = meta.apply(9, &command);
 
                     let is_unchanged = meta.all_streams().eq(&before);
                     match early {

@@ -16,10 +16,9 @@ use levee_protocol::api::{
     AckPolicy, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, ReplayPolicy, RetentionPolicy,
     StreamConfig, StreamSource,
 };
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::progress::{SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -74,7 +73,7 @@ pub fn identify(reader: &mut Reader, site: &str, origin_site: &str) {
 /// Returns the next command that the origin must apply to track a reader before it responds, or `None` if it
 /// is up to date. Applying the command can make another one necessary.
 #[doc(hidden)]
-pub fn tracking_entry(
+pub fn tracking_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
@@ -199,7 +198,7 @@ pub fn initial_requests(stream: &StreamAssignment, origin: &str, domain: &str) -
 /// tracks no readers. The consumer starts at the reader's configured start, and the reader's next request
 /// settles what it has stored.
 #[doc(hidden)]
-pub fn preregister_entry(
+pub fn preregister_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
     question: &FetchRequest,

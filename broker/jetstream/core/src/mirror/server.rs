@@ -258,7 +258,7 @@ fn fill(
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
 
     use super::*;
     use crate::testing::Bench;

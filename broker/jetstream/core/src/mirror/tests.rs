@@ -6,7 +6,7 @@ use levee_protocol::api::{
     SubjectTransform,
 };
 use levee_protocol::archive::consumer::ArchivedConsumer;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
@@ -771,7 +771,7 @@ fn note(origin: &mut Stream, request: &FetchRequest, reader: Reader) -> (Vec<Str
     let request = FetchRequest { reader: Some(reader), ..request.clone() };
     let bench = &mut origin.bench;
     while let Some(command) =
-        readers::tracking_entry(&bench.machine, &bench.view, &request, Timestamp(9)).unwrap()
+        readers::tracking_command(&bench.machine, &bench.view, &request, Timestamp(9)).unwrap()
     {
         let outcome = bench.apply(&command);
         assert!(!matches!(outcome.reply, Reply::Rejected(_)), "{:?}", outcome.reply);
@@ -827,10 +827,11 @@ fn an_origin_that_switches_to_interest_retention_knows_its_readers() {
     let questions = readers::initial_requests(&reads, "O", "");
     assert_eq!(questions.len(), 1);
     let bench = &mut origin.bench;
-    let ahead = readers::preregister_entry(&bench.machine, &bench.view, &questions[0], Timestamp(9)).unwrap();
+    let ahead =
+        readers::preregister_command(&bench.machine, &bench.view, &questions[0], Timestamp(9)).unwrap();
     bench.apply(&ahead.unwrap());
     assert_eq!(
-        readers::preregister_entry(&bench.machine, &bench.view, &questions[0], Timestamp(9)),
+        readers::preregister_command(&bench.machine, &bench.view, &questions[0], Timestamp(9)),
         Ok(None)
     );
     let config = bench.machine.config().unwrap().clone();

@@ -1,4 +1,4 @@
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 
 use super::*;
 use crate::meta::MetaReply;
@@ -18,7 +18,7 @@ impl Site {
     fn apply(&mut self, change: ResourceChange) {
         self.index += 1;
         assert_eq!(
-            self.meta.apply_command(self.index, &MetaCommand::ChangeResource(change)),
+            self.meta.apply(self.index, &MetaCommand::ChangeResource(change)),
             MetaReply::ResourceChanged
         );
     }

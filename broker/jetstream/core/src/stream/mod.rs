@@ -37,8 +37,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy, StreamConfig};
-use levee_protocol::command::Progress;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::{Progress, StreamCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::compressed::Codec;
@@ -204,7 +203,7 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let (after_seq, last_time) = (self.messages.last, self.messages.last_time.0);
-        let outcome = self.apply_command(index, command, view)?;
+        let outcome = self.apply(index, command, view)?;
         if self.messages.last > after_seq {
             self.site_mut().note_write((after_seq, last_time), command, raft_term);
             self.site_mut().record_in_leases(after_seq, command, &outcome.changes);
@@ -216,7 +215,7 @@ impl StreamMachine {
     }
 
     /// Everything but the terms and leases.
-    pub(crate) fn apply_command(
+    pub(crate) fn apply(
         &mut self,
         log_index: u64,
         command: &StreamCommand,

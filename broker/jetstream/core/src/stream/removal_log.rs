@@ -146,7 +146,7 @@ fn row((number, removal): (&u64, &Removal)) -> StateRow {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;

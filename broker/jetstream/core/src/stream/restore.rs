@@ -12,7 +12,7 @@ use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::schedule::Schedule;
 use levee_protocol::api::{ApiError, ConsumerCreateAction, PublishIntent, RetentionPolicy};
 use levee_protocol::archive::consumer::ArchivedConsumer;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::time::Timestamp;

@@ -3,7 +3,7 @@
 
 use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{AckPolicy, ApiError};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Record;

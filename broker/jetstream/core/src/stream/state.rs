@@ -534,7 +534,7 @@ impl Default for StreamMachine {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
 
     use super::*;
     use crate::stream::EntryId;

@@ -5,9 +5,8 @@ use levee_protocol::api::{
     AckPolicy, ConsumerConfig, ConsumerCreateAction, DiscardPolicy, PublishIntent, PurgeRequest,
     RetentionPolicy, StorageType, StreamConfig, Ttl,
 };
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::subject::{Filter, Filters};

@@ -2,9 +2,8 @@
 
 use levee_broker_core::rows::RowKind;
 use levee_protocol::api::{ConsumerConfig, DeliverPolicy, PurgeRequest, RetentionPolicy};
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement};
-use levee_protocol::command::{ConsumerProgress, Progress};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};

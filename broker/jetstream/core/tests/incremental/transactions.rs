@@ -13,7 +13,7 @@ use levee_broker_core::stream::{
     Change, EntryId, Event, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine,
 };
 use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig, code};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::FetchRequest;

@@ -2,8 +2,8 @@
 
 use levee_broker_core::meta::{AccountUsage, MetaMachine};
 use levee_protocol::api::{AccountLimits, StorageType, StreamConfig};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_protocol::topic::PARTITIONS_KEY;
@@ -19,9 +19,9 @@ fn cluster() -> MetaMachine {
         let (name, cluster_address) = (format!("n{}", id.0), format!("127.0.0.1:{}", id.0));
         let node =
             NodeRegistration { id, name, cluster_address, tags: Vec::new(), unique_tag: String::new() };
-        meta.apply_command(1, &MetaCommand::RegisterNode { now: START, node });
+        meta.apply(1, &MetaCommand::RegisterNode { now: START, node });
     }
-    meta.apply_command(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
     meta
 }
 
@@ -74,7 +74,7 @@ proptest! {
                 _ => MetaCommand::DeleteStream { now, account, name },
             };
 
-            meta.apply_command(1, &command);
+            meta.apply(1, &command);
 
             check(&meta, &owner, &asked);
             check(&MetaMachine::load(meta.all_rows().into_iter()).unwrap(), &owner, &asked);

@@ -12,8 +12,8 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::resources::{ResourceState, ResourceStatus};
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::is_or_partition_of;
@@ -288,7 +288,7 @@ impl Round<'_> {
     }
 
     async fn propose(&self, change: ResourceChange) -> Result<(), ApiError> {
-        match self.resources.server.nodes.meta().propose_command(&MetaCommand::ChangeResource(change)).await {
+        match self.resources.server.nodes.meta().propose(&MetaCommand::ChangeResource(change)).await {
             Ok(MetaReply::ResourceChanged) => Ok(()),
             Ok(MetaReply::Rejected(error)) => Err(error),
             Ok(_) => Err(ApiError::not_available()),

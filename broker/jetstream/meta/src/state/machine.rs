@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::rows::StateRow;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::GroupId;
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
 use levee_runtime::blocking::run_blocking;
@@ -46,7 +46,7 @@ impl ReplicatedMachine for Machine {
         // These commands compare subjects with those of all streams of the account.
         let may_take_long =
             matches!(command, MetaCommand::CreateStream { .. } | MetaCommand::UpdateStream { .. });
-        let applying = || self.meta.write(|machine| machine.apply_command(entry.index, &command));
+        let applying = || self.meta.write(|machine| machine.apply(entry.index, &command));
         let reply = if may_take_long { run_blocking(applying) } else { applying() };
         Ok(Box::new(reply))
     }

@@ -1,13 +1,13 @@
 //! Changes a copy of the meta state without its Raft group, for the tests of the crates above.
 
 use levee_broker_core::meta::MetaReply;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 
 use crate::Meta;
 
 /// Applies a command to this copy of the meta state only, and notifies nobody.
 pub fn apply(meta: &Meta, index: u64, command: &MetaCommand) -> MetaReply {
-    meta.machine.write().apply_command(index, command)
+    meta.machine.write().apply(index, command)
 }
 
 /// Wakes the watchers of the meta state.

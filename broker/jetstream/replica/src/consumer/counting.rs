@@ -70,7 +70,7 @@ mod tests {
 
     use levee_broker_core::consumer::Dispatch;
     use levee_protocol::api::{AckPolicy, ConsumerConfig, DeliverPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::ConsumerName;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;

@@ -28,7 +28,7 @@ use levee_broker_core::mirror::pushed::represents_reader;
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_broker_core::threshold::Threshold;
 use levee_protocol::api::{AckKind, ConsumerInfo, PullRequest};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::{Inbound, InterestWatcher, RouteBatch};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use levee_broker_core::consumer::Dispatch;
 use levee_broker_core::stream::{Reply as Decided, StreamMachine};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::progress::{ConsumerProgress, Progress};
 use levee_protocol::ids::ConsumerName;
 use levee_raft::{Outbox, Reply, Urgency};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use levee_broker_core::stream::topic::Compactor;
 use levee_broker_core::stream::{Reply, StreamMachine};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::Compaction;
 use levee_runtime::tasks;

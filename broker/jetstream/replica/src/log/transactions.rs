@@ -10,7 +10,7 @@ use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::directory::Directory;
 use levee_meta::unavailable::{self, Failure as _};
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_protocol::transaction::{self, Ended, OpenTransaction, Ticket, TransactionId, Verdict};

@@ -15,9 +15,8 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::api::{RetentionPolicy, code};
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::mirror::FetchRequest;
 use serde::{Deserialize, Serialize};
@@ -204,7 +203,7 @@ async fn propose_end_move(
     MoveCompleteRequest { group, replicas }: MoveCompleteRequest,
 ) -> bool {
     let command = MetaCommand::EndMove { now: server.clock().now(), group, replicas };
-    matches!(server.nodes.meta().propose_command(&command).await, Ok(MetaReply::MoveEnded))
+    matches!(server.nodes.meta().propose(&command).await, Ok(MetaReply::MoveEnded))
 }
 
 /// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
@@ -234,7 +233,7 @@ fn registrations(server: &Server, replica: &Replica) -> Option<Vec<StreamCommand
     let now = replica.now(server.clock());
     let commands = requests.iter().filter_map(|request| {
         replica
-            .read_messages(|machine, view| readers::preregister_entry(machine, view, request, now))
+            .read_messages(|machine, view| readers::preregister_command(machine, view, request, now))
             .transpose()
     });
     commands

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use levee_broker_core::stream::StreamMachine;
 use levee_meta::server::Server;
 use levee_protocol::api::fsync;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::record::Block;
 use levee_protocol::wire::headers::HeaderBlock;

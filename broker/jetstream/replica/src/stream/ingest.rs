@@ -162,7 +162,7 @@ struct Answering {
 impl Ingest {
     /// An empty queue, for the leader of this term.
     #[must_use]
-    pub(crate) fn for_leader(
+    pub(crate) fn new(
         stream: PubAckStream,
         raft_term: u64,
         replica: &Arc<Replica>,
@@ -787,7 +787,7 @@ mod tests {
         let host = serving().await;
         let replica = leading(&host, "s", None).await.replica;
         let stream = PubAckStream { name: "S".into(), domain: String::new() };
-        let ingest = Ingest::for_leader(stream, 1, &replica, &host);
+        let ingest = Ingest::new(stream, 1, &replica, &host);
         (host, replica, ingest)
     }
 

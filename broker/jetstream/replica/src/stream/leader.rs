@@ -16,9 +16,8 @@ use futures::future::OptionFuture;
 use levee_broker_core::stream::{Event, Reply};
 use levee_meta::server::Server;
 use levee_meta::unavailable;
-use levee_protocol::api::ApiError;
-use levee_protocol::api::StreamInfo;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::api::{ApiError, StreamInfo};
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Leadership, ProposeError};
@@ -186,7 +185,7 @@ impl Leader {
                 rebuild_requested: Arc::clone(rebuild_requested),
                 replica: Arc::downgrade(replica),
                 host: Arc::downgrade(host),
-                ingest: Ingest::for_leader(acks, now.raft_term, replica, host),
+                ingest: Ingest::new(acks, now.raft_term, replica, host),
                 progress: Arc::clone(consumers.progress()),
                 reads: ReadQueue::default(),
                 confirmed_reads: ReadQueue::default(),

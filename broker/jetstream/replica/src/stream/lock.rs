@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_broker_core::stream::StreamMachine;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
 use levee_runtime::clock;
 use parking_lot::{Mutex, RwLockReadGuard, RwLockWriteGuard};

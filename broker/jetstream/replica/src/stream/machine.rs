@@ -13,7 +13,7 @@ use levee_broker_core::stream::{
 };
 pub use levee_meta::checkpoint::{read_rows, write_rows};
 use levee_meta::checkpoint::{require_store_format, undecodable};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};

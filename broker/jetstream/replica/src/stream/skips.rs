@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::skip::SeqRange;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_storage::{Error, Storage};

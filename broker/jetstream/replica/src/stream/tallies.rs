@@ -2,7 +2,7 @@
 
 use levee_broker_core::stream::{StreamMachine, WantedTally};
 use levee_protocol::api::DeliverPolicy;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_runtime::blocking::run_blocking;
 
 use crate::stream::Replica;

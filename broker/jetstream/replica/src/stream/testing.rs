@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::Timestamp;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_broker_core::stream::PublishReply;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::record::Block;
 use levee_protocol::time::Nanos;
 use levee_router::RouteBatch;

@@ -364,7 +364,7 @@ mod tests {
         let config = StreamConfig { subjects: vec!["s".into()], ..StreamConfig::default() };
         let (host, LeaderHandle { replica, leader }) = leading(config).await;
         let stream = PubAckStream { name: "S".into(), domain: String::new() };
-        let other = Ingest::for_leader(stream, leader.ingest.raft_term() + 1, &replica, &host);
+        let other = Ingest::new(stream, leader.ingest.raft_term() + 1, &replica, &host);
         let mut block = BlockBuilder::default();
         block.push(b"s", b"", b"");
         let block = block.finish(replica.now(host.server.clock()));

@@ -16,7 +16,7 @@ use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::rebalance::{MovingStream, RebalancePlan, RebalanceStatus, ReplicaMove, ServerLoad};
 use levee_protocol::api::{ApiError, StorageType};
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_replica::stream::members;

@@ -16,8 +16,8 @@ use levee_cluster::kinds::Forward;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::advisory;
 use levee_meta::server::Server;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
@@ -144,7 +144,7 @@ async fn replace(
     }
     let command =
         MetaCommand::ReplaceNode { now: server.clock().now(), lost: holder.id, node: node.clone(), alive };
-    match server.nodes.meta().propose_command(&command).await {
+    match server.nodes.meta().propose(&command).await {
         Ok(MetaReply::Registered) => {}
         outcome => {
             tracing::debug!("server {} can't be replaced yet: {outcome:?}", holder.name);

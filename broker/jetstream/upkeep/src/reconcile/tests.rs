@@ -3,7 +3,7 @@
 use futures::FutureExt as _;
 use levee_cluster::{Peers, accept};
 use levee_protocol::api::StreamConfig;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_raft::LocalNetwork;

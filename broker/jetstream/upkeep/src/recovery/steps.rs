@@ -11,7 +11,7 @@ use levee_cluster::calls::Call;
 use levee_cluster::generation::next_uid;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::clock;
@@ -234,7 +234,7 @@ async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveReq
     let recover =
         MetaCommand::Recover { now: server.clock().now(), lost: lost.into_iter().collect(), holders };
     for command in raise.into_iter().chain([recover]) {
-        meta.propose_command(&command).await.map_err(Error::NotRemoved)?;
+        meta.propose(&command).await.map_err(Error::NotRemoved)?;
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::skip::{SeqRange, SkipResponse, name_sequences};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_replica::stream::skips::SkipsBeforeEntries;

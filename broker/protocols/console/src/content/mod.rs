@@ -34,7 +34,7 @@ fn source(console: &Console, client: &Client, stream: &StreamName) -> Result<Sou
 
 /// The same, for a stream that may be missing or partitioned.
 fn permitted_source(console: &Console, client: &Client, stream: &StreamName) -> Result<Source, Problem> {
-    client.require_endpoint(Endpoint::MessageGet, &[stream.as_str()])?;
+    client.require_api(Endpoint::MessageGet, &[stream.as_str()])?;
     let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
     Ok(Source {
         jetstream: Arc::clone(jetstream),

@@ -197,7 +197,7 @@ impl Object {
 
     /// Checked before a change, which would otherwise leave chunks behind.
     fn require_purge(&self, client: &Client) -> Result<(), Problem> {
-        client.require_endpoint(Endpoint::StreamPurge, &[&self.stream()])
+        client.require_api(Endpoint::StreamPurge, &[&self.stream()])
     }
 
     async fn replace(&self, console: &Console, client: &Client, body: Body) -> Result<Info, Problem> {

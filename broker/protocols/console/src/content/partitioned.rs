@@ -140,7 +140,7 @@ impl Partitioned {
         scan.topic = Some(Topic { partition: Some(index), key: self.key.clone() });
         scan.time_max = SCAN_TIME_MAX / self.count.div_ceil(CONCURRENCY);
         // A rule may deny one partition.
-        whole.client.require_endpoint(Endpoint::MessageGet, &[&scan.source.stream])?;
+        whole.client.require_api(Endpoint::MessageGet, &[&scan.source.stream])?;
         let boundary = match start {
             Some(cursor) => cursor.start_in(index),
             None if direction == Direction::Forward => Start::All,

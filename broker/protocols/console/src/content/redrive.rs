@@ -90,7 +90,7 @@ pub(crate) async fn post(
     }
     actor.log(format_args!("redrive {seqs:?} of stream {:?}", stream.as_str()));
     let client = actor.client;
-    client.require_endpoint(Endpoint::MessageDelete, &[stream.as_str()])?;
+    client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let (mut results, mut awaited) = (Vec::new(), Vec::new());
     let deadline = clock::monotonic() + WORKER_PATIENCE;

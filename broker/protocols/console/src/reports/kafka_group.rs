@@ -89,7 +89,7 @@ pub(crate) async fn reset(
     actor.log(format_args!("reset group {group:?} in topic {topic:?} to {to:?}"));
     let client = actor.client;
     // As for a commit of a Kafka client.
-    client.require_endpoint(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
+    client.require_api(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
     let request = GroupRequest { account: client.account().to_string(), name: group, reset: None };
     let detail = ask(&console, request.clone(), false).await?;
     let subjects: [&str; 2] = [&permission::of_group(&request.name), &detail.group.subject];

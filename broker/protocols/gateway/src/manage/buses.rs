@@ -91,7 +91,7 @@ pub(crate) async fn put(
     let bus = Bus::deferred(&name, settings)?;
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
     let operation = if creates_stream { Endpoint::StreamCreate } else { Endpoint::StreamUpdate };
-    client.require_endpoint(operation, &[&bus.stream])?;
+    client.require_api(operation, &[&bus.stream])?;
     check_transform(&gateway, &client, bus.spec.transform.as_deref()).await?;
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
@@ -115,7 +115,7 @@ pub(crate) async fn put(
         (Some(_), None) => return Err(Invalid::at("stream", "there is no such stream").into()),
         (None, config) => {
             if config.as_ref().is_some_and(|config| !owned_streams::is_marked(config, &name)) {
-                client.require_endpoint(Endpoint::StreamUpdate, &[&bus.stream])?;
+                client.require_api(Endpoint::StreamUpdate, &[&bus.stream])?;
             }
             provide_stream(&gateway, &client, (&name, &bus), existing, config).await?;
         }
@@ -166,7 +166,7 @@ pub(crate) async fn delete(
 
 /// Fails unless the user may do this to the bus's stream.
 pub(super) fn require(client: &Client, operation: Endpoint, node: &BusNode) -> Result<(), Problem> {
-    client.require_endpoint(operation, &[&node.bus.value.rules.stream])
+    client.require_api(operation, &[&node.bus.value.rules.stream])
 }
 
 /// Creates the bus's own stream, or adjusts the settings that the bus has. Others stay as an operator set them.

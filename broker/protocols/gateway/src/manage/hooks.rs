@@ -119,6 +119,6 @@ fn find<'a>(catalog: &'a Snapshot, client: &Client, name: &str) -> Option<&'a Ar
 fn require(client: &Client, catalog: &Snapshot, operation: Endpoint, hook: &HookSpec) -> Result<(), Problem> {
     match catalog.find_bus(client.account(), &hook.bus) {
         Some(node) => buses::require(client, operation, node),
-        None => client.require_endpoint(operation, &[&format!("BUS_{}", hook.bus)]),
+        None => client.require_api(operation, &[&format!("BUS_{}", hook.bus)]),
     }
 }

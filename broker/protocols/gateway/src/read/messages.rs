@@ -77,7 +77,7 @@ pub(crate) async fn list(
     Path(stream): Path<String>,
     Query(options): Query<Options>,
 ) -> Result<Json<Messages>, Problem> {
-    client.require_endpoint(Endpoint::MessageGet, &[&stream])?;
+    client.require_api(Endpoint::MessageGet, &[&stream])?;
     let start = parameter("from", Start::parse(options.from.as_deref().unwrap_or("all")))?;
     let limit = Some(options.limit.unwrap_or(100)).filter(|limit| (1..=LIMIT_MAX).contains(limit));
     let limit = parameter("limit", limit.ok_or_else(|| format!("expected 1 to {LIMIT_MAX}")))?;
@@ -118,7 +118,7 @@ pub(crate) async fn get(
     Caller(client): Caller,
     Path((stream, seq)): Path<(String, u64)>,
 ) -> Result<Json<Message>, Problem> {
-    client.require_endpoint(Endpoint::MessageGet, &[&stream])?;
+    client.require_api(Endpoint::MessageGet, &[&stream])?;
     let source = source(&gateway, &client, stream).await?;
     let _permit = reserve_page(&gateway, &client).await?;
     let page =

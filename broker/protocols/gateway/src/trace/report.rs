@@ -94,7 +94,7 @@ pub(crate) async fn get(
 ) -> Result<Json<Trace>, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    client.require_endpoint(Endpoint::MessageGet, &[&node.bus.value.rules.stream])?;
+    client.require_api(Endpoint::MessageGet, &[&node.bus.value.rules.stream])?;
     let before = options.before.as_deref().map(Timestamp::parse).transpose();
     let before = before.map_err(|_| Problem::bad_request("before: expected an RFC 3339 time"))?;
     let _permit = reserve_page(&gateway, &client).await?;

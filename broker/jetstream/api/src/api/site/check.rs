@@ -17,8 +17,8 @@ use levee_protocol::api::site::{
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::tiering::{self, LocalRetention};
 use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::ids::StreamName;
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::clock;
@@ -229,7 +229,7 @@ impl Trial<'_> {
         let (config, revision) = (Box::new(config), current.revision);
         let command =
             MetaCommand::ChangeRole { now, account: account.clone(), config, revision, limits, change };
-        match self.meta.apply_command(0, &command) {
+        match self.meta.apply(0, &command) {
             MetaReply::Rejected(error) => Err(error.description),
             _ => Ok(()),
         }

@@ -3,7 +3,7 @@
 use levee_protocol::api::endpoints::codec;
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{ApiError, call};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api::context::{ApiResult, Context};

@@ -27,8 +27,8 @@ use levee_protocol::api::site::{
     DIVERGED_FROM_KEY, InfoRequest, Replication, STANDBY_KEY, check_replication,
 };
 use levee_protocol::api::{ApiError, StreamConfig, stream_check};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::remote_info;
 
@@ -164,7 +164,7 @@ async fn change_role(
         limits,
         change,
     };
-    let assignment = match cx.jetstream.nodes.meta().propose_command(&command).await {
+    let assignment = match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { assignment, .. } | MetaReply::Created(assignment)) => assignment,
         Ok(MetaReply::Rejected(error)) => return Err(error),
         Ok(_) => return Err(ApiError::not_available()),

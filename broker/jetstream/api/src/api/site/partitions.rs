@@ -11,8 +11,8 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig, code};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{PartitionStep, SeenPartition, StreamAssignment};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::PartitionName;
 use levee_replica::stream::remote_info;
@@ -90,7 +90,7 @@ async fn change_roles(
 }
 
 async fn propose(cx: &Context<'_>, command: &MetaCommand) -> Result<Vec<StreamAssignment>, ApiError> {
-    match cx.jetstream.nodes.meta().propose_command(command).await {
+    match cx.jetstream.nodes.meta().propose(command).await {
         Ok(MetaReply::Partitions(partitions)) => Ok(partitions),
         Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(_) => Err(ApiError::not_available()),

@@ -10,7 +10,7 @@ use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::site::protection::{Exclusions, LaterAccountsRequest, Notice, Policy};
 use levee_protocol::api::site::records::{SiteRecord, Stopped};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
-use levee_protocol::command::meta_entry::MetaCommand;
+use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 
@@ -49,7 +49,7 @@ pub(super) async fn set_policy(cx: &Context<'_>, policy: Policy) -> ApiResult {
         record(cx, (cx.account, site), Some(&Stopped::MARK)).await?;
     }
     let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
-    meta.propose_command(&command).await.map_err(|error| cx.failed(&error))?;
+    meta.propose(&command).await.map_err(|error| cx.failed(&error))?;
     if has_records {
         if rule.remove {
             record(cx, (cx.account, site), None::<&Exclusions>).await?;

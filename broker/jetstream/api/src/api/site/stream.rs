@@ -6,7 +6,7 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::{Endpoint, codec};
 use levee_protocol::api::site::witnesses::WitnessRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::ingest::drain;

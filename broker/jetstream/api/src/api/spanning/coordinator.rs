@@ -6,7 +6,7 @@ use futures::future::join_all;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::{ApiError, ConsumerConfig, SpanState};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_replica::stream::LeaderHandle;
 

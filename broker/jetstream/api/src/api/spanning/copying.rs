@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use levee_protocol::api::{ApiError, ConsumerConfig, SpanState};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
 use serde::{Deserialize, Serialize};

@@ -32,7 +32,7 @@ use levee_protocol::api::{
     ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
     RetentionPolicy, SpanState, StreamConfig, kept_options,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
@@ -128,7 +128,7 @@ pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult 
 /// Every partition checks the request first, because it may have consumers of its own that conflict with it.
 async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
-    let given = request.bind_to(&cx.request)?;
+    let given = request.bind(&cx.request)?;
     // Whether an empty value removes an option is for the parts to say.
     let mut named = request.config.clone();
     kept_options::remove_empty(&mut named.metadata);

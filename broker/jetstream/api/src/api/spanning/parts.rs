@@ -15,7 +15,7 @@ use levee_protocol::api::{
     ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, SpanState,
     StreamConfig,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
 use levee_protocol::time::Timestamp;

@@ -161,7 +161,7 @@ mod tests {
     use std::sync::Arc;
 
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
     use levee_replica::stream::testing::Logged;

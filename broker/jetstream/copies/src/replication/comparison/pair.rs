@@ -10,7 +10,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Replication};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::ids::{AccountName, ConsumerName};

@@ -1,8 +1,8 @@
 //! Plans against a real meta machine, which also carries them out.
 
 use levee_protocol::api::{AccountLimits, Placement, StreamConfig, leader_tags};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration};
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
@@ -31,7 +31,7 @@ impl Cluster {
                 tags: tags.split_whitespace().map(str::to_owned).collect(),
                 unique_tag: unique_tag.into(),
             };
-            cluster.meta.apply_command(1, &MetaCommand::RegisterNode { now: NOW, node });
+            cluster.meta.apply(1, &MetaCommand::RegisterNode { now: NOW, node });
             cluster.measured.capacities.insert(id, Capacity { file: AMPLE, memory: AMPLE });
         }
         cluster
@@ -48,7 +48,7 @@ impl Cluster {
             limits: AccountLimits::default(),
             restoring: false,
         };
-        assert!(matches!(self.meta.apply_command(1, &command), MetaReply::Created(_)));
+        assert!(matches!(self.meta.apply(1, &command), MetaReply::Created(_)));
         self.measured.sizes.insert(group, bytes);
         group
     }
@@ -72,7 +72,7 @@ impl Cluster {
             tags: Vec::new(),
             alive: stream.replicas.iter().copied().chain([to]).collect(),
         };
-        let MetaReply::Updated { assignment, .. } = self.meta.apply_command(1, &command) else {
+        let MetaReply::Updated { assignment, .. } = self.meta.apply(1, &command) else {
             panic!("meta refuses {command:?}")
         };
         assert!(assignment.replicas.contains(&to) && !assignment.replicas.contains(&from));
@@ -86,7 +86,7 @@ impl Cluster {
         for next in &moves {
             assert_eq!(self.layout().check(*next), Ok(()));
             let replicas = self.start(*next);
-            self.meta.apply_command(1, &MetaCommand::EndMove { now: NOW, group: next.group, replicas });
+            self.meta.apply(1, &MetaCommand::EndMove { now: NOW, group: next.group, replicas });
         }
         moves.len()
     }
@@ -103,7 +103,7 @@ fn replicated(num_replicas: i32) -> StreamConfig {
 #[test]
 fn a_plan_does_not_fill_a_last_resort() {
     let mut cluster = Cluster::new(&["", LAST_RESORT_TAG, ""], "");
-    cluster.meta.apply_command(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
+    cluster.meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
     for _ in 0..6 {
         cluster.create(StreamConfig { num_replicas: 1, ..StreamConfig::default() }, 1, 0);
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use levee_protocol::api::{AckKind, PullRequest, PurgeRequest, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 

@@ -1,5 +1,5 @@
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::time::Nanos;
 
 use super::*;
@@ -16,8 +16,8 @@ fn machine(level: FeatureLevel) -> MetaMachine {
         tags: Vec::new(),
         unique_tag: String::new(),
     };
-    meta.apply_command(1, &MetaCommand::RaiseLevel { level });
-    meta.apply_command(2, &MetaCommand::RegisterNode { now: NOW, node });
+    meta.apply(1, &MetaCommand::RaiseLevel { level });
+    meta.apply(2, &MetaCommand::RegisterNode { now: NOW, node });
     assert!(create(&mut meta, config("S", 10)));
     meta
 }
@@ -35,7 +35,7 @@ fn config(name: &str, max_age: i64) -> StreamConfig {
 
 /// Whether the command is accepted. A restart after it must change nothing.
 fn apply(meta: &mut MetaMachine, command: &MetaCommand) -> bool {
-    let reply = meta.apply_command(9, command);
+    let reply = meta.apply(9, command);
     let loaded = MetaMachine::load(meta.all_rows().into_iter()).unwrap();
     assert!(loaded.all_partitioned().eq(meta.all_partitioned()));
     !matches!(reply, MetaReply::Rejected(_))

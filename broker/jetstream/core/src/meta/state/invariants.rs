@@ -102,7 +102,7 @@ fn are_distinct<T: Ord>(mut items: impl Iterator<Item = T>) -> bool {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamSource;
-    use levee_protocol::command::meta_entry::MetaCommand;
+    use levee_protocol::command::MetaCommand;
     use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::ids::GroupId;
 
@@ -114,7 +114,7 @@ mod tests {
     /// Three nodes, the stream `A` on two of them, and `B` with two partitions.
     fn valid() -> MetaMachine {
         let (mut meta, mut partitioned) = (cluster(3), config("B", &["b"], 1));
-        meta.apply_command(4, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+        meta.apply(4, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
         partitioned.set_partition_count(2);
         create(&mut meta, &config("A", &["a"], 2), &[1, 2]);
         create(&mut meta, &partitioned, &[1, 2]);
@@ -165,6 +165,6 @@ mod tests {
         let mut meta = valid();
         meta.groups.clear();
 
-        meta.apply_command(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
     }
 }

@@ -1,7 +1,7 @@
 //! The bytes of the meta group's rows, as release 0.6.0 writes them.
 
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::command::meta_entry::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 
@@ -26,13 +26,13 @@ fn change(meta: &mut MetaMachine, index: u64, path: &str, revision: u64, body: O
     let (account, path) = (AccountName::global(), path.split('/').map(str::to_owned).collect());
     let change = ResourceChange { account, path, revision, body: body.map(str::to_owned) };
     let bytes = MetaCommand::ChangeResource(change).encode().into_bytes();
-    meta.apply_command(index, &MetaCommand::decode(&bytes).unwrap())
+    meta.apply(index, &MetaCommand::decode(&bytes).unwrap())
 }
 
 #[test]
 fn bytes_of_rows_are_pinned() {
     let (mut meta, mut partitioned) = (cluster(1), config("P", &["p"], 1));
-    meta.apply_command(2, &MetaCommand::RaiseLevel { level: FeatureLevel::V6 });
+    meta.apply(2, &MetaCommand::RaiseLevel { level: FeatureLevel::V6 });
     partitioned.set_partition_count(2);
     create(&mut meta, &partitioned, &[1]);
     for (index, (path, revision, body)) in (10..).zip([
@@ -65,7 +65,7 @@ fn bytes_of_rows_are_pinned() {
 #[test]
 fn below_its_feature_level_a_record_is_applied_as_a_resource() {
     let mut meta = MetaMachine::new();
-    meta.apply_command(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
 
     let orphan = change(&mut meta, 2, "site/stopped/east", 0, Some("true"));
     let name = change(&mut meta, 3, "S", 0, Some("no JSON"));

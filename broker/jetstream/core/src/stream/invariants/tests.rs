@@ -1,5 +1,5 @@
 use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerCreateAction, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierObject};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};

@@ -256,7 +256,7 @@ impl Messages {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{PurgeRequest, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
 

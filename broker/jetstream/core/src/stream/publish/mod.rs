@@ -554,7 +554,7 @@ fn check_features(
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
 

@@ -145,7 +145,7 @@ impl StreamMachine {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::{Nanos, Timestamp};

@@ -576,7 +576,7 @@ mod tests {
     use std::cell::Cell;
 
     use levee_protocol::api::{PurgeRequest, StreamConfig, SubjectTransform};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::subject::Filter;
     use levee_protocol::time::Nanos;

@@ -222,7 +222,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use levee_protocol::api::{PurgeRequest, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::{BlockBuilder, Record};
     use levee_protocol::subject::{Filter, Filters};

@@ -124,7 +124,7 @@ impl MessageView for ScanBudget<'_> {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::subject::{Filter, Filters};
     use levee_protocol::time::Timestamp;

@@ -72,7 +72,7 @@ impl StreamMachine {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::{Block, BlockBuilder};
     use levee_protocol::time::Timestamp;
     use proptest::prelude::*;

@@ -343,7 +343,7 @@ impl Limits {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use proptest::prelude::*;

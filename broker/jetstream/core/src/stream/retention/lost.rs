@@ -50,7 +50,7 @@ mod tests {
     use std::ops::ControlFlow;
 
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::record::{BlockBuilder, Record, RecordRef};
     use levee_protocol::subject::Filter;
     use levee_protocol::time::Timestamp;

@@ -111,7 +111,7 @@ fn marker_header(ttl: Nanos) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::feature_level::FeatureLevel;
 
     use super::*;

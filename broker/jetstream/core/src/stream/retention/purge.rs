@@ -363,7 +363,7 @@ pub(crate) fn check_delete(
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;

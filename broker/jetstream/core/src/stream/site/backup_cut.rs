@@ -200,7 +200,7 @@ fn add_pages<T: Message>(
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::backup::BaseRange;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::feed::Promotion;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::Changes;
 use levee_protocol::ids::ConsumerName;

@@ -5,7 +5,7 @@
 //! that, so only messages since the last contact with a standby are in doubt. A *lease* records their times. A message for which it
 //! had no room is not sent until there has been a later contact.
 
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;

@@ -4,7 +4,7 @@
 //! would be a new format.
 
 use levee_protocol::api::site::Role;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::time::Nanos;
 

@@ -5,7 +5,7 @@ use levee_protocol::api::tiering::KEY;
 use levee_protocol::api::{
     ConsumerConfig, ConsumerCreateAction, DeliverPolicy, PurgeRequest, StreamConfig, StreamSource,
 };
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierObject};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::SourcePosition;

@@ -26,7 +26,7 @@ impl Messages {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{PurgeRequest, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::feed::gap::WIDTH_MIN;
     use levee_protocol::record::BlockBuilder;

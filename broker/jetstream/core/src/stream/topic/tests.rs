@@ -1,7 +1,7 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::api::{ApiError, DiscardPolicy, PurgeRequest, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::BlockBuilder;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use levee_broker_core::stream::StreamMachine;
 use levee_meta::server::Server;
 use levee_protocol::api::site::FenceRequest;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::site::{Fence, SiteCommand};
 

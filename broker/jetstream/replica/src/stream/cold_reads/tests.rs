@@ -3,7 +3,7 @@ use std::sync::Arc;
 use levee_broker_core::consumer::{Dispatch, Step};
 use levee_broker_core::stream::topic::Compactor;
 use levee_protocol::api::{AckPolicy, ConsumerConfig, DeliverPolicy, PullRequest, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::{Nanos, Timestamp};

@@ -746,7 +746,7 @@ impl Draft<'_> {
 mod tests {
     use levee_broker_core::stream::Reply;
     use levee_protocol::api::{Republish, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::NodeId;
     use levee_protocol::wire::Span;
     use levee_raft::LocalNetwork;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use levee_protocol::api::ApiError;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::time::{Nanos, Timestamp};

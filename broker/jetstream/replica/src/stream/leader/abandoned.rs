@@ -2,7 +2,7 @@
 //! leader, whose clients have not come back. nats-server keeps such consumers in memory, so a restart frees their places.
 
 use futures::future::try_join_all;
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
 

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use levee_broker_core::stream::{MessageView, Reply, StreamMachine};
 use levee_protocol::api::{PurgeRequest, StreamConfig};
-use levee_protocol::command::entry::StreamCommand;
+use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::summary::RecordSummary;

@@ -121,7 +121,7 @@ impl StreamMachine {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::{BlockBuilder, RecordFlags};
     use levee_protocol::time::{Nanos, Timestamp};

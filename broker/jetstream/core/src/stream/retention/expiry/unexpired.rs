@@ -124,7 +124,7 @@ impl StreamMachine {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::command::entry::StreamCommand;
+    use levee_protocol::command::StreamCommand;
     use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::mirror::FetchRequest;
     use levee_protocol::record::BlockBuilder;

@@ -2,10 +2,9 @@
 
 use levee_protocol::api::site::{diverged_config, promoted_config, standby_config};
 use levee_protocol::api::{AckPolicy, StreamSource};
-use levee_protocol::command::entry::StreamCommand;
 use levee_protocol::command::progress::{DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement};
 use levee_protocol::command::site::SiteCommand;
-use levee_protocol::command::{ConsumerProgress, Progress};
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::feed::{Changes, OriginState};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::BlockBuilder;
