@@ -42,11 +42,12 @@ impl Snapshot {
                 let leader = application.world.leader(application.site_of(node), &name);
                 let part =
                     leader.ok_or_else(|| format!("{name} has no leader"))?.replica.read(|machine, _| {
-                        let sources = machine.config().filter(|_| !machine.is_frozen())?.sources.iter();
+                        let sources =
+                            machine.config().filter(|_| !machine.site().is_frozen())?.sources.iter();
                         let positions = sources
                             .map(|source| (source.name.clone(), machine.source_position(source.key())));
                         Some(Part {
-                            lineage: machine.lineage(),
+                            lineage: machine.site().lineage(),
                             state: State::of(machine),
                             positions: positions.collect(),
                         })

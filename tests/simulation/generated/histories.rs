@@ -114,7 +114,7 @@ impl Histories {
         seq: u64,
         record: &RecordRef<'_>,
     ) -> Result<(), String> {
-        let (lineage, stored) = (machine.lineage(), Stored::of(node, machine, record));
+        let (lineage, stored) = (machine.site().lineage(), Stored::of(node, machine, record));
         let own = key(lineage.promotions.last());
         if let Some(known) = self.stored.get(&own).and_then(|history| history.get(&seq)) {
             let is_same = known.word == stored.word;
@@ -144,7 +144,7 @@ impl Histories {
     /// Two differences are allowed (broker/design/sites.md). Acks may be older or newer than the fork. And a stream
     /// without keys may lack messages that its origin has evicted later.
     fn check_fork(&self, node: &Node, machine: &StreamMachine, view: &dyn MessageView) -> Result<(), String> {
-        let lineage = machine.lineage();
+        let lineage = machine.site().lineage();
         let fork = lineage.promotions.last().map_or(0, |fork| fork.after_seq);
         let (mut history, held) = (self.of(&lineage), words(machine, view)?);
         history.retain(|seq, _| *seq <= fork);
@@ -240,8 +240,12 @@ struct Outline {
 
 impl Outline {
     fn of(machine: &StreamMachine) -> Self {
-        let history = key(machine.lineage().promotions.last());
-        Self { role: machine.role(), history, removed: machine.last_seq().0 - machine.messages_from(Seq(1)) }
+        let history = key(machine.site().lineage().promotions.last());
+        Self {
+            role: machine.site().role(),
+            history,
+            removed: machine.last_seq().0 - machine.messages_from(Seq(1)),
+        }
     }
 }
 
@@ -269,9 +273,9 @@ impl RecordedMachine {
             if !histories.forks.contains_key(&after.history) {
                 histories.forked = Some(State::of(machine));
             }
-            histories
-                .forks
-                .extend(machine.lineage().promotions.iter().map(|fork| (key(Some(fork)), fork.after_seq)));
+            histories.forks.extend(
+                machine.site().lineage().promotions.iter().map(|fork| (key(Some(fork)), fork.after_seq)),
+            );
             return histories.check_fork(node, machine, view);
         }
         if let (StreamCommand::Publish(block), Reply::Publish(replies)) = (command, reply) {
@@ -286,7 +290,7 @@ impl RecordedMachine {
             }
         }
         if after.removed > before.removed {
-            let lineage = machine.lineage();
+            let lineage = machine.site().lineage();
             let gone = histories
                 .walk(&lineage)
                 .filter(|(seq, _)| *seq <= machine.last_seq().0 && !machine.is_live(Seq(*seq)));

@@ -55,7 +55,7 @@ fn follow(feed: &mut FeedSender, origin: &Site, copy: &mut Site) -> bool {
         copy.apply(&StreamCommand::Publish(block));
     }
     // A feed that waits to begin sends only heartbeats.
-    let Some(origin_config) = copy.machine().origin_config() else { return false };
+    let Some(origin_config) = copy.machine().site().origin_config() else { return false };
     copy.configure(refreshed_config(&copy.config(), origin_config, "east"));
     true
 }
@@ -89,7 +89,7 @@ fn evicts_meanwhile(feed: &mut FeedSender, origin: &mut Site, copy: &mut Site) -
         origin.apply(&StreamCommand::Tick { now: origin.now });
     }
     assert!(origin.machine().is_live(Seq(1)));
-    assert_eq!(copy.machine().origin_config(), origin.machine().config());
+    assert_eq!(copy.machine().site().origin_config(), origin.machine().config());
     assert_eq!(copy.info().messages, origin.info().messages);
     evicts
 }
@@ -157,7 +157,7 @@ fn below_level_6_a_standby_takes_it_at_once_as_its_older_replicas_do() {
 fn a_switchover_passes_on_a_limit_that_the_origin_still_exceeds() {
     let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
     origin.configure(StreamConfig { max_msgs_per_subject: KEPT - 1, max_msgs: 10, ..plain_config() });
-    let identity = origin.machine().lineage().identity;
+    let identity = origin.machine().site().lineage().identity;
     origin.apply_site(SiteCommand::Fence(Fence { identity, planned: true, ..Fence::default() }));
 
     for _ in 0..3 {
@@ -166,5 +166,5 @@ fn a_switchover_passes_on_a_limit_that_the_origin_still_exceeds() {
     }
 
     assert!(copy.info().is_drained && copy.info().messages > 10);
-    assert_eq!(copy.machine().origin_config(), origin.machine().config());
+    assert_eq!(copy.machine().site().origin_config(), origin.machine().config());
 }

@@ -161,7 +161,7 @@ impl Oracle {
         }
         // Not the per-subject limit, which clients may set after the point has passed a gap.
         let has_keys = |config: &StreamConfig| config.allow_rollup_hdrs || config.allow_msg_counter;
-        let complete = if machine.origin_config().is_some_and(has_keys) { point } else { confirmed };
+        let complete = if machine.site().origin_config().is_some_and(has_keys) { point } else { confirmed };
         self.check_messages(&origin.history, promoted.machine(), (complete, point))?;
         // A client retries what was not confirmed. A duplicate would tell it that the message is safe.
         for (seq, id) in ids.range(point + 1..).take_while(|(seq, _)| **seq <= last) {

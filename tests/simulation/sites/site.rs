@@ -85,7 +85,7 @@ impl Site {
 
     /// What a promotion would give now, from the standby's rows. `None` if it has not reached its origin.
     pub(super) fn promoted_copy(&self) -> Result<Option<Self>, String> {
-        let Some(origin) = self.machine().origin_config() else { return Ok(None) };
+        let Some(origin) = self.machine().site().origin_config() else { return Ok(None) };
         let mut stream = Bench::default();
         stream.machine = load(self.machine().all_rows()).map_err(|error| error.to_string())?;
         stream.view = self.stream.view.clone();
@@ -100,10 +100,10 @@ impl Site {
         let mut later = self.messages().split_off(&(point + 1));
         self.configure(promoted_config(&self.config(), origin, None));
         later.retain(|seq, _| !self.history.erased.contains(seq));
-        if let Some(late) = self.machine().late_arrivals().cloned() {
+        if let Some(late) = self.machine().site().late_arrivals().cloned() {
             let mut after = 0;
             while after < late.last_seq {
-                let part = self.machine().read_late(&late, after, &self.stream.view);
+                let part = self.machine().site().read_late(&late, after, &self.stream.view);
                 let part = part.map_err(|error| error.to_string())?;
                 let block = part.messages().map_err(|error| error.to_string())?;
                 let records = part
@@ -208,7 +208,9 @@ impl Site {
     pub(super) fn restart(&mut self) -> Result<(), String> {
         self.stream.checkpoint();
         let loaded = self.stream.loaded();
-        if loaded.all_rows() != self.machine().all_rows() || loaded.role() != self.machine().role() {
+        if loaded.all_rows() != self.machine().all_rows()
+            || loaded.site().role() != self.machine().site().role()
+        {
             return Err(format!("the checkpoint of {} does not load as the same stream", self.name));
         }
         self.stream.machine = loaded;

@@ -194,7 +194,7 @@ impl World {
             return Ok(());
         };
         let mut verdict = Ok(());
-        let was_drained = self.origin.machine().fenced_by().is_some() && self.copy.info().is_drained;
+        let was_drained = self.origin.machine().site().fenced_by().is_some() && self.copy.info().is_drained;
         let mut check = |copy: &Site| {
             if was_drained && !copy.info().is_drained {
                 verdict = Err("the standby of a fenced origin is no longer drained".to_owned());
@@ -357,7 +357,7 @@ impl World {
 
 /// Fences a stream after a promotion to `epoch`, or for a switchover.
 fn fence(site: &mut Site, by: &str, epoch: Option<u64>) -> Result<(), String> {
-    let lineage = site.machine().lineage();
+    let lineage = site.machine().site().lineage();
     let (planned, epoch) = (epoch.is_none(), epoch.unwrap_or_else(|| lineage.epoch() + 1));
     site.apply_site(SiteCommand::Fence(Fence {
         site: by.to_owned(),

@@ -36,7 +36,7 @@ fn partition(server: &Server, index: usize, group: GroupId) -> Option<Partition>
     let jetstream = &server.jetstream;
     let replica = jetstream.host.replica(group)?;
     let (start, state, role) =
-        replica.read(|machine, _| (machine.log_start(), machine.state(), machine.role()));
+        replica.read(|machine, _| (machine.log_start(), machine.state(), machine.site().role()));
     let config = &replica.assignment().config;
     let leader = jetstream.server.directory().ready_leader(group).filter(|_| is_served(config, role));
     Some(Partition {

@@ -102,7 +102,7 @@ impl<'a> Output<'a> {
             let reason = "they are in the object store; give the server's configuration with --config";
             report.problems.push(Problem { sequences: Some(tiered), ..Problem::new(reason.to_owned()) });
         }
-        if let count @ 1.. = stream.machine.uncommitted().count() {
+        if let count @ 1.. = stream.machine.site().uncommitted().count() {
             report.notes.push(format!(
                 "it is exported without the messages that may belong to open transactions: {count}"
             ));
@@ -172,7 +172,7 @@ fn write_archive(
     for consumer in consumers {
         writer.document(&consumer.name, time, &consumer.content);
     }
-    let uncommitted: Vec<(u64, u64)> = stream.machine.uncommitted().iter().collect();
+    let uncommitted: Vec<(u64, u64)> = stream.machine.site().uncommitted().iter().collect();
     let is_left_out = |seq: Seq, subject: &[u8]| {
         let run = uncommitted.get(uncommitted.partition_point(|(_, last)| *last < seq.0));
         // An archive has no sweeps, but its restore does enforce a limit per subject.

@@ -279,7 +279,7 @@ fn waiting_copies(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) 
 fn blocking_transaction(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
     let now = jetstream.server.clock().now();
     let cause = led.replica.read(|machine, _| {
-        let oldest = machine.open_transactions().next().filter(|_| !machine.is_frozen())?;
+        let oldest = machine.open_transactions().next().filter(|_| !machine.site().is_frozen())?;
         let age = now.since(Timestamp(oldest.opened_at));
         (age > TRANSACTION_AGE_MAX).then(|| {
             let (name, first, seconds) = (&oldest.name, oldest.first_seq(), age.to_std().as_secs());

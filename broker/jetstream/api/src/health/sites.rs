@@ -62,7 +62,7 @@ pub(super) fn add_stream(
     found: &mut Vec<Problem>,
 ) {
     let LeaderHandle { replica, leader } = led;
-    if let Some(site) = replica.read(|machine, _| machine.fenced_by().map(str::to_owned)) {
+    if let Some(site) = replica.read(|machine, _| machine.site().fenced_by().map(str::to_owned)) {
         let cause = format!("is fenced and refuses writes, because site {site} takes over");
         return found.push(kinds::STREAM_FENCED.of(Affected { site: Some(site), ..stream.clone() }, cause));
     }
@@ -83,7 +83,7 @@ pub(super) fn add_stream(
     if config.mirror.is_none()
         && config.sources.is_empty()
         && !replica.has_standbys()
-        && replica.read(|machine, _| machine.late_arrivals().is_none())
+        && replica.read(|machine, _| machine.site().late_arrivals().is_none())
     {
         return;
     }
@@ -138,7 +138,7 @@ fn add_missing_standbys(
     };
     for site in sites {
         let is_registered =
-            led.replica.read(|machine, _| machine.standbys().iter().any(|one| one.site == site));
+            led.replica.read(|machine, _| machine.site().standbys().iter().any(|one| one.site == site));
         let is_connected = is_registered.then(|| led.leader.ingest.standbys.is_reachable(&site));
         let is_down = is_connected == Some(false)
             && jetstream.server.links().status().iter().any(|link| link.site == site && !link.connected);

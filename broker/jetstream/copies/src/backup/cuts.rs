@@ -121,7 +121,7 @@ fn check(machine: &StreamMachine, takes_uncommitted: bool) -> Result<(), ApiErro
     if machine.is_sweeping() {
         return Err(snapshot::sweeping());
     }
-    if !takes_uncommitted && !machine.uncommitted().is_empty() {
+    if !takes_uncommitted && !machine.site().uncommitted().is_empty() {
         return Err(ApiError::backup_cut_ended(
             "the stream has open transactions, which need a later release of `levee backup`",
         ));

@@ -117,7 +117,7 @@ fn check_reached(machine: &StreamMachine, origin: &Replication) -> Result<(), Ap
 
 /// Fails while a standby has messages beyond the last complete state of its origin, such as half of a batch.
 pub(super) fn check_whole(machine: &StreamMachine) -> Result<(), ApiError> {
-    if machine.role() == Role::Standby && machine.promotion_point() < machine.last_seq().0 {
+    if machine.site().role() == Role::Standby && machine.site().promotion_point() < machine.last_seq().0 {
         return Err(behind("it is between two of the origin's states"));
     }
     Ok(())

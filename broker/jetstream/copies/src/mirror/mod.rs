@@ -78,7 +78,7 @@ impl Receivers {
         let is_restoring = replica.assignment().restoring;
         let (wanted, role) = replica.read(|machine, _| {
             let reads = !is_restoring && !machine.is_restoring();
-            (machine.config().filter(|_| reads).map(origins), machine.role())
+            (machine.config().filter(|_| reads).map(origins), machine.site().role())
         });
         // A standby has a follower instead, and a fenced stream accepts nothing.
         if matches!(role, Role::Standby | Role::Fenced) {

@@ -61,7 +61,7 @@ pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> Fet
             return answer;
         }
         let LeaderHandle { replica, leader } = led;
-        let was_frozen = replica.read(|machine, _| machine.is_frozen());
+        let was_frozen = replica.read(|machine, _| machine.site().is_frozen());
         if let Err(error) = accept_reader(&host.server, &replica, &mut request).await {
             return FetchAnswer::refused(&error);
         }
@@ -137,7 +137,7 @@ async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest
         _ => return None,
     };
     let attached = replica.read_messages(|machine, view| {
-        let lineage = request.follows_epochs.then(|| machine.lineage());
+        let lineage = request.follows_epochs.then(|| machine.site().lineage());
         server::attached(machine, view, &name, from).map(|answer| FetchAnswer { lineage, ..answer })
     });
     Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))

@@ -119,8 +119,8 @@ impl Receiver {
             Puller::of_source(source, &has)
         };
         // An origin that is named without a place moves along with its reader.
-        let home =
-            replica.read(|machine, _| machine.inherited_home().filter(|_| !source.is_near("")).cloned());
+        let home = replica
+            .read(|machine, _| machine.site().inherited_home().filter(|_| !source.is_near("")).cloned());
         Arc::new(Self {
             host: Arc::downgrade(host),
             replica: Arc::downgrade(replica),
@@ -333,7 +333,7 @@ impl Receiver {
             history,
             group: replica.group_id().0,
             home: self.home.clone(),
-            epoch: replica.read(|machine, _| machine.promoted_epoch()).max(self.tenure_epoch),
+            epoch: replica.read(|machine, _| machine.site().promoted_epoch()).max(self.tenure_epoch),
             created: self.home.as_ref().map_or_else(|| replica.assignment().created.0, |home| home.created),
             ..Reader::default()
         }
@@ -458,7 +458,7 @@ impl Receiver {
     fn migrated_position(&self, replica: &Replica) -> Option<Origin> {
         let (has, level) = replica.read(|machine, _| {
             let accepts_claims =
-                !machine.is_frozen() && machine.config().is_some_and(|config| !config.sealed);
+                !machine.site().is_frozen() && machine.config().is_some_and(|config| !config.sealed);
             (accepts_claims && !self.mirrors()).then(|| (machine.source(self.key()), machine.level()))
         })?;
         self.lineage.lock().migrated(&has, level)
@@ -682,7 +682,8 @@ impl Receiver {
 }
 
 fn tenure_epoch(host: &StreamHost, replica: &Replica) -> u64 {
-    let (stream, identity) = (replica.assignment(), replica.read(|machine, _| machine.lineage().identity));
+    let (stream, identity) =
+        (replica.assignment(), replica.read(|machine, _| machine.site().lineage().identity));
     host.nodes.meta().read(|meta| {
         let record = meta.protected_name(&stream.account, &stream.config.name);
         record

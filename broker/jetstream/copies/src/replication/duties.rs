@@ -95,7 +95,7 @@ impl Duty for RoleTasks {
     /// Tells the stream's standbys that this server leads it.
     fn start(&self, replica: &Arc<Replica>, leader: &Leader) {
         let Some(replicator) = self.replicator.upgrade() else { return };
-        let standbys = replica.read(|machine, _| machine.standbys().clone());
+        let standbys = replica.read(|machine, _| machine.site().standbys().clone());
         if !standbys.is_empty() {
             let announce = fencing::announce(&replicator, replica, &leader.ingest, standbys);
             self.running.lock().announcer = Some(spawned("announce a leader to its standbys", announce));
@@ -113,18 +113,19 @@ impl Duty for RoleTasks {
         if running.is_stopped {
             return;
         }
-        let source = replica
-            .read(|machine, _| machine.config().filter(|_| machine.role() == Role::Standby)?.mirror.clone());
+        let source = replica.read(|machine, _| {
+            machine.config().filter(|_| machine.site().role() == Role::Standby)?.mirror.clone()
+        });
         let refresh = || spawned("refresh a standby", refresh(Arc::clone(replicator), Arc::clone(replica)));
         running.refresher = source.is_some().then(refresh);
         let is_fenced_partition = replica.read(|machine, _| {
-            machine.role() == Role::Fenced
+            machine.site().role() == Role::Fenced
                 && machine.config().is_some_and(|config| config.partition().is_some())
         });
         let report =
             || spawned("report a fence", fencing::report(Arc::clone(replicator), Arc::clone(replica)));
         running.fence_reporter = is_fenced_partition.then(report);
-        running.late_mover = replica.read(|machine, _| machine.late_arrivals().is_some()).then(|| {
+        running.late_mover = replica.read(|machine, _| machine.site().late_arrivals().is_some()).then(|| {
             let failure = Arc::clone(&self.late_failure);
             spawned("move late arrivals", late::run(Arc::clone(replicator), Arc::clone(replica), failure))
         });
@@ -193,7 +194,7 @@ async fn refresh(replicator: Arc<Replicator>, replica: Arc<Replica>) {
         let config = &assignment.config;
         let Some(site) = config.standby_of() else { return };
         let (is_outdated, last_seq) = replica.read(|machine, _| {
-            let wanted = machine.origin_config().map(|origin| refreshed_config(config, origin, site));
+            let wanted = machine.site().origin_config().map(|origin| refreshed_config(config, origin, site));
             (wanted.is_some_and(|wanted| wanted != *config), machine.last_seq().0)
         });
         if is_outdated || assignment.seed.is_some_and(|seed| last_seq >= seed.through) {

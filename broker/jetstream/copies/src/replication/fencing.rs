@@ -38,8 +38,8 @@ pub(super) async fn check_history(
     (standby, last_term): (&StandbyPosition, i64),
     remote: &RemoteStream,
 ) -> Result<(), ApiError> {
-    let (is_of_other_term, role) =
-        replica.read(|machine, _| (standby::is_of_other_term(machine, standby, last_term), machine.role()));
+    let (is_of_other_term, role) = replica
+        .read(|machine, _| (standby::is_of_other_term(machine, standby, last_term), machine.site().role()));
     if is_of_other_term && role != Role::Origin {
         return Err(ApiError::replication_refused(format_args!(
             "this standby has diverged from its origin, because the origin has lost messages; run `{REJOIN}`"
@@ -47,7 +47,7 @@ pub(super) async fn check_history(
     }
     let rolled_back = replica.read_messages(|machine, view| {
         (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| {
-            (machine.level(), machine.lineage().epoch(), standby::shared_seq(machine, view, standby))
+            (machine.level(), machine.site().lineage().epoch(), standby::shared_seq(machine, view, standby))
         })
     });
     if rolled_back.is_none()
@@ -81,14 +81,14 @@ pub(super) async fn check_history(
 /// Stops writes at a stream that this server leads, if `request` concerns it.
 pub async fn accept(server: &Server, replica: &Replica, request: FenceRequest) -> Result<(), ApiError> {
     let FenceRequest { site, identity, epoch, planned } = request;
-    let (level, role) = replica.read(|machine, _| (machine.level(), machine.role()));
+    let (level, role) = replica.read(|machine, _| (machine.level(), machine.site().role()));
     if level < FeatureLevel::V2 {
         return Err(ApiError::not_available());
     }
     let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.commit(&command).await.map_err(|error| replica.failed("fencing", &error))?;
-    if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
+    if role != Role::Fenced && replica.read(|machine, _| machine.site().role()) == Role::Fenced {
         let name = &replica.assignment().config.name;
         tracing::warn!("stream '{name}' is fenced and refuses writes: site {site} takes over");
     }

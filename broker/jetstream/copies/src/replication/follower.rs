@@ -127,7 +127,8 @@ impl Follower {
             store((host, &self.api), replica, update, Some(&self.overdraft)).await?;
             self.puller.lock().on_stored();
             let (stored, seqs, has_new_level) = replica.read(|machine, _| {
-                let (kept, transactions) = (machine.promotion_point(), machine.confirmed_transactions());
+                let (kept, transactions) =
+                    (machine.site().promotion_point(), machine.site().confirmed_transactions());
                 let seqs = standby::confirmed_seq(machine).map(|confirmed| StandbySeqs {
                     kept,
                     confirmed,

@@ -111,7 +111,7 @@ fn check(replica: &Replica, update: &Update) -> Result<(), ApiError> {
     update
         .changes
         .iter()
-        .try_for_each(|changes| replica.read(|machine, _| machine.check_changes(changes)))?;
+        .try_for_each(|changes| replica.read(|machine, _| machine.site().check_changes(changes)))?;
     let Some(block) = update.answer.messages().map_err(ApiError::replication_refused)? else { return Ok(()) };
     let mut messages = (0..block.count()).zip(&update.answer.seqs);
     match messages.find(|(position, _)| !subject::is_valid_filter(block.record(*position).subject)) {

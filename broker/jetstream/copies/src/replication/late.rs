@@ -29,7 +29,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Runs until the stream has no late arrivals. `failure` says why the last attempt failed.
 pub(super) async fn run(replicator: Arc<Replicator>, replica: Arc<Replica>, failure: Arc<Mutex<String>>) {
-    while let Some(late) = replica.read(|machine, _| machine.late_arrivals().cloned()) {
+    while let Some(late) = replica.read(|machine, _| machine.site().late_arrivals().cloned()) {
         let assignment = replica.assignment();
         let (name, target) = (&assignment.config.name, late.target_config(&assignment.config));
         let mover =
@@ -112,8 +112,9 @@ impl Mover<'_> {
         // Keeps a fetched message cached until it is read.
         let mut _fetch;
         while stored < self.late.last_seq {
-            let read =
-                || self.replica.read_messages(|machine, view| machine.read_late(&self.late, stored, view));
+            let read = || {
+                self.replica.read_messages(|machine, view| machine.site().read_late(&self.late, stored, view))
+            };
             let answer = match run_blocking(read) {
                 Ok(answer) => answer,
                 Err(ReadFailed::Tiered(seq)) => {

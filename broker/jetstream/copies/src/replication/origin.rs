@@ -221,12 +221,12 @@ async fn register(
         if machine.level() < FeatureLevel::V2 {
             return Err(ApiError::not_available());
         }
-        let is_known = machine.standbys().contains(standby);
+        let is_known = machine.site().standbys().contains(standby);
         if leaves {
             return Ok(is_known);
         }
         subscribe.standby.iter().try_for_each(|position| standby::check_position(machine, position))?;
-        if !is_known && machine.standbys().len() >= STANDBYS_MAX {
+        if !is_known && machine.site().standbys().len() >= STANDBYS_MAX {
             return Err(ApiError::replication_refused(format_args!(
                 "the origin has {STANDBYS_MAX} standbys"
             )));

@@ -190,7 +190,7 @@ impl Uploader {
             let tier = machine.tier();
             let old = tier.stale_from(self.next_stale).chain(tier.stale_from(Seq::NONE)).next();
             // The object may hold late arrivals, which a rewrite would drop.
-            let old = old.filter(|_| machine.late_arrivals().is_none())?;
+            let old = old.filter(|_| machine.site().late_arrivals().is_none())?;
             Some((old.clone(), tier.path(old), live_frames(machine, old)))
         });
         let Some((old, path, frames)) = stale else { return Ok(false) };

@@ -58,7 +58,7 @@ impl ChangeTracker {
     ) -> Result<Self, ApiError> {
         super::standby::check_position(machine, position)?;
         let journal = machine.site().journal();
-        let has_lineage = position.lineage == Some(machine.lineage());
+        let has_lineage = position.lineage == Some(machine.site().lineage());
         Ok(Self {
             standby,
             generation: journal.generation,
@@ -86,8 +86,11 @@ impl ChangeTracker {
 
     /// A standby passes its origin's configuration on, but delays no acknowledgement.
     fn is_zero_loss(&self, machine: &StreamMachine) -> bool {
-        machine.role() != Role::Standby
-            && machine.origin_config().is_some_and(|config| config.sync_site() == Some(&self.standby.site))
+        machine.site().role() != Role::Standby
+            && machine
+                .site()
+                .origin_config()
+                .is_some_and(|config| config.sync_site() == Some(&self.standby.site))
     }
 
     /// Adds the changes that are due to an update that has its messages.
@@ -118,7 +121,7 @@ impl ChangeTracker {
                 && has_schedules
                 && self.unsent.is_empty()
                 && self.version == Some(journal.version);
-            let is_fenced = machine.fenced_by() == Some(&self.standby.site);
+            let is_fenced = machine.site().fenced_by() == Some(&self.standby.site);
             // A switchover waits for the last changes while clients can not publish.
             let is_urgent =
                 self.cuts.has_backlog(machine) || !self.unsent.is_empty() || (is_fenced && !is_complete);
@@ -172,12 +175,12 @@ impl ChangeTracker {
         self.maybe_drained_seq = drained_seq;
         let state = Some((machine.site().journal().state_version, drained_seq));
         if std::mem::replace(&mut self.state, state) != state {
-            let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
+            let config = machine.site().origin_config().ok_or_else(ApiError::stream_not_found)?;
             changes.origin = Some(OriginState {
                 drained_seq,
                 home: machine.site().home_for_standby(),
                 is_zero_loss: self.is_zero_loss(machine),
-                ..OriginState::new(machine.lineage(), config)
+                ..OriginState::new(machine.site().lineage(), config)
             });
             // For a standby that does not get them with each cut. Only now do they match the messages that it has.
             let is_due = is_drained && !self.cuts.sends_state();

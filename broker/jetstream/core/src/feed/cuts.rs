@@ -122,7 +122,7 @@ impl Cuts {
             mode,
             removed: 0,
             // A standby that is between cuts itself has no state that matches its messages.
-            state: (position.takes_state && machine.role() != Role::Standby).then(SentState::default),
+            state: (position.takes_state && machine.site().role() != Role::Standby).then(SentState::default),
             transactions: position.takes_state.then(SentTransactions::default),
             budget: Arc::default(),
         }

@@ -37,7 +37,7 @@ impl LeaseTracker {
 
     /// The feed of a removed standby is about to end. A renewal would register it again.
     fn is_registered(&self, machine: &StreamMachine) -> bool {
-        machine.standbys().contains(&self.standby)
+        machine.site().standbys().contains(&self.standby)
     }
 
     /// Whether no update so far can lead to a renewal beyond `limit`.

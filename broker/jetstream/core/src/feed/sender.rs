@@ -61,7 +61,7 @@ pub enum Next {
 }
 
 impl FeedSender {
-    /// Starts a feed. A standby must be [registered](StreamMachine::standbys) and be a copy of this stream.
+    /// Starts a feed. A standby must be [registered](crate::stream::Site::standbys) and be a copy of this stream.
     pub fn new(machine: &StreamMachine, subscribe: Subscribe) -> Result<Self, ApiError> {
         let Subscribe { mut request, window_bytes, standby, .. } = subscribe;
         let copy = request.reader.take().unwrap_or_default();

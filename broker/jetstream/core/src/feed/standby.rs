@@ -23,7 +23,7 @@ use crate::stream::{MessageView, SEQ_MAX, StreamMachine};
 pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
     let (last_seq, messages) = (machine.last_seq().0, machine.messages());
     StandbyPosition {
-        lineage: machine.followed_lineage(),
+        lineage: machine.site().followed_lineage(),
         last_seq,
         messages,
         seeded,
@@ -32,7 +32,7 @@ pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
         newest: None,
         origin_removed: machine.site().origin_removed(),
         takes_state: machine.level() >= FeatureLevel::V4,
-        promotion_seq: Some(machine.promotion_point()),
+        promotion_seq: Some(machine.site().promotion_point()),
         committed_at: machine.last_commit().0,
     }
 }
@@ -59,7 +59,7 @@ pub fn time_of(seq: Seq, view: &dyn MessageView) -> Option<Timestamp> {
 /// replaced by an older copy.
 #[must_use]
 pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &StandbyPosition) -> bool {
-    let lineage = origin.lineage();
+    let lineage = origin.site().lineage();
     let is_valid = standby.position().is_some_and(|position| lineage.locate(&position) == Verdict::Valid)
         && standby.lineage.as_ref().is_some_and(|followed| !lineage.is_behind(followed))
         && standby.before_missed_commits(&lineage).is_none()
@@ -74,7 +74,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
         origin.first_since(Timestamp(at.saturating_add(1)), view).is_ok_and(|later| later.0 < seq)
             || origin.site().never_stored(MessageStamp { seq, at })
     };
-    origin.role() == Role::Origin
+    origin.site().role() == Role::Origin
         && is_valid
         && (standby.last_seq > origin.last_seq().0
             || standby.origin_removed > origin.removed()
@@ -97,9 +97,9 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
     let differs = match origin.site().terms().of(standby.last_seq) {
         Some(term) => term.at != last_term,
         None => {
-            origin.role() == Role::Origin
+            origin.site().role() == Role::Origin
                 && origin.site().terms().never_had(standby.last_seq)
-                && standby.lineage == Some(origin.lineage())
+                && standby.lineage == Some(origin.site().lineage())
         }
     };
     last_term != 0 && differs && check_position(origin, standby).is_ok()
@@ -164,10 +164,10 @@ pub fn shared_seq(origin: &StreamMachine, view: &dyn MessageView, standby: &Stan
 /// Whether what a standby has is a prefix of this origin.
 pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Result<(), ApiError> {
     let refuse = |why: String| Err(ApiError::replication_refused(why));
-    if origin.origin_config().is_none() {
+    if origin.site().origin_config().is_none() {
         return refuse("the origin is a standby that has not reached its own origin yet".to_owned());
     }
-    let (lineage, last) = (origin.lineage(), standby.last_seq);
+    let (lineage, last) = (origin.site().lineage(), standby.last_seq);
     // The standby would adopt the first half of the restore's fork, and then pass for one that has been rebuilt.
     if origin.config().is_some_and(|config| config.standby_of() == Some(IMPORT_SITE))
         && lineage.promotions.last().is_some_and(|mark| mark.is_rollback)
@@ -235,7 +235,7 @@ fn predates_restore(origin: &StreamMachine, lineage: &Lineage, standby: &Standby
 /// never acknowledges a message of the new history.
 #[must_use]
 pub fn confirmed_seq(machine: &StreamMachine) -> Option<u64> {
-    (machine.role() == Role::Standby).then(|| machine.site().confirmed_seq())
+    (machine.site().role() == Role::Standby).then(|| machine.site().confirmed_seq())
 }
 
 /// What to propose before the blocks of an update, if anything.
@@ -261,7 +261,8 @@ pub fn next_block(
     if answer.through <= after || answer.through < answer.from {
         return Ok(None);
     }
-    let Some(lineage) = machine.followed_lineage().filter(|_| machine.role() == Role::Standby) else {
+    let Some(lineage) = machine.site().followed_lineage().filter(|_| machine.site().role() == Role::Standby)
+    else {
         return refuse("the stream is not a standby that knows its origin".to_owned());
     };
     if answer.from > after + 1 || answer.through >= SEQ_MAX {

@@ -193,14 +193,14 @@ fn an_origin_refuses_a_standby_that_is_not_a_prefix_of_it() {
 fn only_a_higher_epoch_of_the_same_stream_fences_and_a_reclaim_goes_beyond_it() {
     let mut origin = origin(1);
     create_consumer(&mut origin, "a");
-    let identity = origin.machine.lineage().identity;
+    let identity = origin.machine.site().lineage().identity;
     let fence = |identity: &str, epoch| {
         SiteCommand::Fence(Fence { site: "west".into(), identity: identity.into(), epoch, planned: false })
     };
 
     site(&mut origin, fence("other", 2));
     site(&mut origin, fence(&identity, 1));
-    assert_eq!(origin.machine.role(), Role::Origin);
+    assert_eq!(origin.machine.site().role(), Role::Origin);
 
     site(&mut origin, fence(&identity, 2));
     assert_eq!(publish(&mut origin, 2), PublishReply::Rejected(ApiError::stream_fenced("west", 2)));
@@ -217,11 +217,11 @@ fn only_a_higher_epoch_of_the_same_stream_fences_and_a_reclaim_goes_beyond_it() 
 fn level_1_takes_the_standby_key_for_ordinary_metadata() {
     let mut stream = Bench::default();
     configure(&mut stream, standby_config(&config(), "east", 1), NOW);
-    assert_eq!(stream.machine.role(), Role::Mirror);
+    assert_eq!(stream.machine.site().role(), Role::Mirror);
 
     stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
 
-    assert_eq!(stream.machine.role(), Role::Standby);
+    assert_eq!(stream.machine.site().role(), Role::Standby);
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn a_standby_below_level_3_stores_only_the_fields_of_a_promotion_that_older_repl
     follow(&origin, &mut standby);
 
     let newer_fields = |stream: &Bench| {
-        let promotion = stream.machine.lineage().promotions[0];
+        let promotion = stream.machine.site().lineage().promotions[0];
         (promotion.is_rollback, promotion.last_time)
     };
     assert_eq!([&origin, &standby].map(newer_fields), [(true, NOW.0), (false, 0)]);

@@ -224,7 +224,7 @@ fn reported_history(reader: &Reader, lineage: &Lineage) -> Option<History> {
 
 /// The sequence up to which a reader certainly has this origin's messages.
 pub(super) fn stored_at_origin(origin: &StreamMachine, request: &FetchRequest, reader: &Reader) -> u64 {
-    let (lineage, identity) = (origin.lineage(), identity_of(&reader.identity));
+    let (lineage, identity) = (origin.site().lineage(), identity_of(&reader.identity));
     // A switchover from an earlier release hands a source its position without the identity.
     if identity.is_empty() && !reader.mirrors {
         return reader.stored;

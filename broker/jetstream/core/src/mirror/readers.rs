@@ -80,7 +80,9 @@ pub fn tracking_command(
     now: Timestamp,
 ) -> Result<Option<StreamCommand>, ReadFailed> {
     // Consumers cause no removals from a frozen stream.
-    let Some(reader) = request.reader.as_ref().filter(|_| !machine.is_frozen()) else { return Ok(None) };
+    let Some(reader) = request.reader.as_ref().filter(|_| !machine.site().is_frozen()) else {
+        return Ok(None);
+    };
     let retention = machine.config().map_or(RetentionPolicy::Limits, |config| config.retention);
     if retention == RetentionPolicy::Limits && !reader.leaves {
         return Ok(None);

@@ -65,7 +65,7 @@ fn respond_within(
     let mut answer = FetchAnswer { last_seq, through: last_seq, ..empty_response(machine, 0) };
     let from = first_wanted(machine, view, request, &answer.identity)?;
     answer.from = from.0;
-    answer.lineage = request.follows_epochs.then(|| machine.lineage());
+    answer.lineage = request.follows_epochs.then(|| machine.site().lineage());
     if request.until > 0 {
         answer.through = answer.through.min(request.until);
     }
@@ -82,7 +82,7 @@ fn respond_within(
 
 /// A response that covers all sequences starting at `from`, and has no messages yet.
 pub(crate) fn empty_response(machine: &StreamMachine, from: u64) -> FetchAnswer {
-    let (lineage, last_seq) = (machine.lineage(), machine.last_seq().0);
+    let (lineage, last_seq) = (machine.site().lineage(), machine.last_seq().0);
     FetchAnswer {
         identity: lineage.identity,
         born: lineage.born,
@@ -153,7 +153,7 @@ pub fn attached(
 /// Identifies the stream's incarnation. A standby shares its origin's, so readers continue after a promotion.
 #[must_use]
 pub fn identity(machine: &StreamMachine) -> String {
-    machine.lineage().identity
+    machine.site().lineage().identity
 }
 
 /// The sequence at which the reader starts.

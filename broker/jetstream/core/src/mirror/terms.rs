@@ -100,14 +100,15 @@ pub(crate) fn is_key(key: &str) -> bool {
 /// Whether an origin offers its terms. A mirror does not, because on any store it gives a sequence to the same message.
 #[must_use]
 pub fn are_offered(origin: &StreamMachine) -> bool {
-    origin.level() >= FeatureLevel::V5 && origin.origin_config().is_some_and(|config| config.mirror.is_none())
+    origin.level() >= FeatureLevel::V5
+        && origin.site().origin_config().is_some_and(|config| config.mirror.is_none())
 }
 
 /// Whether a restore may yet bring the sequences in question, so that a reader must ask again.
 #[must_use]
 pub fn are_pending(origin: &StreamMachine) -> bool {
     origin.config().is_some_and(|config| config.standby_of() == Some(IMPORT_SITE))
-        && origin.lineage().promotions.last().is_some_and(|mark| mark.is_rollback)
+        && origin.site().lineage().promotions.last().is_some_and(|mark| mark.is_rollback)
 }
 
 /// On the origin: the response to a request for its terms, if it offers any.

@@ -25,7 +25,7 @@ pub fn start(
 ) -> Result<u64, ReadFailed> {
     let last = Seq(from.saturating_sub(1));
     let is_known = || origin.is_live(last) && time_of(last, view).is_some_and(|time| time.0 <= witness);
-    if from <= 1 || !is_of_stream(witness, origin.born()) || is_known() {
+    if from <= 1 || !is_of_stream(witness, origin.site().born()) || is_known() {
         return Ok(from);
     }
     Ok(origin.first_since(Timestamp(witness.saturating_add(1)), view)?.0.min(from))
@@ -40,7 +40,9 @@ pub fn apply(
 ) -> Result<(), ReadFailed> {
     let from = start(origin, view, request.from, std::mem::take(&mut request.witness))?;
     let from = from.max(request.start_seq);
-    if from < request.from && (request.identity.is_empty() || request.identity == origin.lineage().identity) {
+    if from < request.from
+        && (request.identity.is_empty() || request.identity == origin.site().lineage().identity)
+    {
         request.from = from;
         request.reader.iter_mut().for_each(|reader| reader.stored = reader.stored.min(from - 1));
     }

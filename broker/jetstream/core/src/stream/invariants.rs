@@ -64,7 +64,7 @@ impl StreamMachine {
         )?;
         // The origin's consumers may have seen a commit that never reached its standby.
         require(
-            self.was_promoted() || state.unacked.keys().next_back() <= Some(&self.stable_seq()),
+            self.site().was_promoted() || state.unacked.keys().next_back() <= Some(&self.stable_seq()),
             "a consumer delivers nothing behind an open transaction",
         )
     }

@@ -33,7 +33,7 @@ impl StreamMachine {
             last_seq,
             messages: self.messages.count,
             messages_after: self.messages.count_from(after_seq.saturating_add(1)),
-            promotion_seq: Some(self.promotion_point()),
+            promotion_seq: Some(self.site().promotion_point()),
             ranges: ends.into_iter().map(|last| RangeDigest { last, ..RangeDigest::default() }).collect(),
             reached_limit: None,
         }

@@ -551,7 +551,7 @@ impl StreamMachine {
 
     /// Whether the claim continues exactly from the stream's position in the origin.
     fn is_next(&self, settings: &Settings, claim: &OriginClaim, block: &Block) -> bool {
-        if settings.config.sealed || self.fenced_by().is_some() {
+        if settings.config.sealed || self.site().fenced_by().is_some() {
             return false;
         }
         if settings.config.mirror.is_some() {

@@ -655,7 +655,7 @@ impl StreamMachine {
         }
         self.messages.resolve_bounds(&reads)?;
         // A fence has parked the consumers without these acks, so the leader must not confirm them.
-        let reply = if self.fenced_by().is_some() {
+        let reply = if self.site().fenced_by().is_some() {
             Reply::Rejected(self.site().frozen_error())
         } else {
             Reply::None

@@ -39,7 +39,7 @@ impl StreamMachine {
     /// Why the stream refuses writes, if it is a standby or fenced.
     #[must_use]
     pub fn role_error(&self) -> Option<ApiError> {
-        self.is_frozen().then(|| self.site().frozen_error())
+        self.site().is_frozen().then(|| self.site().frozen_error())
     }
 
     /// The meta group's revision of the active configuration.

@@ -30,7 +30,7 @@ impl StreamMachine {
         if self.level < FeatureLevel::V5 {
             return Err(ApiError::not_available());
         }
-        if self.is_frozen() {
+        if self.site().is_frozen() {
             return Err(self.site().frozen_error());
         }
         let (seq, ledger) = (record.seq, self.consumer(name).ok_or_else(ApiError::consumer_not_found)?);
@@ -91,7 +91,7 @@ impl StreamMachine {
 
     fn needs_return(&self, ledger: &Ledger, seq: Seq) -> Result<bool, ApiError> {
         let marks = &ledger.ack_state;
-        if self.is_frozen() {
+        if self.site().is_frozen() {
             Err(self.site().frozen_error())
         } else if !self.is_kept(seq) {
             Err(ApiError::no_message_found())

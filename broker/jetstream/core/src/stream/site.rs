@@ -206,7 +206,8 @@ impl<'a> Site<'a> {
     }
 
     /// The stream's role.
-    pub(super) fn role(self) -> Role {
+    #[must_use]
+    pub fn role(self) -> Role {
         match self.state.role {
             RoleState::Fenced(_) => Role::Fenced,
             RoleState::Standby(_) => Role::Standby,
@@ -216,29 +217,34 @@ impl<'a> Site<'a> {
     }
 
     /// Which stream this is, across sites. A standby has a lineage of its own only until it reaches its origin.
-    pub(super) fn lineage(self) -> Lineage {
+    #[must_use]
+    pub fn lineage(self) -> Lineage {
         let own = || Lineage::new(self.config().map_or("", |config| config.name.as_str()), self.created);
         self.state.common.lineage.clone().unwrap_or_else(own)
     }
 
     /// When the stream was first created, in any site.
-    pub(super) fn born(self) -> i64 {
+    #[must_use]
+    pub fn born(self) -> i64 {
         self.recorded_lineage().map_or(self.created.0, |lineage| lineage.born)
     }
 
     /// Whether the stream is past its first epoch.
-    pub(super) fn was_promoted(self) -> bool {
+    #[must_use]
+    pub fn was_promoted(self) -> bool {
         self.recorded_lineage().is_some_and(|lineage| !lineage.promotions.is_empty())
     }
 
     /// The epoch that the stream's last change of sites began; 1 if there was none.
-    pub(super) fn promoted_epoch(self) -> u64 {
+    #[must_use]
+    pub fn promoted_epoch(self) -> u64 {
         self.recorded_lineage().map_or(1, Lineage::promoted_epoch)
     }
 
     /// Whether a promotion has lost the message that was stored at `stored_at`, and has skipped or reused its sequence. Reads a
     /// message only if that is possible. A time before the stream's creation is from a client that makes up its ack subjects.
-    pub(super) fn has_replaced(self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
+    #[must_use]
+    pub fn has_replaced(self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
         // A cut-off origin also stores messages after the promotion.
         let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0;
         let Some(lineage) = self.recorded_lineage() else { return false };
@@ -259,7 +265,8 @@ impl<'a> Site<'a> {
     }
 
     /// The lineage that a standby has adopted from its origin, if it has reached one.
-    pub(super) fn followed_lineage(self) -> Option<Lineage> {
+    #[must_use]
+    pub fn followed_lineage(self) -> Option<Lineage> {
         // An ordinary mirror that was made a standby knows only its origin's identity.
         let mirrored = || {
             let origin = self.source("");
@@ -275,28 +282,33 @@ impl<'a> Site<'a> {
     }
 
     /// The configuration that a standby of this stream takes over with.
-    pub(super) fn origin_config(self) -> Option<&'a StreamConfig> {
+    #[must_use]
+    pub fn origin_config(self) -> Option<&'a StreamConfig> {
         let Some(standby) = self.state.standby() else { return self.config() };
         standby.interim_config.as_deref().or(standby.origin_config.as_deref())
     }
 
     /// The former origin that has to be fenced.
-    pub(super) fn unfenced_origin(self) -> Option<&'a RemoteStream> {
+    #[must_use]
+    pub fn unfenced_origin(self) -> Option<&'a RemoteStream> {
         self.state.common.unfenced.as_ref()
     }
 
     /// The standbys that follow this stream, connected or not.
-    pub(super) fn standbys(self) -> &'a BTreeSet<RemoteStream> {
+    #[must_use]
+    pub fn standbys(self) -> &'a BTreeSet<RemoteStream> {
         &self.state.common.standbys
     }
 
     /// Whether the stream has standbys, or has come from another site.
-    pub(super) fn is_replicated(self) -> bool {
+    #[must_use]
+    pub fn is_replicated(self) -> bool {
         !self.state.common.standbys.is_empty() || self.promoted_epoch() > 1
     }
 
     /// The home that it has inherited from an origin. Without one, it reads other streams under its own site and creation time.
-    pub(super) const fn inherited_home(self) -> Option<&'a Home> {
+    #[must_use]
+    pub const fn inherited_home(self) -> Option<&'a Home> {
         self.state.common.home.as_ref()
     }
 
@@ -308,7 +320,8 @@ impl<'a> Site<'a> {
     }
 
     /// The site that has fenced the stream.
-    pub(super) fn fenced_by(self) -> Option<&'a str> {
+    #[must_use]
+    pub fn fenced_by(self) -> Option<&'a str> {
         self.state.fence().map(|fence| fence.site.as_str())
     }
 
@@ -368,7 +381,9 @@ impl<'a> Site<'a> {
     }
 
     /// Whether the stream is a standby or fenced.
-    pub(super) fn is_frozen(self) -> bool {
+    #[inline]
+    #[must_use]
+    pub fn is_frozen(self) -> bool {
         self.settings.is_some_and(|settings| settings.is_frozen)
     }
 

@@ -146,7 +146,7 @@ impl StreamMachine {
     #[must_use]
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
         let takes_none = || transaction::check_at(config, self.level).is_err();
-        let refuses = || takes_none() && !self.is_frozen() && config.standby_of().is_none();
+        let refuses = || takes_none() && !self.site().is_frozen() && config.standby_of().is_none();
         let awaits_transactions = self.has_unstable() && (refuses() || self.site().becomes_mirror(config));
         (awaits_transactions || self.sweeps_before(config)) && !self.missed_recovery(revision)
     }

@@ -48,7 +48,7 @@ impl ReaderStart {
     pub fn take(config: &mut ConsumerConfig, origin: &StreamMachine) -> Option<Self> {
         let start: Self = serde_json::from_str(&config.metadata.remove(START_KEY)?).ok()?;
         // A mirror knows the first, and a source the second.
-        let identities = [origin.lineage().identity, incarnation_id(Timestamp(origin.born()))];
+        let identities = [origin.site().lineage().identity, incarnation_id(Timestamp(origin.site().born()))];
         identities.contains(&start.identity).then_some(start)
     }
 }
@@ -81,7 +81,7 @@ pub fn shown_terms(config: &ConsumerConfig) -> Option<TermReport> {
 
 /// Adds the stream's lineage and its extent to the response that creates or resets a reader's consumer.
 pub fn show_lineage(config: &mut ConsumerConfig, machine: &StreamMachine) {
-    let lineage = serde_json::to_string(&machine.lineage()).expect("it has no maps");
+    let lineage = serde_json::to_string(&machine.site().lineage()).expect("it has no maps");
     config.metadata.insert(LINEAGE_KEY.to_owned(), lineage);
     let extent = Extent {
         restored_to: machine.restored_to(),

@@ -166,7 +166,7 @@ impl Log {
         };
         let (directory, mut rng) = (self.host.server.directory(), Rng::new());
         // As for publishes, a stream that has always been in this site never meant its copies for a standby's origin.
-        let minds_standbys = self.replica.read(|machine, _| machine.is_replicated());
+        let minds_standbys = self.replica.read(|machine, _| machine.site().is_replicated());
         let destination = messages.items.iter().find_map(|item| {
             let stored = composition.subject(messages.subject(item), &mut || rng.draw());
             let subject = composition.republished_subject(&stored, &mut || rng.draw())?;
@@ -269,7 +269,7 @@ impl Log {
         rng: &mut Rng,
     ) -> Block {
         let memory = self.host.server.storage().buffer_pool();
-        let (born, level) = self.replica.read(|machine, _| (machine.born(), machine.level()));
+        let (born, level) = self.replica.read(|machine, _| (machine.site().born(), machine.level()));
         let (mut block, mut first_header) = (memory.builder(bytes), Vec::new());
         for (Run { messages, producer, follows_first, ticket, is_free, .. }, _) in runs {
             let count = u32::try_from(messages.items.len()).expect("the frontend bounds a run");

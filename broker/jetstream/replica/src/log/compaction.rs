@@ -44,7 +44,8 @@ impl Duty for CompactionDuty {
 
 /// A standby gets its removals from its origin.
 fn policy(machine: &StreamMachine) -> Option<Compaction> {
-    let config = machine.config().filter(|_| machine.level() >= FeatureLevel::V3 && !machine.is_frozen())?;
+    let config =
+        machine.config().filter(|_| machine.level() >= FeatureLevel::V3 && !machine.site().is_frozen())?;
     Compaction::of(config).ok()?
 }
 

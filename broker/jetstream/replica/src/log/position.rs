@@ -60,8 +60,9 @@ impl Position {
 
     /// `None` for a standby that has not reached its origin.
     fn of(machine: &StreamMachine) -> Option<Self> {
-        let role = machine.role();
-        let lineage = if role == Role::Standby { machine.followed_lineage()? } else { machine.lineage() };
+        let role = machine.site().role();
+        let lineage =
+            if role == Role::Standby { machine.site().followed_lineage()? } else { machine.site().lineage() };
         let last = machine.log_end();
         Some(Self {
             start: machine.log_start(),

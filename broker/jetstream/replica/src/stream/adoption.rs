@@ -127,7 +127,7 @@ pub(super) fn record_recovery(
 /// Proposes the assigned level and configuration. False if it must be retried.
 async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
     let (level, retention, is_frozen) = replica.read(|machine, _| {
-        (machine.level(), machine.config().map(|config| config.retention), machine.is_frozen())
+        (machine.level(), machine.config().map(|config| config.retention), machine.site().is_frozen())
     });
     // First, because the configuration may use features of that level.
     let raise = StreamCommand::RaiseLevel { level: assignment.level };

@@ -42,7 +42,7 @@ impl StreamHost {
         };
         // Under the machine's lock, so that reports leave in the order of the changes.
         replica.read(|machine, _| {
-            let state = FenceState { raft_term, is_fenced: machine.fenced_by().is_some() };
+            let state = FenceState { raft_term, is_fenced: machine.site().fenced_by().is_some() };
             self.server.directory().report_fence(self.nodes.peers(), replica.group_id(), state, to);
         });
     }

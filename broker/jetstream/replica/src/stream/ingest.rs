@@ -331,7 +331,7 @@ impl Ingest {
             replica
                 .machine
                 .try_read()
-                .is_some_and(|machine| machine.composition().is_none() && !machine.is_frozen())
+                .is_some_and(|machine| machine.composition().is_none() && !machine.site().is_frozen())
         };
         let is_low_on_memory = self.host.upgrade().is_some_and(|host| host.memory.is_refusing());
         if self.is_behind() || is_low_on_memory || !is_simple() {

@@ -304,7 +304,7 @@ impl Leader {
     fn warn_of_stranded_consumers(&self) {
         let Some(replica) = self.replica.upgrade() else { return };
         let (first, count) = replica.read(|machine, _| {
-            (machine.stranded_consumers().next().cloned(), machine.stranded_consumers().count())
+            (machine.site().stranded_consumers().next().cloned(), machine.site().stranded_consumers().count())
         });
         if let Some(first) = first {
             tracing::warn!(

@@ -43,7 +43,7 @@ impl StateMemory {
     pub(crate) fn restricts(&self, machine: &StreamMachine) -> bool {
         self.is_refusing()
             && machine.subject_count() >= SUBJECTS_MIN
-            && !machine.is_frozen()
+            && !machine.site().is_frozen()
             && machine.config().is_some_and(|config| !config.name.starts_with('$'))
     }
 

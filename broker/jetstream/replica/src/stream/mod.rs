@@ -126,7 +126,7 @@ impl Replica {
             clock: AtomicI64::new(loaded.clock().0),
             ticked: AtomicI64::new(loaded.ticked().0),
             is_sweeping: AtomicBool::new(loaded.is_sweeping()),
-            has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
+            has_standbys: AtomicBool::new(!loaded.site().standbys().is_empty()),
             codec: compression::ActiveCodec::new(loaded.codec()),
             machine: RwLock::new(loaded),
             applied_next: AtomicU64::new(0),
@@ -229,7 +229,7 @@ impl Replica {
         self.clock.store(machine.clock().0, Ordering::Release);
         self.ticked.store(machine.ticked().0, Ordering::Release);
         self.is_sweeping.store(machine.is_sweeping(), Ordering::Release);
-        self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
+        self.has_standbys.store(!machine.site().standbys().is_empty(), Ordering::Relaxed);
         self.codec.set(machine.codec());
         self.early_acks.on_applied(machine);
     }
@@ -288,7 +288,7 @@ impl Replica {
         if machine.tier().last() == Seq::NONE {
             return look(machine, local);
         }
-        let next_wanted = |from| machine.next_stored(from);
+        let next_wanted = |from| machine.site().next_stored(from);
         look(machine, &self.tier_reader.messages(Objects::of(machine), local, &next_wanted))
     }
 }

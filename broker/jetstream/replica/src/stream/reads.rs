@@ -24,7 +24,9 @@ pub enum LookupFailed {
 
 /// Refuses gets at a fenced stream: the site that took over has newer messages, and may lack some of these.
 pub fn check_not_fenced(replica: &Replica) -> Result<(), ApiError> {
-    replica.read(|machine, _| machine.fenced_by().and_then(|_| machine.role_error())).map_or(Ok(()), Err)
+    replica
+        .read(|machine, _| machine.site().fenced_by().and_then(|_| machine.role_error()))
+        .map_or(Ok(()), Err)
 }
 
 /// The selector's filter; `None` matches everything.

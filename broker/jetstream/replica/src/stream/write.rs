@@ -74,7 +74,7 @@ impl<'a> Writer<'a> {
     pub(crate) fn composition(self, machine: &StreamMachine) -> Result<Option<Arc<Composition>>, ApiError> {
         let refusal = match self {
             // A fenced stream keeps its configuration, and apply rejects each message.
-            Self::Publishes(_) => machine.role_error().filter(|_| machine.fenced_by().is_none()),
+            Self::Publishes(_) => machine.role_error().filter(|_| machine.site().fenced_by().is_none()),
             Self::Runs(_) | Self::Internal(..) => machine.role_error(),
             Self::Leader(_) | Self::Replay => None,
         };

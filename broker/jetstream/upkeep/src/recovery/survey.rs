@@ -171,7 +171,10 @@ fn survey(recovery: &Recovery) -> Result<Survey, Error> {
     });
     for replica in recovery.host.replicas().all() {
         let (tiered_through, standbys) = replica.read(|machine, _| {
-            (machine.tier().objects().keys().next_back().copied().unwrap_or(0), machine.standbys().len())
+            (
+                machine.tier().objects().keys().next_back().copied().unwrap_or(0),
+                machine.site().standbys().len(),
+            )
         });
         let state = ReplicaState {
             contents: contents_of(&replica),

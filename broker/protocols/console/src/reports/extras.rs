@@ -41,7 +41,7 @@ impl Extras {
         let found = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
             let now = replica.now(jetstream.server.clock());
             let (site, mut tier) = replica.read_messages(|machine, view| {
-                (machine.fenced_by().map(str::to_owned), machine.tier_info(now, view))
+                (machine.site().fenced_by().map(str::to_owned), machine.tier_info(now, view))
             });
             if let Some(leader) = tier.as_ref().and_then(|_| replica.leader()) {
                 // Only the leader knows why its uploads fail.

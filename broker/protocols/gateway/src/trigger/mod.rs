@@ -145,7 +145,7 @@ impl Running {
         let replica = gateway.jetstream.host.replica(self.group);
         trigger.is_some_and(|trigger| trigger.revision == route.trigger.revision)
             && groups(gateway, &route.account, &route.bus.value).contains(&(route.partition, self.group))
-            && !replica.is_some_and(|replica| replica.read(|machine, _| machine.is_frozen()))
+            && !replica.is_some_and(|replica| replica.read(|machine, _| machine.site().is_frozen()))
     }
 }
 
@@ -265,7 +265,7 @@ fn groups(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Vec<(Optio
 pub(crate) fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Led {
     let is_led = |group: GroupId| {
         let led = gateway.jetstream.host.local_leader(group);
-        led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))
+        led.is_some_and(|led| !led.replica.read(|machine, _| machine.site().is_frozen()))
     };
     groups(gateway, account, bus).into_iter().filter(|(_, group)| is_led(*group)).collect()
 }

@@ -44,7 +44,8 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     let fenced = fencing::accept(&cx.jetstream.server, &led.replica, request).await;
     drained.finish().await;
     fenced?;
-    if led.replica.assignment().shares_role() && led.replica.read(|machine, _| machine.fenced_by().is_some())
+    if led.replica.assignment().shares_role()
+        && led.replica.read(|machine, _| machine.site().fenced_by().is_some())
     {
         // The stream must not grow after the response, because a switchover relies on its count.
         let endpoint = (Endpoint::SiteRefresh, cx.request.stream);
@@ -61,7 +62,7 @@ pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
             "all partitions of a stream have the same role; promote the stream",
         ));
     }
-    if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
+    if led.replica.read(|machine, _| machine.site().fenced_by().is_some()) {
         let (now, command) = (led.replica.now(cx.jetstream.server.clock()), SiteCommand::Reclaim(true));
         led.replica.commit(&StreamCommand::Site { now, command }).await.map_err(|error| cx.failed(&error))?;
     }
@@ -96,8 +97,9 @@ pub(super) fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoReques
     replication.origin_loss = led.replica.assignment().config.origin_loss();
     replication.is_lag_lower_bound = !(replication.origins.is_empty() || replication.is_drained);
     if request.survey {
-        let survey =
-            run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers(request.survey_replicas)));
+        let survey = run_blocking(|| {
+            led.replica.read(|machine, _| machine.site().survey_consumers(request.survey_replicas))
+        });
         replication.survey = Some(Box::new(survey));
         replication.group = Some(led.replica.group_id());
     }

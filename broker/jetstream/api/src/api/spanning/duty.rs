@@ -123,7 +123,7 @@ impl Duty for SpanningDuty {
         let Some(partition) = own.partition().filter(|_| is_supported(own.level)) else {
             return leader.ingest.open();
         };
-        match replica.read(|machine, _| machine.role()) {
+        match replica.read(|machine, _| machine.site().role()) {
             // These refuse publishes with their own reasons.
             role if role == Role::Fenced || own.config.standby_of().is_some() => leader.ingest.open(),
             // Meta has promoted it, perhaps before its consumers arrived from the other site.

@@ -28,8 +28,8 @@ impl Receiver {
     /// The [`until`](levee_protocol::mirror::FetchRequest::until) of the next request.
     pub(super) fn next_until(&self, replica: &Replica) -> u64 {
         let is_due = matches!(*self.terms.lock(), TermCheck::Due);
-        let asks =
-            is_due && replica.read(|machine, _| machine.level() >= FeatureLevel::V5 && !machine.is_frozen());
+        let asks = is_due
+            && replica.read(|machine, _| machine.level() >= FeatureLevel::V5 && !machine.site().is_frozen());
         if asks { terms::REQUEST } else { 0 }
     }
 

@@ -54,7 +54,7 @@ impl Pair {
         let lineage = own.writer().and(state.lineage.as_ref())?;
         let (unfenced, readers) = led.replica.read(|machine, _| {
             (
-                machine.unfenced_origin().filter(|origin| origin.site == site).cloned(),
+                machine.site().unfenced_origin().filter(|origin| origin.site == site).cloned(),
                 readers::in_site(machine, site),
             )
         });

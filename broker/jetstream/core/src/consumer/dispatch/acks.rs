@@ -100,7 +100,7 @@ impl Dispatch {
     }
 
     /// Whether an ack is known to be for the message that has its sequence now. Otherwise
-    /// [`StreamMachine::has_replaced`](crate::stream::StreamMachine::has_replaced) decides.
+    /// [`Site::has_replaced`](crate::stream::Site::has_replaced) decides.
     #[must_use]
     pub fn has_delivered(&self, ack: &AckReply<'_>) -> bool {
         self.recent.contains(ack.stream_seq, ack.timestamp)

@@ -317,7 +317,7 @@ impl Dispatch {
         if self.config.ack_policy.is_of_messages() {
             self.wait_for_ack(record.seq, now, attempt);
             self.record_worker(record.seq, to.ticket, &to.to, now);
-            if stream.was_promoted() {
+            if stream.site().was_promoted() {
                 self.recent.record(record.seq, record.timestamp, self.ack_state.num_unacked());
             }
         }

@@ -55,6 +55,6 @@ fn gaps_are_neither_counted_nor_sampled() {
         ranges.iter().map(|range| machine.range_digest(1, range.last, view).messages).eq((2..=64).step_by(2))
     );
     assert_eq!(ranges.last().unwrap().last, 3_000_000_000_000);
-    assert_eq!(gap::used(Some(&machine.lineage()), machine.last_seq().0), 64);
+    assert_eq!(gap::used(Some(&machine.site().lineage()), machine.last_seq().0), 64);
     assert_eq!((machine.state().num_deleted, machine.deleted_outside_gaps().next()), (0, None));
 }

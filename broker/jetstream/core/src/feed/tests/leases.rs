@@ -359,11 +359,11 @@ fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor(
     let ([mut former, mut resumed], mut copy) = ([protected(), protected()], empty_standby());
     write(&mut former, each_second(500, 3));
     write(&mut resumed, each_second(0, 3));
-    let identity = former.machine.lineage().identity;
+    let identity = former.machine.site().lineage().identity;
     site(&mut former, SiteCommand::Fence(Fence { site: STANDBY.site, identity, epoch: 1, planned: true }));
     follow(&former, &mut copy);
     promote(&mut copy);
-    assert!(copy.machine.lineage().promotions[0].is_lossless);
+    assert!(copy.machine.site().lineage().promotions[0].is_lossless);
     delete(&mut copy, 1..=3);
 
     let latest = rejoin::witnesses_around(&copy.machine, &copy.view, 3).latest;

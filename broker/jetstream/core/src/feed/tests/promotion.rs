@@ -15,7 +15,7 @@ fn origin_with(config: StreamConfig) -> Bench {
 }
 
 fn take_over(standby: &mut Bench) {
-    let origin = standby.machine.origin_config().unwrap();
+    let origin = standby.machine.site().origin_config().unwrap();
     let config = promoted_config(standby.machine.config().unwrap(), origin, None);
     configure(standby, config, NOW);
 }
@@ -74,18 +74,18 @@ fn a_bucket_returns_to_its_last_complete_state_and_keeps_the_later_values_until_
 
     assert_eq!(live(&standby), (vec![(2, 21)], Seq(36)));
     assert_eq!(standby.machine.log_end(), Seq(21));
-    assert_eq!(standby.machine.lineage().promotions[0].after_seq, 21);
+    assert_eq!(standby.machine.site().lineage().promotions[0].after_seq, 21);
     assert_eq!(put_id(&mut standby, 0, 100), PublishReply::Duplicate { seq: Seq(21) });
     assert!(matches!(put(&mut standby, 0, "Nats-Expected-Last-Msg-Id: 100"), PublishReply::Stored { .. }));
     assert!(matches!(put_id(&mut standby, 1, 103), PublishReply::Stored { .. }));
     standby.checkpoint();
     standby.machine = standby.loaded();
-    let late = standby.machine.late_arrivals().unwrap().clone();
-    let read = standby.machine.read_late(&late, 0, &standby.view).unwrap();
+    let late = standby.machine.site().late_arrivals().unwrap().clone();
+    let read = standby.machine.site().read_late(&late, 0, &standby.view).unwrap();
     assert_eq!((read.seqs, read.through), (vec![23, 25, 27, 29, 31, 33, 35], 36));
     site(&mut standby, SiteCommand::ReleaseLate(late.last_seq));
     assert_eq!(standby.view.records().count() as u64, standby.machine.messages());
-    assert!(standby.machine.late_arrivals().is_none());
+    assert!(standby.machine.site().late_arrivals().is_none());
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_log_keeps_what_has_arrived_behind_messages_that_its_origin_has_evicted() {
     take_over(&mut standby);
 
     assert_eq!(live(&standby), (vec![(11, 21)], Seq(21)));
-    assert!(standby.machine.late_arrivals().is_none());
+    assert!(standby.machine.site().late_arrivals().is_none());
 }
 
 #[test]

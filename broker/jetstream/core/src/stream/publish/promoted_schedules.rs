@@ -17,7 +17,7 @@ impl StreamMachine {
     /// How far the schedules have fired, for this stream's standbys. `None` if it allows none.
     #[must_use]
     pub fn schedule_mark(&self) -> Option<ScheduleMark> {
-        if self.role() == Role::Standby {
+        if self.site().role() == Role::Standby {
             return self.schedules.origin_mark;
         }
         let due = self.schedules.next_due().map(|due| due.0);

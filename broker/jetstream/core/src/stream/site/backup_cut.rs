@@ -220,7 +220,7 @@ mod tests {
         bench.apply(&StreamCommand::Publish(block.finish(NOW)));
         let ranges = vec![BaseRange { last: 2, messages: 2 }, BaseRange { last: 4, messages: 2 }];
         let newest = time_of(Seq(4), &bench.view).unwrap().0;
-        let base = Base { lineage: bench.machine.lineage(), through: 4, newest, ranges };
+        let base = Base { lineage: bench.machine.site().lineage(), through: 4, newest, ranges };
         (bench, base)
     }
 

@@ -95,13 +95,14 @@ impl<'a> Site<'a> {
     }
 
     /// The consumers that a promotion could not restore.
-    pub(in crate::stream) fn stranded_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
+    pub fn stranded_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
         self.state.parked.keys().filter(move |_| !self.is_frozen())
     }
 
     /// The consumers that would not continue unchanged if this stream, or a standby of it, were promoted with this
     /// configuration. Reads the whole state of each consumer.
-    pub(in crate::stream) fn consumer_conflicts(self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
+    #[must_use]
+    pub fn consumer_conflicts(self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
         let conflict = |name: &ConsumerName, effect, reason| ConsumerConflict {
             consumer: name.to_string(),
             effect,

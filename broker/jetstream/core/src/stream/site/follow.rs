@@ -31,7 +31,7 @@ pub(in crate::stream) struct Following<'a> {
 impl Site<'_> {
     /// Why this stream can not apply `changes`. For changes that come from a client: applying them does not check their
     /// consumers, and a promotion drops those that are malformed.
-    pub(in crate::stream) fn check_changes(self, changes: &Changes) -> Result<(), ApiError> {
+    pub fn check_changes(self, changes: &Changes) -> Result<(), ApiError> {
         self.checked_origin(changes)?;
         if changes.last_msg_id.as_ref().is_some_and(|id| id.len() > MSG_ID_BYTES_MAX) {
             return Err(ApiError::replication_refused(

@@ -85,7 +85,8 @@ impl<'a> Site<'a> {
     }
 
     /// The oldest late arrivals that no other stream has yet.
-    pub(in crate::stream) fn late_arrivals(self) -> Option<&'a LateArrivals> {
+    #[must_use]
+    pub fn late_arrivals(self) -> Option<&'a LateArrivals> {
         self.state.common.late.iter().find(|late| !late.is_released)
     }
 
@@ -102,7 +103,8 @@ impl<'a> Site<'a> {
     }
 
     /// The first live message or late arrival from a sequence on.
-    pub(in crate::stream) fn next_stored(self, from: Seq) -> Option<Seq> {
+    #[must_use]
+    pub fn next_stored(self, from: Seq) -> Option<Seq> {
         let live = self.messages.next_live(from.0).map(Seq);
         if self.state.late.0.is_empty() {
             return live;
@@ -112,7 +114,7 @@ impl<'a> Site<'a> {
     }
 
     /// The next part of `late`, for a stream that has imported the sequences up to `after`.
-    pub(in crate::stream) fn read_late(
+    pub fn read_late(
         self,
         late: &LateArrivals,
         after: u64,

@@ -53,7 +53,8 @@ pub(in crate::stream) struct NextPoint {
 
 impl Site<'_> {
     /// The last sequence that a promotion keeps in the stream.
-    pub(in crate::stream) fn promotion_point(self) -> u64 {
+    #[must_use]
+    pub fn promotion_point(self) -> u64 {
         self.state.cut().and_then(|cut| cut.point).unwrap_or(self.messages.last)
     }
 

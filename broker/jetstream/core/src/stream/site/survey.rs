@@ -23,7 +23,8 @@ struct Parked {
 impl Site<'_> {
     /// Reads the configuration of every consumer that a promotion brings along. `replicas_max`, if positive, limits
     /// the replicas of the promoted stream.
-    pub(in crate::stream) fn survey_consumers(self, replicas_max: i32) -> ConsumerSurvey {
+    #[must_use]
+    pub fn survey_consumers(self, replicas_max: i32) -> ConsumerSurvey {
         let names = self.replicated_consumers().take(SURVEY_ITEMS_MAX).map(ToString::to_string).collect();
         let subjects: BTreeSet<String> =
             self.replicated_consumers().filter_map(|name| self.dead_letter_subject(name)).collect();

@@ -16,7 +16,8 @@ use super::{Site, SiteMut};
 
 impl Site<'_> {
     /// The version that a standby confirms. Until its feed has led it to a cut, its own may be that of another history.
-    pub(in crate::stream) const fn confirmed_transactions(self) -> u64 {
+    #[must_use]
+    pub const fn confirmed_transactions(self) -> u64 {
         match self.state.standby() {
             Some(standby) if standby.has_caught_up => self.messages.transactions.version,
             Some(_) | None => 0,
@@ -43,7 +44,8 @@ impl Site<'_> {
 
     /// The live messages that no copy which is made now may show. Beyond its last cut, a standby may have only a part of a
     /// committed transaction.
-    pub(in crate::stream) fn uncommitted(self) -> Runs {
+    #[must_use]
+    pub fn uncommitted(self) -> Runs {
         let open = self
             .messages
             .transactions

@@ -222,8 +222,12 @@ fn a_reset_reads_only_the_messages_that_it_passes() {
 #[test]
 fn a_fence_completes_a_purge() {
     let mut bench = stream(FeatureLevel::V6, &[fill(), purge("s.1.x", 0, 0)]);
-    let fence =
-        Fence { site: "west".into(), identity: bench.machine.lineage().identity, epoch: 1, planned: true };
+    let fence = Fence {
+        site: "west".into(),
+        identity: bench.machine.site().lineage().identity,
+        epoch: 1,
+        planned: true,
+    };
 
     bench.apply(&StreamCommand::Site { now: NOW, command: SiteCommand::Fence(fence) });
 

@@ -68,7 +68,7 @@ impl StreamMachine {
         if object.id.epoch != tier.epoch() || tier.epoch() == 0 {
             return Err("the object is of an earlier epoch");
         }
-        if self.late_arrivals().is_some() {
+        if self.site().late_arrivals().is_some() {
             return Err("the object would lack the messages that a promotion has set aside");
         }
         let (first, last) = match replaces {

@@ -54,16 +54,16 @@ impl StreamMachine {
         if self.level.is_v1() {
             return Some("tiering needs feature level 2; see `levee upgrade`");
         }
-        if self.late_arrivals().is_some() {
+        if self.site().late_arrivals().is_some() {
             return Some("uploads wait until another stream has the messages that a promotion has set aside");
         }
         // A promotion adopts the origin's configuration, and finds the positions in its sources in message headers.
-        let origin = self.origin_config()?;
+        let origin = self.site().origin_config()?;
         if tiering::conflict(origin).is_some() {
             Some("a standby stays local if its origin has counters, message schedules or memory storage")
         } else if origin.sources.is_empty() {
             None
-        } else if self.role() == Role::Standby {
+        } else if self.site().role() == Role::Standby {
             Some("a standby stays local if its origin has sources, because a promotion reads its messages")
         } else {
             (self.level < FeatureLevel::V3)

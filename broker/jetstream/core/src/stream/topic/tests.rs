@@ -45,7 +45,11 @@ pub(crate) fn claim((id, epoch, sequence): (u64, u32, u32), count: u32) -> RunCl
 pub(crate) fn produce(stream: &mut Bench, claim: RunClaim) -> Result<u64, ApiError> {
     let (mut block, mut first) = (BlockBuilder::default(), Vec::new());
     let header = b"NATS/1.0\r\nKafka-Timestamp: 1\r\n\r\n";
-    claim.producer.unwrap().write_header((claim.count, stream.machine.lineage().born), header, &mut first);
+    claim.producer.unwrap().write_header(
+        (claim.count, stream.machine.site().lineage().born),
+        header,
+        &mut first,
+    );
     block.push_flagged(RUN_CLAIM, b"", b"", &claim.encode_to_vec());
     (0..claim.count).for_each(|number| {
         block.push(b"s", if number == 0 { &first } else { header }, &number.to_be_bytes())

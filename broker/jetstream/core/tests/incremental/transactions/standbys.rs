@@ -26,7 +26,10 @@ impl Stream {
     /// What a restore of its backup would have.
     fn committed(&self) -> Vec<u64> {
         let live: Runs = self.machine.live_runs(0, u64::MAX).collect();
-        live.without(&self.machine.uncommitted()).iter().flat_map(|(first, last)| first..=last).collect()
+        live.without(&self.machine.site().uncommitted())
+            .iter()
+            .flat_map(|(first, last)| first..=last)
+            .collect()
     }
 }
 
@@ -118,7 +121,7 @@ proptest! {
             prop_assert_eq!(far.stream.readable(">"), origin.readable(">"));
         }
         for Standby { mut stream, .. } in [near, far] {
-            let Some(config) = stream.machine.origin_config() else { continue };
+            let Some(config) = stream.machine.site().origin_config() else { continue };
             let (config, committed) = (promoted_config(stream.machine.config().unwrap(), config, None), stream.committed());
             stream.adopt(config);
             stream.apply(&StreamCommand::Tick { now: stream.now });
@@ -142,5 +145,5 @@ fn a_standby_becomes_a_mirror_only_when_no_transaction_is_open() {
     near.follow(&origin, usize::MAX);
     near.stream.adopt(mirror);
 
-    assert_eq!((near.stream.machine.role(), near.stream.readable(">")), (Role::Mirror, vec![1, 2]));
+    assert_eq!((near.stream.machine.site().role(), near.stream.readable(">")), (Role::Mirror, vec![1, 2]));
 }

@@ -21,7 +21,7 @@ impl<H: Host> Driver<H> {
         now: Timestamp,
         confirmations: &mut Vec<Bytes>,
     ) -> Vec<Advisory> {
-        let was_promoted = replica.read(|machine, _| machine.was_promoted());
+        let was_promoted = replica.read(|machine, _| machine.site().was_promoted());
         let mut advisories = Vec::new();
         for item in &batch.items {
             let (subject, reply) = (batch.subject(item), batch.reply(item));
@@ -39,7 +39,8 @@ impl<H: Host> Driver<H> {
             let kind = AckKind::parse(batch.payload(item));
             let is_of_lost_message = was_promoted
                 && !dispatch.has_delivered(&ack)
-                && replica.read(|machine, view| machine.has_replaced(view, ack.stream_seq, ack.timestamp));
+                && replica
+                    .read(|machine, view| machine.site().has_replaced(view, ack.stream_seq, ack.timestamp));
             let outcome = if is_of_lost_message {
                 AckOutcome::of_stray(kind)
             } else {

@@ -19,7 +19,7 @@ pub(in crate::stream) fn is_adopted(machine: &StreamMachine, assignment: &Stream
 }
 
 pub(super) fn lacks_fence(machine: &StreamMachine, assignment: &StreamAssignment) -> bool {
-    assignment.fenced_by.is_some() && !machine.is_frozen()
+    assignment.fenced_by.is_some() && !machine.site().is_frozen()
 }
 
 fn lacks_reclaim(machine: &StreamMachine, assignment: &StreamAssignment) -> bool {
@@ -29,7 +29,8 @@ fn lacks_reclaim(machine: &StreamMachine, assignment: &StreamAssignment) -> bool
 /// Ends the fence before the log records the revision that ended it, so that a later fence stays. False if it must be retried.
 pub(super) async fn reclaim(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
     let is_due = assignment.fenced_by.is_none()
-        && replica.read(|machine, _| lacks_reclaim(machine, assignment) && machine.fenced_by().is_some());
+        && replica
+            .read(|machine, _| lacks_reclaim(machine, assignment) && machine.site().fenced_by().is_some());
     let command =
         StreamCommand::Site { now: replica.now(server.clock()), command: SiteCommand::Reclaim(true) };
     !is_due || replica.commit(&command).await.is_ok()
@@ -40,7 +41,7 @@ pub(super) async fn fence(host: &Arc<StreamHost>, replica: &Replica, assignment:
     let Some((led, site)) = host.local_leader(assignment.group).zip(assignment.fenced_by.clone()) else {
         return false;
     };
-    let lineage = replica.read(|machine, _| machine.lineage());
+    let lineage = replica.read(|machine, _| machine.site().lineage());
     let request = FenceRequest { site, epoch: lineage.epoch(), identity: lineage.identity, planned: true };
     // A switchover must lose no republished copy. But the other site may be writing already, so a failed drain stops nothing.
     let drained = drain::before_fence(host, &led, &request).await;
@@ -51,5 +52,5 @@ pub(super) async fn fence(host: &Arc<StreamHost>, replica: &Replica, assignment:
     if let Ok(drained) = drained {
         drained.finish().await;
     }
-    fenced.is_ok() && replica.read(|machine, _| machine.is_frozen())
+    fenced.is_ok() && replica.read(|machine, _| machine.site().is_frozen())
 }

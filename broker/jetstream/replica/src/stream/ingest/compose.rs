@@ -183,10 +183,15 @@ impl Composer {
         let block =
             BlockBuilder::with_capacity(arrived.iter().map(|(_, batch)| super::stored_bytes(batch)).sum());
         // A fenced stream's own error names the new origin.
-        let first = arrived.first().filter(|_| composition.republishes() && !machine.is_frozen());
+        let first = arrived.first().filter(|_| composition.republishes() && !machine.site().is_frozen());
         let copy_check = first.and_then(|(account, _)| {
             let confirms = machine.config().is_some_and(|config| config.confirms_copies());
-            self.republishing.check(host.server.directory(), account, machine.is_replicated(), confirms)
+            self.republishing.check(
+                host.server.directory(),
+                account,
+                machine.site().is_replicated(),
+                confirms,
+            )
         });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
         let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };
@@ -550,7 +555,7 @@ impl Composer {
         if let Some(asker) = composed.pending_acks.first() {
             let (account, composition) = (&asker.account, &*composed.composition);
             let is_replicated =
-                composition.republishes() && replica.read(|machine, _| machine.is_replicated());
+                composition.republishes() && replica.read(|machine, _| machine.site().is_replicated());
             let mut published = |subject: &[u8], header: &[u8]| {
                 into.extend(destination(
                     self.host.server.directory(),
@@ -580,8 +585,8 @@ impl Composer {
             return Vec::new();
         }
         // The leader of a former origin is an earlier leader too.
-        let promoted =
-            replica.read(|machine, _| machine.lineage().promotions.last().map(|last| Seq(last.after_seq)));
+        let promoted = replica
+            .read(|machine, _| machine.site().lineage().promotions.last().map(|last| Seq(last.after_seq)));
         let doubtful =
             self.inherited.max(self.republishing.uncopied_through()).max(promoted.unwrap_or(Seq::NONE));
         let inherited = (0..).zip(replies).filter_map(|(position, reply)| match reply {

@@ -48,8 +48,9 @@ pub async fn before_fence<'a>(
     request: &FenceRequest,
 ) -> Result<Drained<'a>, ApiError> {
     let mut drained = Drained { host, led, upstream: Vec::new(), paused: None };
-    let is_meant =
-        led.replica.read(|machine, _| !machine.is_frozen() && machine.lineage().identity == request.identity);
+    let is_meant = led.replica.read(|machine, _| {
+        !machine.site().is_frozen() && machine.site().lineage().identity == request.identity
+    });
     if !(request.planned && is_meant) {
         return Ok(drained);
     }
@@ -203,7 +204,7 @@ pub fn register_rpcs(host: &Arc<StreamHost>) {
 async fn answer(host: Arc<StreamHost>, Proto(request): Proto<Request>) -> Option<Proto<Response>> {
     let LeaderHandle { replica, leader } = host.local_leader(GroupId(request.group))?;
     let (fenced, republishing) = (GroupId(request.fenced), &leader.ingest.republishing);
-    let is_frozen = replica.read(|machine, _| machine.is_frozen());
+    let is_frozen = replica.read(|machine, _| machine.site().is_frozen());
     if request.resumes || is_frozen {
         if let Some(refusal) = request.refusal.filter(|_| !is_frozen) {
             republishing.refuse_until_probed(

@@ -95,7 +95,7 @@ pub(crate) enum Sender {
 pub(crate) struct OwnWrite(Arc<Republishing>);
 
 impl Republishing {
-    /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::StreamMachine::is_replicated)
+    /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::Site::is_replicated)
     /// has always been in this site, so its copies were never meant for a standby's origin. `needs_destination` is for the
     /// publishes whose copies must be confirmed.
     pub(super) fn check<'a>(
@@ -395,7 +395,7 @@ pub(crate) fn republish_committed(
 fn republisher(replica: &Replica) -> Option<(Arc<Composition>, bool)> {
     replica.read(|machine, _| {
         let composition = machine.composition().filter(|all| all.republishes())?;
-        Some((Arc::clone(composition), machine.is_replicated()))
+        Some((Arc::clone(composition), machine.site().is_replicated()))
     })
 }
 

@@ -110,7 +110,7 @@ impl Standbys {
                 ..lag
             }
         };
-        machine.standbys().iter().map(lag).collect()
+        machine.site().standbys().iter().map(lag).collect()
     }
 }
 

@@ -99,7 +99,8 @@ impl Ingest {
             None if is_set_aside(config) => Err(ApiError::publish_outcome_unknown()),
             // A fenced stream's own error names the new origin.
             Some(site)
-                if !self.standbys.is_reachable(site) && !replica.read(|machine, _| machine.is_frozen()) =>
+                if !self.standbys.is_reachable(site)
+                    && !replica.read(|machine, _| machine.site().is_frozen()) =>
             {
                 Err(ApiError::sync_site_unreachable(site))
             }

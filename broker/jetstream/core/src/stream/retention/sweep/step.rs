@@ -31,7 +31,7 @@ impl StreamMachine {
     ) -> Result<(), ReadFailed> {
         // A standby would get the whole removal in one entry, and read the kept messages in one piece.
         if let Rule::Truncate(recount) = &sweep.rule
-            && (!self.standbys().is_empty() || !recount.is_viable(&self.messages, sweep.last))
+            && (!self.site().standbys().is_empty() || !recount.is_viable(&self.messages, sweep.last))
         {
             sweep.rule = Rule::Purge { filter: Filter::everything(), keep: 0 };
         }

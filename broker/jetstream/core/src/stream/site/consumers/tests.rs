@@ -107,7 +107,7 @@ fn standby_of(origin: &Bench, until: u64) -> Bench {
     follow(
         &mut standby,
         Changes {
-            origin: Some(OriginState::new(machine.lineage(), config)),
+            origin: Some(OriginState::new(machine.site().lineage(), config)),
             consumers,
             ..Changes::default()
         },
@@ -132,7 +132,7 @@ fn standby_of(origin: &Bench, until: u64) -> Bench {
 }
 
 fn promoted(standby: &Bench) -> StreamConfig {
-    promoted_config(standby.machine.config().unwrap(), standby.machine.origin_config().unwrap(), None)
+    promoted_config(standby.machine.config().unwrap(), standby.machine.site().origin_config().unwrap(), None)
 }
 
 /// Promotes and restarts a standby.
@@ -145,7 +145,7 @@ fn promote(standby: &mut Bench, now: Timestamp) {
 }
 
 fn conflicts(stream: &Bench) -> Vec<(String, ConflictEffect)> {
-    let conflicts = stream.machine.consumer_conflicts(&promoted(stream));
+    let conflicts = stream.machine.site().consumer_conflicts(&promoted(stream));
     conflicts.into_iter().map(|conflict| (conflict.consumer, conflict.effect)).collect()
 }
 
@@ -203,8 +203,14 @@ fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_
     promote(&mut behind, at(1));
     promote(&mut raised, at(1));
 
-    assert_eq!((behind.machine.consumers().count(), behind.machine.stranded_consumers().count()), (0, 1));
-    assert_eq!((raised.machine.consumers().count(), raised.machine.stranded_consumers().count()), (1, 0));
+    assert_eq!(
+        (behind.machine.consumers().count(), behind.machine.site().stranded_consumers().count()),
+        (0, 1)
+    );
+    assert_eq!(
+        (raised.machine.consumers().count(), raised.machine.site().stranded_consumers().count()),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -257,7 +263,10 @@ fn an_unreadable_consumer_stays_parked_and_holds_messages_until_it_is_deleted_or
             create(&mut standby, "new", ConsumerConfig::default());
         }
         standby.checkpoint();
-        assert_eq!((standby.machine.messages(), standby.loaded().stranded_consumers().count()), (left, 0));
+        assert_eq!(
+            (standby.machine.messages(), standby.loaded().site().stranded_consumers().count()),
+            (left, 0)
+        );
     }
 }
 
