@@ -25,10 +25,8 @@ impl FeatureLevel {
     /// The fifth release, 0.5.0 (store format 6).
     pub const V5: Self = Self(5);
     /// The sixth release, 0.6.0 (store format 7).
-    #[doc(hidden)]
     pub const V6: Self = Self(6);
     /// The seventh release, 0.7.0 (store format 8).
-    #[doc(hidden)]
     pub const V7: Self = Self(7);
     /// The level at which this build starts a new cluster.
     pub const LATEST: Self = Self::V7;

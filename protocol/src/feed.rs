@@ -14,7 +14,6 @@
 //! Tags travel between sites of different releases, and some are in logs: never renumber, never reuse.
 
 mod cut;
-#[doc(hidden)]
 pub mod gap;
 mod lineage;
 mod runs;

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 pub struct NodeId(pub u64);
 
 /// For the storage test suite of the Raft library.
-#[doc(hidden)]
 impl From<u64> for NodeId {
     fn from(number: u64) -> Self {
         Self(number)

@@ -120,7 +120,6 @@ pub fn check(config: &StreamConfig) -> Result<(), ApiError> {
 }
 
 /// Like [`check`], by the rules of a stream's feature level. Entries are applied by these.
-#[doc(hidden)]
 pub fn check_at(config: &StreamConfig, level: FeatureLevel) -> Result<(), ApiError> {
     if level >= FeatureLevel::V7 && fsync::is_background(config) {
         return Err(ApiError::transactions_refused(format_args!(

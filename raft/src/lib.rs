@@ -30,23 +30,19 @@ mod pb {
 pub use config::Config;
 pub use election::leadership::Leadership;
 pub use error::{Error, ProposeError};
-#[doc(hidden)]
 pub use group::confirmation::Confirmation;
 pub use group::force::ElectionState;
 pub use group::outbox::{Outbox, Urgency};
 pub use group::proposals::{Outcome, Proposal, ProposalCallback};
 pub use group::read_index::ReadIndex;
 pub use group::registry::{Groups, JoinMode};
-#[doc(hidden)]
 pub use group::unopened::{may_lack_entries, remove_unopened};
 pub use group::{Group, GroupStatus, ReplicaStatus};
-#[doc(hidden)]
 pub use health::NodeHealth;
 pub use logging::is_debug_only_target;
 pub use machine::{CommittedEntry, ReplicatedMachine, Reply};
 pub use rebuild::{RebuildError, Remembered};
 pub use repair::{RepairEvent, RepairOutcome};
-#[doc(hidden)]
 pub use runtime::local::release as release_local_tasks;
 pub use snapshot::SnapshotProgress;
 pub use store::state_machine::APPLIED_ROW_KIND;

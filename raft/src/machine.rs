@@ -30,7 +30,6 @@ pub trait ReplicatedMachine: Send + 'static {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error>;
 
     /// Recognizes the commands that followers need not apply promptly. Their commits are sent late, like those of blocks.
-    #[doc(hidden)]
     fn routine_commands(&self) -> fn(&[u8]) -> bool {
         |_| false
     }

@@ -27,7 +27,6 @@ pub fn set_slow(is_slow: bool) {
 }
 
 /// The value log's reads in this process that missed the page cache. Unlike writes, they finish only roughly in order.
-#[doc(hidden)]
 #[must_use]
 pub fn read_progress() -> WriteProgress {
     WriteProgress {

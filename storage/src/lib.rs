@@ -6,7 +6,6 @@ mod background;
 mod blocks;
 mod boot;
 mod checksummed;
-#[doc(hidden)]
 pub mod disk_waits;
 mod encryption;
 mod engine;
@@ -30,7 +29,6 @@ mod write;
 
 pub use blocks::buffer_pool::BufferPool;
 pub use blocks::messages::MessageStore;
-#[doc(hidden)]
 pub use blocks::scan::cached::Uncached;
 pub use blocks::subject_spans::{SpanOrigin, StoredSpan};
 pub use encryption::{Cipher, Encryption, KeyMatch, match_key};
@@ -42,7 +40,6 @@ pub use failpoints::Failpoint;
 pub use file_scrub::{FileProgress, FileScrub};
 pub use format::streams_of_nats_server;
 pub use gc::cleaning::CleanReport;
-#[doc(hidden)]
 pub use log::early::{UNSYNCED_MESSAGES_MAX, UNSYNCED_SPAN_MAX};
 pub use log::entry_log::EntryLog;
 pub use log::entry_row::kind;
@@ -60,6 +57,5 @@ pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
 pub use write::batch::Batch;
 pub use write::caller::WriteClaim;
 pub use write::job::Done;
-#[doc(hidden)]
 pub use write::progress::WriteProgress;
 pub use write::space::SpaceClass;

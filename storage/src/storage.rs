@@ -366,7 +366,6 @@ impl Storage {
     }
 
     /// The bytes of removed messages that the value log frees if the disk fills. May block on the disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn reclaimable_bytes(&self) -> u64 {
         self.engine.rocks().map_or(0, RocksEngine::reclaimable_bytes)

@@ -12,8 +12,6 @@
 //! | `flow` | the order of cuts and promotions |
 //! | `loss` | whether a backup is of a cluster that has lost what an earlier one holds |
 //! | [`create`], [`restore`], [`verify`], [`prune`] | the commands |
-//!
-//! This crate is internal to Levee.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cluster;

@@ -18,8 +18,6 @@
 //! | `remedy` | what to do about a failure to connect |
 //!
 //! It does not retry, because only the caller knows whether a request may be repeated.
-//!
-//! This crate is internal to Levee.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod configs;
@@ -45,7 +43,6 @@ pub use crate::publish::{header_map, pub_ack};
 pub use crate::remedy::with_remedy;
 
 /// The description by which the connectors' bucket is known, whatever its name. It is stored, and must not change.
-#[doc(hidden)]
 pub const CONNECTOR_BUCKET_DESCRIPTION: &str = levee_protocol::api::fsync::CONNECTOR_BUCKET_DESCRIPTION;
 
 /// A connection, and the prefix of its JetStream API. Clones share the connection.

@@ -38,7 +38,6 @@ impl Client {
     }
 
     /// Those of [`Self::partitions`] that respond, and the names of the others.
-    #[doc(hidden)]
     pub async fn reachable_partitions(
         &self,
         config: &StreamConfig,

@@ -17,7 +17,6 @@
 //! | [`rejoin`] | which streams become standbys |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-#[doc(hidden)]
 pub mod contents;
 pub mod copies;
 pub mod drill;

@@ -44,7 +44,6 @@ impl<'a> Plan<'a> {
     }
 
     /// The same, but the [`namesakes`] rejoin too. The caller fences each of them first, or the server refuses it.
-    #[doc(hidden)]
     #[must_use]
     pub fn replacing(
         here: &'a SiteView,
@@ -100,7 +99,6 @@ impl<'a> Plan<'a> {
 
 /// The origins of `here` that only have the name of a stream which `there` has taken over. Applications declare those in a site
 /// that returns empty.
-#[doc(hidden)]
 #[must_use]
 pub fn namesakes<'a>(here: &'a SiteView, there: &SiteView) -> BTreeSet<&'a str> {
     let is_namesake = |local: &&Replication| {

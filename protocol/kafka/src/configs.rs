@@ -54,7 +54,6 @@ pub fn of_stream(stream: &StreamConfig) -> BTreeMap<String, String> {
 }
 
 /// A config with the value that is in effect.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct InEffect {
     /// Kafka's name for it.
@@ -68,7 +67,6 @@ pub struct InEffect {
 }
 
 /// All configs of a stream.
-#[doc(hidden)]
 pub fn in_effect(stream: &StreamConfig) -> impl Iterator<Item = InEffect> {
     let (mut set, overruled) = (of_stream(stream), in_effect::overruled(stream));
     KNOWN.iter().map(move |&(name, kind, default)| {

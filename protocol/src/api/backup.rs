@@ -41,7 +41,6 @@ pub const RANGES_MAX: usize = 16_384;
 pub const READER_BYTES_MAX: usize = 64;
 /// Begins the description of the error with which a standby defers a cut. A reader that then repeats its
 /// [`ReadRequest::cut`] waits for the same state of the origin, and not for a later one.
-#[doc(hidden)]
 pub const STANDBY_BEHIND: &str = "the standby has not caught up with its origin";
 const STAGED_PREFIX: &str = "RESTORING_";
 /// The first byte of a response that is a [`Page`]. An error is JSON.
@@ -92,7 +91,6 @@ pub struct Contents {
 }
 
 /// The response to `CONTENTS`, with the fields that the released [`Contents`] cannot get.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct ExtendedContents {
     /// The released fields.
@@ -347,7 +345,6 @@ pub struct Report {
 }
 
 /// A further field of a [`Report`]. Earlier releases ignore it.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct VerificationReport {
@@ -356,7 +353,6 @@ pub struct VerificationReport {
 }
 
 /// The result of reading a backup. The meta group stores the latest as JSON.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Verification {

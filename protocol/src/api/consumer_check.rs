@@ -34,7 +34,6 @@ const MAX_ACK_PENDING_UNSET: &str = "max_ack_pending must be set if it's configu
 impl ConsumerCreateRequest {
     /// Makes the request agree with the subject it came on, and checks the name. `None`: a name must be
     /// generated.
-    #[doc(hidden)]
     pub fn bind(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
         if self.stream_name != subject.stream {
             return Err(ApiError::stream_mismatch());

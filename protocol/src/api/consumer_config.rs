@@ -138,7 +138,6 @@ impl ConsumerConfig {
 
     /// Whether it is ephemeral, has no acks and asks for memory storage, like the ordered consumers of every library. Its client
     /// keeps the position, and replaces the consumer if that is lost.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_disposable(&self) -> bool {
         // Mirrors and sources read through consumers that look alike.
@@ -148,7 +147,6 @@ impl ConsumerConfig {
 
     /// Whether a client counts on finding it again after an outage: it is durable, or has asked to outlast the default inactive
     /// threshold.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         let is_recreated = self.is_disposable() || self.direct || self.sourcing;
@@ -156,7 +154,6 @@ impl ConsumerConfig {
     }
 
     /// Whether it moves to another site with a stream of this feature level. This is an apply rule: never change it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_carried(&self, level: FeatureLevel) -> bool {
         if level >= FeatureLevel::V7 { self.is_lasting() } else { self.is_durable() }

@@ -91,21 +91,18 @@ impl ConsumerConfig {
     }
 
     /// Whether a nak without a delay waits for the attempt's `backoff`.
-    #[doc(hidden)]
     #[must_use]
     pub fn nak_uses_backoff(&self) -> bool {
         self.metadata.get(NAK_USES_BACKOFF).is_some_and(|value| value == "true")
     }
 
     /// How long after its worker's connection has closed a message is redelivered.
-    #[doc(hidden)]
     #[must_use]
     pub fn disconnect_grace(&self) -> Option<Nanos> {
         parse_duration(self.metadata.get(DISCONNECT_GRACE)?).filter(|grace| *grace >= Nanos::ZERO)
     }
 
     /// How long a nak without a delay waits, by attempt.
-    #[doc(hidden)]
     #[must_use]
     pub fn nak_delays(&self) -> Option<Vec<Nanos>> {
         let items = self.metadata.get(NAK_DELAYS)?.splitn(NAK_DELAYS_MAX, ',');

@@ -20,10 +20,8 @@ pub const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
 /// The start of the name of a trigger's consumer.
 pub const TRIGGER_PREFIX: &str = "trigger:";
 /// The key under which a trigger records how many of its retries do not count against `max_ack_pending`.
-#[doc(hidden)]
 pub const TRIGGER_EXTRA_SLOTS: &str = "gateway.extra_slots";
 /// The limit on that number.
-#[doc(hidden)]
 pub const TRIGGER_EXTRA_SLOTS_MAX: usize = 16_384;
 /// The start of every default's key.
 pub(super) const DEFAULT_PREFIX: &str = "levee.consumer.";
@@ -45,7 +43,6 @@ impl ConsumerDefaults {
 
 impl ConsumerConfig {
     /// The configuration by which it delivers: with the defaults that it takes, and its limit in the field `max_deliver`.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_effect(&self, defaults: Option<&ConsumerDefaults>) -> Cow<'_, Self> {
         let mut config = Cow::Borrowed(self);
@@ -60,7 +57,6 @@ impl ConsumerConfig {
     }
 
     /// The options in effect by key, each with its value and its source: `consumer`, `field` or `stream`.
-    #[doc(hidden)]
     #[must_use]
     pub fn options_in_effect(
         &self,

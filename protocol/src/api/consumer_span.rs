@@ -63,7 +63,6 @@ impl ConsumerConfig {
     }
 
     /// The value of [`TRIGGER_EXTRA_SLOTS`], which each part has for itself. Only a trigger's consumer has any.
-    #[doc(hidden)]
     #[must_use]
     pub fn extra_slots(&self) -> usize {
         if !self.durable_name.starts_with(TRIGGER_PREFIX) {
@@ -95,7 +94,6 @@ impl ConsumerConfig {
     }
 
     /// Whether it is an ordered consumer. No field says so, but those of all clients have these in common.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_ordered(&self) -> bool {
         !self.is_durable() && self.ack_policy == AckPolicy::None && self.mem_storage && self.num_replicas == 1

@@ -348,7 +348,6 @@ macro_rules! json_words {
 
         impl $name {
             /// The JSON strings of all values.
-            #[doc(hidden)]
             pub const WORDS: &'static [&'static str] = &[$($word,)*];
 
             /// The JSON string for this value.

@@ -45,45 +45,35 @@ pub mod backup;
 pub mod call;
 mod compiled_once;
 pub mod compression;
-#[doc(hidden)]
 pub mod confirmation;
 pub mod consumer_check;
 pub mod consumer_config;
 pub mod consumer_conflict;
 pub mod consumer_extension;
 pub mod consumer_info;
-#[doc(hidden)]
 pub mod consumer_policy;
 pub mod consumer_request;
-#[doc(hidden)]
 pub mod consumer_return;
 pub mod consumer_span;
 mod decimal;
-#[doc(hidden)]
 pub mod dry_run;
 pub mod duration_text;
-#[doc(hidden)]
 pub mod endpoints;
 pub mod envelope;
 pub mod error;
 pub mod fast_batch;
-#[doc(hidden)]
 pub mod fsync;
 mod json_syntax;
-#[doc(hidden)]
 pub mod kept_options;
-#[doc(hidden)]
 pub mod key_token;
 pub mod leader_tags;
 pub mod level;
 pub mod message;
-#[doc(hidden)]
 pub mod options;
 pub mod publish;
 pub mod pull;
 pub mod rebalance;
 pub mod recovery;
-#[doc(hidden)]
 pub mod removal_log;
 pub mod republish;
 pub mod response;

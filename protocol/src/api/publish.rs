@@ -179,7 +179,6 @@ impl<'a> PublishIntent<'a> {
 
 /// With this header, any id in the duplicate window satisfies `Nats-Expected-Last-Msg-Id`, from feature level 6 on. Other servers
 /// ignore it, which is stricter and so safe. Its prefix makes mirrors and sources remove it with the other expectations.
-#[doc(hidden)]
 pub const EXPECTED_IN_WINDOW: &str = "Nats-Expected-In-Window";
 
 /// The header block of a publish as a stream stores it: without a status. Copies only what it changes. A

@@ -15,7 +15,6 @@ pub struct RebalancePlan {
 }
 
 /// The whole response to a request for a plan.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct RebalanceReport {
     /// The replicas.
@@ -27,7 +26,6 @@ pub struct RebalanceReport {
 }
 
 /// The leaderships of one server.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct LeaderLoad {

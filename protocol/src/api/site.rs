@@ -39,27 +39,17 @@
 
 mod accounts;
 mod check;
-#[doc(hidden)]
 pub mod clients;
 mod config;
-#[doc(hidden)]
 pub mod gap;
-#[doc(hidden)]
 pub mod inventory;
-#[doc(hidden)]
 pub mod outlook;
-#[doc(hidden)]
 pub mod protection;
-#[doc(hidden)]
 pub mod records;
-#[doc(hidden)]
 pub mod rejoin;
 pub mod resources;
-#[doc(hidden)]
 pub mod stop_reason;
-#[doc(hidden)]
 pub mod terms;
-#[doc(hidden)]
 pub mod witnesses;
 
 use std::collections::BTreeMap;
@@ -287,7 +277,6 @@ pub struct Replication {
 
 impl Replication {
     /// Whether it follows that site, is fenced by it, or accepts writes beside it. It can then rejoin whatever that site has.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_yield_to(&self, site: &str) -> bool {
         match self.role {
@@ -352,14 +341,12 @@ pub struct Lag {
 
 impl Lag {
     /// Whether the origin refuses this standby until it rejoins.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_rejoin(&self) -> bool {
         StopReason::parse(&self.error).is_some_and(StopReason::needs_rejoin)
     }
 
     /// The entry in [`Replication::standbys`] of the site `here` for a stream that accepts writes instead of following.
-    #[doc(hidden)]
     #[must_use]
     pub fn rival(here: &str, site: String, stream: String) -> Self {
         let error =
@@ -368,7 +355,6 @@ impl Lag {
     }
 
     /// Whether it is such an entry.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_rival(&self) -> bool {
         StopReason::parse(&self.error) == Some(StopReason::Rival)

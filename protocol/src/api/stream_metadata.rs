@@ -57,7 +57,6 @@ fn is_of_streams(key: &str) -> bool {
 }
 
 /// Whether a key holds one of Kafka's topic configs.
-#[doc(hidden)]
 #[must_use]
 pub fn is_topic_config(key: &str) -> bool {
     key.strip_prefix(CONFIG_PREFIX)

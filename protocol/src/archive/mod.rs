@@ -18,7 +18,6 @@ mod s2;
 use prost::encoding::encode_varint;
 
 pub use entry::{Bounds, Entry, Name, Reader};
-#[doc(hidden)]
 pub use s2::Decompressor;
 
 /// Where the state of the stream is.

@@ -8,8 +8,7 @@
 //!           anything                           (0x80..=0xfe: padding, index, for others)
 //! ```
 
-use super::BadArchive;
-use super::lz;
+use super::{BadArchive, lz};
 
 /// Bytes compressed at once; also the largest block that readers of snappy take.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
@@ -67,7 +66,6 @@ impl Compressor {
 
 /// Reads a stream.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Decompressor {
     /// The chunk that is not complete yet.
     pending: Vec<u8>,

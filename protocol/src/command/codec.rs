@@ -6,7 +6,6 @@
 //!
 //! These bytes are in logs on disks: numbers and fields are appended to, never changed, never reused.
 
-#[doc(hidden)]
 pub mod meta;
 mod progress;
 mod site;

@@ -351,7 +351,6 @@ pub struct Seed {
 
 /// The placement tag that a node adds to its own if it has JetStream only by default. From feature level 7 on, it gets a replica only
 /// if no other node can take that.
-#[doc(hidden)]
 pub const LAST_RESORT_TAG: &str = "_levee.last_resort";
 
 /// A node's entry in the cluster metadata.

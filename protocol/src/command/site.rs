@@ -79,7 +79,6 @@ pub struct RemoteStream {
 }
 
 /// A contact with a standby, which renews its lease.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Registration {
     /// The standby.

@@ -71,7 +71,6 @@ impl Promotion {
 
     /// Whether this is the promotion that ends a restore, and `mark` the fork before it. A restore adds two rollbacks, at one
     /// sequence or around a gap, which unlike those of a recovery have no `last_time`.
-    #[doc(hidden)]
     #[must_use]
     pub fn completes_restore(&self, mark: &Self) -> bool {
         let width = self.after_seq.checked_sub(mark.after_seq);
@@ -142,7 +141,6 @@ impl Lineage {
     }
 
     /// Whether the stream was restored from a backup since `copy` last followed it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_restored_since(&self, copy: &Self) -> bool {
         self.promotions[self.shared_with(copy)..].windows(2).any(|pair| pair[1].completes_restore(&pair[0]))

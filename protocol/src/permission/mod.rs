@@ -25,7 +25,6 @@ use self::partitions::{holds_for_either, widened};
 use crate::subject::{self, Filter, Trie};
 use crate::time::Nanos;
 
-#[doc(hidden)]
 pub use partitions::change_of_whole;
 pub use replies::Replies;
 
@@ -150,14 +149,12 @@ impl Permissions {
     }
 
     /// Whether a deny rule matches `subject`. Unlike [`Self::may_publish`], it ignores the allowed subjects.
-    #[doc(hidden)]
     #[must_use]
     pub fn denies_publish(&self, subject: &[u8]) -> bool {
         self.publish_deny.has_match(subject)
     }
 
     /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_publish_either(&self, subjects: [&str; 2]) -> bool {
         subjects.iter().any(|subject| self.may_publish(subject.as_bytes()))

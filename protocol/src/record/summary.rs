@@ -264,7 +264,6 @@ impl RecordSummary<'_> {
     }
 
     /// A copy that borrows only this subject, so that it can outlive its block.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_subject<'b>(&self, subject: &'b [u8]) -> RecordSummary<'b> {
         let is_empty =

@@ -115,7 +115,6 @@ impl StreamConfig {
     }
 
     /// A topic config that is set to a whole number.
-    #[doc(hidden)]
     #[must_use]
     pub fn topic_number(&self, name: &str) -> Option<i64> {
         self.topic_config(name)?.parse().ok()

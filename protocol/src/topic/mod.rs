@@ -3,11 +3,8 @@
 
 mod compaction;
 pub mod configs;
-#[doc(hidden)]
 pub mod event_key;
-#[doc(hidden)]
 pub mod groups;
-#[doc(hidden)]
 pub mod in_effect;
 mod name;
 mod partitions;
@@ -21,15 +18,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 pub use self::compaction::{Compaction, write_key_token};
-#[doc(hidden)]
 pub use self::name::{PartitionName, assemble};
 pub use self::partitions::{
     BORN_KEY, KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check,
     check_added_partitions, check_count, check_key, is_or_partition_of, partition_name, split_partition_name,
 };
-#[doc(hidden)]
-pub use self::run::FREE_RUN;
-pub use self::run::{ProducerBatch, RUN_CLAIM, RunClaim};
+pub use self::run::{FREE_RUN, ProducerBatch, RUN_CLAIM, RunClaim};
 pub use self::whole::whole_config;
 use crate::record::RecordRef;
 use crate::wire::headers::HeaderBlock;

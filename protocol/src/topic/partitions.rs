@@ -61,7 +61,6 @@ pub fn is_or_partition_of(name: &str, stream: &str) -> bool {
 
 impl StreamConfig {
     /// What clients take the stream for, in words, if that is a bucket.
-    #[doc(hidden)]
     #[must_use]
     pub fn bucket_kind(&self) -> Option<&'static str> {
         let kinds = [("KV_", "$KV.", "a key-value bucket"), ("OBJ_", "$O.", "an object store")];
@@ -253,7 +252,6 @@ impl KeyRule {
     }
 
     /// Like [`Self::partition`], but the default rule finds the key of an event in any of its forms.
-    #[doc(hidden)]
     #[must_use]
     pub fn partition_of_event(&self, subject: &[u8], header: &[u8], payload: &[u8], count: usize) -> usize {
         // A topic that a Kafka client has created has this rule without anybody having chosen it.

@@ -12,7 +12,6 @@ use crate::wire::headers::HeaderBlock;
 /// [`Ticket`](crate::transaction::Ticket).
 pub const RUN_CLAIM: RecordFlags = RecordFlags::CLAIM.and(RecordFlags::IN_BATCH);
 /// The subject of a claim whose run is stored even if the stream is full. Feature level 5.
-#[doc(hidden)]
 pub const FREE_RUN: &[u8] = b"free";
 /// On the first record of a producer's batch. Claims are not stored, so standbys and backups learn of batches from this.
 const BATCH_HEADER: &str = "Kafka-Batch";

@@ -337,7 +337,6 @@ async fn sync_until_idle(early: Weak<EarlyAcks>, mut covered: u64) {
 impl Group {
     /// On the leader: returns once a quorum has synced all that was committed before the call. That is at once unless there were
     /// early entries. A copy that must never be ahead of the group calls this between reading and sending.
-    #[doc(hidden)]
     pub async fn sync_committed(&self) -> Result<(), Error> {
         let (core, network) = (&self.0, &self.0.instance.network);
         let early = &network.early;

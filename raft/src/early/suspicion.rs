@@ -90,14 +90,12 @@ impl GroupCore {
 impl Group {
     /// On a leader: whether the group may have lost early entries that were committed. The leader must then commit a record of
     /// that before it serves, and call [`loss_recorded`](Self::loss_recorded).
-    #[doc(hidden)]
     #[must_use]
     pub fn may_have_lost_entries(&self) -> bool {
         self.0.log.is_suspect()
     }
 
     /// Reports that this node has committed the record of a possible loss while it led in this term.
-    #[doc(hidden)]
     pub fn loss_recorded(&self, raft_term: u64) {
         self.0.instance.network.suspicion.end(LeaderId { term: raft_term, node_id: self.0.node });
     }

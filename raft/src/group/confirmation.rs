@@ -53,7 +53,6 @@ impl Confirmation {
 impl Group {
     /// This replica's confirmation of its leader, for reads that have already reached this node. `None` if it follows no
     /// leader. A quiesced replica stays quiesced.
-    #[doc(hidden)]
     #[must_use]
     pub fn confirmation(&self) -> Option<Confirmation> {
         let core = &self.0;

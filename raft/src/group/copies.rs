@@ -10,7 +10,6 @@ use crate::types::TypeConfig;
 impl Group {
     /// Waits until `count` members, with this leader, have every entry that it has applied. False after the timeout, and once
     /// this node no longer leads.
-    #[doc(hidden)]
     pub async fn wait_for_copies(&self, count: usize, timeout: Duration) -> bool {
         let applied = self.applied_next().checked_sub(1);
         let is_copied = |metrics: &RaftMetrics<TypeConfig>| {

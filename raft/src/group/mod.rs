@@ -188,7 +188,6 @@ impl Group {
     /// Like [`propose_in_then`](Self::propose_in_then), for an entry with so many messages that may commit before its sync, once
     /// every voter has received it. It is lost only if a quorum loses unsynced writes, and the next leader then
     /// [knows that](Self::may_have_lost_entries). Every member must support feature level 7.
-    #[doc(hidden)]
     pub fn propose_early(
         &self,
         raft_term: Option<u64>,
@@ -205,7 +204,6 @@ impl Group {
     }
 
     /// Like [`propose_in_then`](Self::propose_in_then), for a small block that a full disk takes as long as a follower would.
-    #[doc(hidden)]
     pub fn propose_block_from_reserve(&self, raft_term: Option<u64>, payload: Bytes, then: ProposalCallback) {
         if let Err((then, error)) =
             self.try_propose(raft_term, SpaceClass::ProposedMessages, Proposed::synced(BLOCK, payload), then)
@@ -274,7 +272,6 @@ impl Group {
 
     /// Waits for the proposals in flight, and returns whether all that were proposed before the call are applied. A reply that
     /// stands in for a proposal then has the place in the order that the proposal would have had.
-    #[doc(hidden)]
     pub async fn earlier_proposals_applied(&self) -> bool {
         // An entry stays in the log when its proposal fails with an unknown outcome.
         let logged = self.0.log.last();

@@ -120,7 +120,6 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     }
 
     /// Queues a report of so many events, for which no caller waits.
-    #[doc(hidden)]
     pub fn defer(&self, report: R, events: u64) {
         let mut pending = self.pending.lock();
         let (is_first, urgency) = (pending.deferred_events == 0, pending.urgency);
@@ -137,7 +136,6 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     }
 
     /// Ends the deferral of the reports so far.
-    #[doc(hidden)]
     pub fn expedite(&self) {
         let mut pending = self.pending.lock();
         if pending.deferred_events > 0 {
@@ -148,7 +146,6 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     }
 
     /// Discards all queued reports if `is_obsolete` says so and no confirmation waits. Returns whether it did.
-    #[doc(hidden)]
     pub fn discard_if(&self, is_obsolete: impl FnOnce(&[R]) -> bool) -> bool {
         let mut pending = self.pending.lock();
         let discards = pending.full.is_empty()
@@ -202,7 +199,6 @@ impl<R, C: Send + 'static> Outbox<R, C> {
 
     /// Like [`run`](Self::run). While `is_early` says so, an entry without confirmations [may commit before its
     /// sync](Group::propose_early).
-    #[doc(hidden)]
     pub async fn run_early(
         &self,
         group: &Group,

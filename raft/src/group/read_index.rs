@@ -52,7 +52,6 @@ impl ReadIndex {
 
     /// Like [`confirm`](Self::confirm), for reads that all began before a follower gave `confirmation`. If that is for this
     /// leader, the follower counts as having answered.
-    #[doc(hidden)]
     pub async fn confirm_with(
         &mut self,
         group: &Group,
@@ -130,7 +129,6 @@ impl Group {
 
     /// Whether this node leads, and makes a quorum with the follower that gave `confirmation`. Reads that began before that need
     /// no quorum round.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_confirmed_by(&self, confirmation: &Confirmation) -> bool {
         let core = &self.0;

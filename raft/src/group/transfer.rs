@@ -58,7 +58,6 @@ impl Group {
 
     /// The part of a [transfer](Self::transfer) that changes nothing. A caller that holds back its proposals during the
     /// transfer calls this before, so that a target which is not ready costs no pause.
-    #[doc(hidden)]
     pub fn prepare_transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             if self.0.leadership.borrow().leader == Some(to) {

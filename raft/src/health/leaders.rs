@@ -85,7 +85,6 @@ impl Group {
     }
 
     /// Whether this leader expects a transfer to `node` to succeed at once, and that node to keep the leadership.
-    #[doc(hidden)]
     #[must_use]
     pub fn can_take_over(&self, node: NodeId) -> bool {
         let core = &self.0;

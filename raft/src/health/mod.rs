@@ -225,7 +225,6 @@ impl Health {
     }
 }
 
-#[doc(hidden)]
 impl Groups {
     /// What a node has measured. `None` for a peer that does not respond, or runs an earlier release.
     #[must_use]

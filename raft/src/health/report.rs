@@ -33,7 +33,6 @@ pub(super) const UNREADABLE_MAX: usize = 4096;
 const DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What a node has measured of its disk and its links.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NodeHealth {
     /// The longest time that a write has waited in the last few seconds.

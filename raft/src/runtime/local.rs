@@ -51,7 +51,6 @@ impl Drop for LocalRun {
 }
 
 /// Ends this thread's run, if it has one. Must be called before a task blocks.
-#[doc(hidden)]
 pub fn release() {
     if IS_RUNNING.replace(false) {
         std::iter::from_fn(next_woken).for_each(|task| task.wake_host());

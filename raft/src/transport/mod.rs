@@ -98,13 +98,11 @@ pub trait Transport: Send + Sync + 'static {
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture;
 
     /// Sends a small request that elections depend on. It may overtake earlier calls.
-    #[doc(hidden)]
     fn call_urgently(&self, to: NodeId, frame: Frame) -> ResponseFuture {
         self.call(to, Lane::Log, frame)
     }
 
     /// The number of connections that carry [`Lane::Log`] to a peer. Each group id below it uses a different one.
-    #[doc(hidden)]
     fn log_connections(&self) -> u64 {
         1
     }

@@ -154,7 +154,6 @@ impl<T: CacheValue> Shard<T> {
 
 impl Storage {
     /// Limits the caches of blocks, summaries and offsets to a percentage of their configured sizes.
-    #[doc(hidden)]
     pub fn set_cache_percent(&self, percent: usize) {
         self.cache().set_percent(percent);
         self.summaries().set_percent(percent);

@@ -75,7 +75,6 @@ impl MemoryDisk {
     }
 
     /// Simulates the end of a process on a machine that keeps running, and so writes what the process has not synced.
-    #[doc(hidden)]
     pub fn kill(&self) {
         self.state.lock().volatile.clear();
         self.end_process(usize::MAX);
@@ -152,7 +151,6 @@ impl MemoryDisk {
     }
 
     /// Like `lag`, but holds back only the syncs, which then overlap. `Storage::step` finishes the newest one.
-    #[doc(hidden)]
     pub fn hold_syncs(&self) {
         self.state.lock().holds_syncs = true;
     }

@@ -78,7 +78,6 @@ impl MessageStore {
     }
 
     /// Whether the last `clean` left work undone for lack of disk space, and should be repeated after a pause.
-    #[doc(hidden)]
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         self.lacks_space.load(Ordering::Relaxed)

@@ -80,7 +80,6 @@ impl EntryLog {
     /// Like `append_with_blocking`. With the number of its messages, the append is early: `done` may be called before the sync,
     /// within [`UNSYNCED_SPAN_MAX`](crate::UNSYNCED_SPAN_MAX) and [`UNSYNCED_MESSAGES_MAX`](crate::UNSYNCED_MESSAGES_MAX). The
     /// caller must then call [`sync_early`](Self::sync_early) soon, and [`end_early`](Self::end_early) once the log is idle.
-    #[doc(hidden)]
     pub fn append_early(
         &self,
         entries: Vec<LogEntry>,
@@ -122,26 +121,22 @@ impl EntryLog {
     }
 
     /// Calls `done` once the earlier appends are synced. Later early appends do not wait for that. Never blocks.
-    #[doc(hidden)]
     pub fn sync_early(&self, done: Done) {
         self.storage.push_with_callback(None, Work::SyncEarly(Arc::clone(&self.group)), 0, done);
     }
 
     /// Syncs the early appends and records that, so that a power cut does not make the log suspect. Never blocks.
-    #[doc(hidden)]
     pub fn end_early(&self, done: Done) {
         self.storage.push_with_callback(Some(Arc::clone(&self.group)), Work::EndEarly, 0, done);
     }
 
     /// Whether a power cut now would make the log suspect.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_end_early(&self) -> bool {
         self.group.early.is_marked()
     }
 
     /// Whether an entry up to `index` has been reported, and is not synced.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_unsynced_through(&self, index: u64) -> bool {
         let early = &self.group.early;
@@ -149,21 +144,18 @@ impl EntryLog {
     }
 
     /// Whether the log has ever had an early append, or been suspect.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_had_early(&self) -> bool {
         self.group.early.is_used()
     }
 
     /// Whether the log may lack entries that it has reported. That lasts, also through restarts, until the caller ends it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_suspect(&self) -> bool {
         self.group.early.is_suspect()
     }
 
     /// Changes [`is_suspect`](Self::is_suspect). That is stored in order with the appends and truncations, and is not synced.
-    #[doc(hidden)]
     pub fn set_suspect(&self, is_suspect: bool) {
         if self.group.early.set_suspect(is_suspect) {
             self.storage.push(Some(Arc::clone(&self.group)), Work::SaveSuspicion);
@@ -183,14 +175,12 @@ impl EntryLog {
     }
 
     /// Whether the entries from `index` on are in memory, so that a read of them does not wait for the disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_cached(&self, index: u64) -> bool {
         index >= self.group.log.read().tail_first()
     }
 
     /// Records that the entries from `index` on are still to be applied, so that the tail keeps them longer.
-    #[doc(hidden)]
     pub fn set_unapplied_from(&self, index: u64) {
         self.group.unapplied_from.store(index, Ordering::Relaxed);
     }
@@ -355,7 +345,6 @@ impl EntryLog {
     }
 
     /// Whether a vote is waiting for the disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_saving_vote(&self) -> bool {
         self.group.unsaved_votes.load(Ordering::Relaxed) > 0

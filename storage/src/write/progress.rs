@@ -6,7 +6,6 @@ use crate::write::job::Work;
 use crate::write::watchdog::Watchdog;
 
 /// How far a series of writes has got. They finish in the order in which they were queued.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct WriteProgress {
     /// The writes queued since the store was opened.
@@ -15,7 +14,6 @@ pub struct WriteProgress {
     pub finished: u64,
 }
 
-#[doc(hidden)]
 impl Storage {
     /// The progress of the writer, and that of the probes. Never waits for the disk.
     #[must_use]

@@ -1,9 +1,6 @@
 //! Authentication and authorization, independent of the client's protocol.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-#[doc(hidden)]
 pub mod account_access;
 mod authenticator;
 pub mod callout;
@@ -24,12 +21,10 @@ mod recorded;
 pub mod testing;
 pub mod users;
 
-pub use self::authenticator::Authenticator;
-pub use self::authenticator::QuickCheck;
+pub use self::authenticator::{Authenticator, QuickCheck};
 pub use self::callout::CalloutAuth;
 pub use self::credentials::{ClientDetails, ConnectionType, Credentials, TlsDetails};
-pub use self::external::AccountFetcher;
-pub use self::external::ExternalAuth;
+pub use self::external::{AccountFetcher, ExternalAuth};
 pub use self::identity::{Expiry, Identity, Rejection};
 pub use self::issued::Issued;
 pub use self::operator::OperatorAuth;

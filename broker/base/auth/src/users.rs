@@ -123,7 +123,6 @@ impl AuthConfig {
     }
 
     /// Whether this is one of the users as which an auth callout service connects.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_callout_user(&self, identity: &Identity) -> bool {
         match (&identity.issued, &self.callout) {

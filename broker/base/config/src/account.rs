@@ -119,7 +119,6 @@ impl Accounts {
 
     /// Whether this account may make the request.
     #[must_use]
-    #[doc(hidden)]
     pub fn may_request(&self, account: &AccountName, request: &Request<'_>) -> bool {
         let is_system = self.is_shared || *account == self.system;
         match request.endpoint.caller() {

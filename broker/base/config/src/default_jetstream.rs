@@ -55,7 +55,6 @@ impl Config {
     }
 
     /// The JetStream that a leaf leaves off, because its file points at the hub's.
-    #[doc(hidden)]
     #[must_use]
     pub fn dormant_jetstream(&self) -> Option<&JetStream> {
         match &self.later().jetstream_choice {
@@ -65,7 +64,6 @@ impl Config {
     }
 
     /// Turns a [dormant](Self::dormant_jetstream) JetStream on. Fails if another setting forbids that.
-    #[doc(hidden)]
     pub fn wake_jetstream(&mut self) -> Result<(), ConfigError> {
         let Some(jetstream) = self.dormant_jetstream().cloned() else { return Ok(()) };
         self.run_by_default(jetstream);
@@ -74,7 +72,6 @@ impl Config {
 
     /// Leaves JetStream off if it would run only by default, for the reload of a server that has started without it. Fails if
     /// another setting needs it.
-    #[doc(hidden)]
     pub fn postpone_default_jetstream(&mut self) -> Result<(), ConfigError> {
         let Some(warning) = self.jetstream_by_default() else { return Ok(()) };
         let Some(jetstream) = self.jetstream.take() else { return Ok(()) };
@@ -89,7 +86,6 @@ impl Config {
     }
 
     /// A warning if the server has peers or leaf links, and runs JetStream only by default.
-    #[doc(hidden)]
     #[must_use]
     pub fn jetstream_by_default(&self) -> Option<String> {
         let jetstream =

@@ -56,7 +56,6 @@ pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
     }
 
     /// The keys and values that must be equal on all servers that have the block.
-    #[doc(hidden)]
     fn shared_settings(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }

@@ -10,7 +10,6 @@
 //! lenient where it is surely not one: `cluster{` needs no space, a variable of the including file is known
 //! in the included one. Repeated `levee` blocks are merged.
 
-#[doc(hidden)]
 pub mod outline;
 pub(crate) mod repeats;
 

@@ -10,7 +10,6 @@ use crate::{Authorization, Config, ConfigError, Login};
 
 impl Config {
     /// A warning if applications may take this cluster's JetStream for that of the whole super-cluster.
-    #[doc(hidden)]
     #[must_use]
     pub fn missing_domain(&self) -> Option<String> {
         let name = &self.cluster_gateway.as_ref()?.name;
@@ -37,7 +36,6 @@ impl Config {
     }
 
     /// A warning for each subject in users' permissions that still has a function. Only JWT templates expand those.
-    #[doc(hidden)]
     #[must_use]
     pub fn unexpanded_permissions(&self) -> BTreeSet<String> {
         let mut found = BTreeSet::new();

@@ -9,7 +9,6 @@ use crate::default_jetstream::JetStreamChoice;
 use crate::levee::{AccountGrant, AwsCredentials, FsyncPolicy};
 
 /// Kept in [`Config::frontends`], which has private fields.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct LaterOptions {
@@ -41,7 +40,6 @@ pub struct LaterOptions {
 
 impl Config {
     /// The options that have no field here.
-    #[doc(hidden)]
     #[must_use]
     pub fn later(&self) -> &LaterOptions {
         &self.frontends.later

@@ -16,13 +16,10 @@ use std::time::Duration;
 
 pub use levee_tier::Settings as Tiering;
 
-#[doc(hidden)]
 pub use self::account_access::AccountGrant;
-#[doc(hidden)]
 pub use self::aws_credentials::AwsCredentials;
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
-#[doc(hidden)]
 pub use self::fsync::FsyncPolicy;
 pub use self::links::{Links, Remote};
 pub use self::metrics::Metrics;

@@ -10,8 +10,6 @@
 //! Levee does not support are rejected with an error, never skipped: a broker that ignores `tls` or
 //! `accounts` is worse than one that does not start. The few that are accepted without effect are listed in
 //! `options.rs` and logged at startup.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod account;
@@ -30,12 +28,10 @@ pub mod frontends;
 pub mod grammar;
 mod hazards;
 pub mod jwt;
-#[doc(hidden)]
 pub mod later;
 mod leafnodes;
 pub mod levee;
 mod log_format;
-#[doc(hidden)]
 pub mod memory;
 mod mqtt;
 mod open_ports;

@@ -30,7 +30,6 @@ enum Password<'a> {
 
 impl Config {
     /// A warning that names those ports, unless they are on loopback or in `levee.unencrypted_ports`.
-    #[doc(hidden)]
     #[must_use]
     pub fn unencrypted_passwords(&self) -> Option<String> {
         let ports = self.login_ports();

@@ -16,7 +16,6 @@ impl Config {
     /// A fingerprint of each such setting, by its name. The settings of a part that this server does not run are absent.
     ///
     /// Sixteen bits show a mistake, and are too few to identify a password: one of 65,536 wrong guesses matches too.
-    #[doc(hidden)]
     #[must_use]
     pub fn shared_settings(&self) -> BTreeMap<String, u16> {
         let mut all = Fingerprints::default();

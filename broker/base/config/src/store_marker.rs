@@ -9,7 +9,6 @@ const FILE: &str = ".levee-store";
 
 impl Config {
     /// Why the server must not start, if `require_store_marker` is set and `store_dir` has no marker.
-    #[doc(hidden)]
     #[must_use]
     pub fn missing_store_marker(&self) -> Option<String> {
         let jetstream = self.jetstream.as_ref().filter(|_| self.later().require_store_marker)?;

@@ -4,7 +4,7 @@
 //! omission rules are part of the protocol. A field has nats-server's name and meaning unless its comment says otherwise.
 //! Readers [`decode`] the reports of nats-server and of other releases too.
 //!
-//! This crate is internal to Levee. It does no I/O.
+//! This crate does no I/O.
 #![allow(missing_docs, reason = "most fields are nats-server's, whose monitoring reference describes them")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

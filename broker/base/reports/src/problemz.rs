@@ -2,13 +2,10 @@
 //!
 //! `levee status`, the console and the alerts all show this list. They [`merge`] the lists of several servers.
 
-#[doc(hidden)]
 pub mod condition;
 pub mod inferred;
 pub mod kinds;
-#[doc(hidden)]
 pub mod missing_account;
-#[doc(hidden)]
 pub mod readers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,7 +137,6 @@ fn shortened(cause: &str) -> String {
 }
 
 /// A name or a value in a remedy. Clients choose these, and an operator pastes them into a shell.
-#[doc(hidden)]
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     if text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.,:=/".contains(c)) {
@@ -279,7 +275,6 @@ pub fn merge(reports: impl IntoIterator<Item = Problemz>) -> Vec<Problem> {
 }
 
 /// The servers at the far end of a broken link. They run, even if a reader gets no response from them.
-#[doc(hidden)]
 #[must_use]
 pub fn behind_broken_links(problems: &[Problem]) -> BTreeSet<String> {
     let links = problems.iter().filter(|problem| problem.is(kinds::SERVERS_PARTITIONED));

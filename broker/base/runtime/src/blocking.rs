@@ -12,7 +12,6 @@ pub const SHORT_WAIT: Duration = Duration::from_millis(1);
 static RELEASE: OnceLock<fn()> = OnceLock::new();
 
 /// Sets what hands over the tasks that a thread has queued outside of tokio, as Raft does. The first function stays.
-#[doc(hidden)]
 pub fn set_release(release: fn()) {
     RELEASE.get_or_init(|| release);
 }

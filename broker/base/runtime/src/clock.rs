@@ -299,7 +299,6 @@ pub fn uptime() -> u64 {
 }
 
 /// Monotonic nanoseconds as of the kernel's last timer tick, which is at most 10 ms old. It is cheaper than [`ticks`].
-#[doc(hidden)]
 #[must_use]
 pub fn coarse() -> u64 {
     let time = clock_gettime(ClockId::MonotonicCoarse);

@@ -1,14 +1,10 @@
 //! Time, randomness, tasks and metrics. Nothing else in this crate reads a clock, draws a random number
 //! or spawns, so that a simulation can replace them.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod blocking;
-#[doc(hidden)]
 pub mod budget;
 pub mod clock;
-#[doc(hidden)]
 pub mod log_limiter;
 pub mod metric_names;
 pub mod metric_scope;

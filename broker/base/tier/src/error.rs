@@ -32,7 +32,6 @@ impl Error {
     }
 
     /// Whether the store is a directory whose file system or quota is full.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Unavailable(text) if text.starts_with(FULL))

@@ -24,12 +24,9 @@ use levee_raft::Group;
 use levee_storage::SpaceClass;
 use serde::Serialize;
 
-#[doc(hidden)]
 pub use self::accounts::missing_accounts;
-#[doc(hidden)]
 pub use self::in_sync::replicas_out_of_sync;
 pub use self::list::{is_quorum_at_risk, list};
-#[doc(hidden)]
 pub use self::writable::write_failure;
 use crate::JetStream;
 

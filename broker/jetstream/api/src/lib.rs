@@ -10,15 +10,12 @@
 //! | [`JetStream`] | | services such as the [`Scrubber`](levee_upkeep::scrub::Scrubber), which own their state |
 //!
 //! The message path enters through [`levee_router::Services`], peers through `peer_frames` and `rpcs`.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod api;
 pub mod api_stats;
 mod assembly;
 pub mod health;
-#[doc(hidden)]
 pub mod homes;
 mod lanes;
 mod leaf_interest;

@@ -118,7 +118,6 @@ impl Proxy {
     }
 
     /// Settles or answers what this node's clients have sent, before they are closed.
-    #[doc(hidden)]
     pub async fn drain(&self) {
         self.pulls.recall().await;
         self.forwarder.drain().await;
@@ -126,7 +125,6 @@ impl Proxy {
     }
 
     /// The pull requests and acks of this node's clients.
-    #[doc(hidden)]
     pub fn pulls(&self) -> &Arc<Pulls> {
         &self.pulls
     }

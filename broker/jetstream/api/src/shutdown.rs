@@ -30,7 +30,6 @@ impl JetStream {
     }
 
     /// Settles or answers what clients have sent, while they are still connected.
-    #[doc(hidden)]
     pub async fn drain(&self) {
         let leaders: Vec<_> =
             self.host.replicas().all().iter().filter_map(|replica| replica.leader()).collect();

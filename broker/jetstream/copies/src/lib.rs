@@ -6,8 +6,6 @@
 //! | [`replication`] | a standby in another site |
 //! | [`backup`] | an archive or a backup |
 //! | [`tiering`] | an object store |
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod backup;

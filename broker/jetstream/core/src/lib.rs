@@ -21,7 +21,6 @@
 pub mod balance;
 pub mod consumer;
 pub mod feed;
-#[doc(hidden)]
 pub mod invariants;
 pub mod meta;
 pub mod mirror;
@@ -30,7 +29,6 @@ pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-#[doc(hidden)]
 pub mod threshold;
 
 // A release exported it from here.

@@ -4,7 +4,6 @@
 //! leader id (term, node) wins: one term can have two leaders. The view may be stale, so a node never
 //! re-forwards a message for a stream that it does not lead.
 
-#[doc(hidden)]
 pub mod buses;
 mod partitions;
 mod roles;
@@ -219,7 +218,6 @@ impl Directory {
     }
 
     /// The stream of another account, domain or site under whose name a mirror serves direct gets.
-    #[doc(hidden)]
     #[must_use]
     pub fn external_origin(&self, group: GroupId) -> Option<StreamName> {
         self.streams.read().by_group.get(&group)?.external_origin.clone()
@@ -264,7 +262,6 @@ impl Directory {
     }
 
     /// Whether a stream is a partition, and is not merely named like one.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
         self.group(account, stream).and_then(|group| self.siblings(group)).is_some()

@@ -26,7 +26,6 @@ pub fn unbind_if_unused(storage: &Arc<Storage>) -> Result<bool, Error> {
 }
 
 /// Whether the store has a replica, or knows of a stream on any server. No group may be open.
-#[doc(hidden)]
 pub fn has_streams(storage: &Arc<Storage>) -> Result<bool, levee_raft::Error> {
     if storage.groups()?.iter().any(|group| *group != GroupId::META)
         || storage.replaced()?.is_some()

@@ -1,16 +1,12 @@
 //! What a server knows of JetStream without opening a replica: the [`Meta`] state, the directory of streams and their leaders,
 //! quotas and advisories. [`nodes::Nodes`] is the view of the cluster, and [`server::Server`] adds this server's facilities.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod advisory;
 pub mod bootstrap;
 pub mod checkpoint;
 pub mod directory;
-#[doc(hidden)]
 pub mod distances;
-#[doc(hidden)]
 pub mod early_start;
 pub mod identity;
 pub mod json_size;
@@ -24,7 +20,6 @@ pub mod remote_request;
 pub mod resources;
 pub mod server;
 mod state;
-#[doc(hidden)]
 pub mod unavailable;
 
 pub use self::identity::Identity;

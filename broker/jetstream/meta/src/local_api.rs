@@ -21,7 +21,6 @@ impl LocalApi {
     }
 
     /// Sends a request for a stream of this site. A body of `()` is none. Boxed, because handlers call it.
-    #[doc(hidden)]
     pub fn send<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
@@ -33,7 +32,6 @@ impl LocalApi {
     }
 
     /// Like [`send`](Self::send), with a body that is not JSON.
-    #[doc(hidden)]
     pub fn send_encoded<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
@@ -48,7 +46,6 @@ impl LocalApi {
     }
 
     /// Sends a typed request.
-    #[doc(hidden)]
     pub async fn call<R>(&self, account: &AccountName, call: Call<R>) -> Result<R, ApiError> {
         let response = self.exchange(account, &call.target.subject(), &call.body).await?;
         call.decode(&response).map_err(ApiError::stream_general)

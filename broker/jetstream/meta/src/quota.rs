@@ -268,7 +268,6 @@ impl Quota {
     }
 
     /// The bytes per replica that the leader of each stream has last reported.
-    #[doc(hidden)]
     pub fn reported_bytes(&self) -> BTreeMap<GroupId, u64> {
         self.usage.lock().iter().map(|(group, holding)| (*group, holding.bytes)).collect()
     }
@@ -484,7 +483,6 @@ impl Quota {
     }
 
     /// Like [`Self::admit_or_resample`], for a block that may replace or evict messages.
-    #[doc(hidden)]
     pub fn admit_growth(
         &self,
         stream: &StreamAssignment,

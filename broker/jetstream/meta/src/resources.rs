@@ -118,7 +118,6 @@ pub async fn change(nodes: &Nodes, change: ResourceChange) -> Result<(), ApiErro
 }
 
 /// Like [`change`], for a site record.
-#[doc(hidden)]
 pub async fn change_site_record(nodes: &Nodes, change: &SiteRecordChange) -> Result<(), ApiError> {
     call_leader(nodes, Request::Change(Some(change.to_resource_change()))).await
 }

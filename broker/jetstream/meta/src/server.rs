@@ -169,27 +169,23 @@ impl Server {
     }
 
     /// How this server treats unknown fields in the API requests that nats-server has too.
-    #[doc(hidden)]
     #[must_use]
     pub fn strictness(&self) -> Strictness {
         **self.strictness.load()
     }
 
     /// Applies `jetstream { strict }`.
-    #[doc(hidden)]
     pub fn set_strictness(&self, config: &Config) {
         self.strictness.store(Arc::new(config.later().strictness));
     }
 
     /// Which streams may acknowledge publishes before the sync, and which do so by default.
-    #[doc(hidden)]
     #[must_use]
     pub fn fsync_policy(&self) -> Arc<FsyncPolicy> {
         self.fsync_policy.load_full()
     }
 
     /// Applies `levee { default_fsync, require_fsync }`.
-    #[doc(hidden)]
     pub fn set_fsync_policy(&self, config: &Config) {
         self.fsync_policy.store(Arc::new(config.later().fsync.clone()));
     }
@@ -208,7 +204,6 @@ impl Server {
     }
 
     /// The round trips to the origins of mirrors and sources.
-    #[doc(hidden)]
     pub fn distances(&self) -> &Distances {
         &self.distances
     }

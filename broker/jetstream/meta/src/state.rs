@@ -154,7 +154,6 @@ impl Meta {
     }
 
     /// Proposes a command and returns its reply. Fails on every node but the leader.
-    #[doc(hidden)]
     pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
         let group = self.group().ok_or(ProposeError::NotLeader { leader: None })?;
         let (_, reply) = group.propose(INLINE, command.encode().into_bytes()).await?;

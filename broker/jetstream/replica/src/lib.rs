@@ -1,7 +1,5 @@
 //! The streams and consumers on this server: each stream's replica, and what its leader does for publishers and consumers.
 //! [`stream::StreamHost`] holds them. The crates above add their work to a leader as a [`stream::duty::Duty`].
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod consumer;

@@ -10,8 +10,6 @@
 //! | [`rebuild`] | restores a replica that has lost state |
 //! | [`recovery`] | continues after the loss of a quorum |
 //! | [`failover_log`] | logs new leaders, and the loss and return of quorums |
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod balance;

@@ -22,7 +22,6 @@ impl Peers {
     }
 
     /// The connection to a peer that is up and has not announced its stop.
-    #[doc(hidden)]
     pub fn lasting_connection(&self, node: NodeId) -> Option<Connection> {
         let state = self.state.lock();
         let peer = state.peers.get(&node)?;
@@ -30,7 +29,6 @@ impl Peers {
     }
 
     /// Records that a peer has announced its stop. That ends with the current connection.
-    #[doc(hidden)]
     pub fn mark_stopping(&self, node: NodeId) {
         if let Some(peer) = self.state.lock().peers.get_mut(&node) {
             peer.stops_on = peer.connection();

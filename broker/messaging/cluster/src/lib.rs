@@ -27,14 +27,10 @@
 //! | `timeouts` | how long a peer may be silent |
 //! | `pause` | waits for the links after this process has stood still |
 //! | `clock_skew` | clock skew detection |
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod binding;
-#[doc(hidden)]
 pub mod calls;
-#[doc(hidden)]
 pub mod clients;
 mod clock_skew;
 mod connect;
@@ -101,9 +97,7 @@ use self::refusal::{PeerRefusal, Refusals};
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 use self::timeouts::Timeouts;
-#[doc(hidden)]
-pub use self::tls::verifier_by_name;
-pub use self::tls::{RouteTls, client_config_by_name, client_config_for_hub};
+pub use self::tls::{RouteTls, client_config_by_name, client_config_for_hub, verifier_by_name};
 
 /// The identity that a node advertises to its peers.
 #[derive(Clone, Debug)]

@@ -66,7 +66,6 @@ impl RefusedPeers {
 
 impl Peers {
     /// The cause and the remedy of a refusal that has lasted for some seconds. The log has all of them.
-    #[doc(hidden)]
     #[must_use]
     pub fn lasting_refusal(&self) -> Option<String> {
         self.refused.lasting()

@@ -32,7 +32,6 @@ impl Peers {
     }
 
     /// A short timeout for a call, extended so that a distant peer can meet it too.
-    #[doc(hidden)]
     #[must_use]
     pub fn timeout_for(&self, node: NodeId, nearby: Duration) -> Duration {
         // The round trip varies, and the last measurement may have been a low one.

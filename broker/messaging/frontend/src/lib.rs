@@ -1,6 +1,4 @@
 //! Frontends: the protocols by which clients reach the router. None depends on streams or Raft.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod admission;

@@ -45,7 +45,6 @@ impl RouteBatch {
 
     /// Like [`Self::push`], for a message that a stream of `account` has stored without a publish. Only the streams of importing
     /// accounts capture it.
-    #[doc(hidden)]
     pub fn push_stored(&mut self, account: &AccountName, message: MessageRef<'_>) {
         self.stage(account, message.subject, message, Capture::Importers);
     }
@@ -113,7 +112,6 @@ impl RouteBatch {
     }
 
     /// Publishes a partition's advisory, which has no header, and repeats it on the subject `second` for those that this misses.
-    #[doc(hidden)]
     pub fn publish_and_repeat(
         &mut self,
         account: &AccountName,

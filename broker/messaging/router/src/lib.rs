@@ -28,8 +28,6 @@
 //! | `homes`, `misdirected` | which site serves an account's clients; those that write in the wrong one |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`services`], [`sink`] | the registry of services, such as JetStream, and how they receive publishes |
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub(crate) mod batch;
@@ -37,7 +35,6 @@ pub(crate) mod changes;
 pub mod closing;
 pub mod crossing;
 pub mod encoding;
-#[doc(hidden)]
 pub mod homes;
 pub mod interest;
 pub mod leaf;
@@ -82,9 +79,7 @@ use self::outbound::TrafficCount;
 use self::pause_gate::PauseGate;
 use self::server_traffic::ServerTraffic;
 use self::services::ServiceRegistry;
-#[doc(hidden)]
-pub use self::services::WorkerView;
-pub use self::services::{Resolved, Services};
+pub use self::services::{Resolved, Services, WorkerView};
 pub use self::sink::{
     Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, RequestOrigin, Sink, SinkId,
 };
@@ -219,20 +214,17 @@ impl Router {
     }
 
     /// Which site serves each account's clients.
-    #[doc(hidden)]
     pub fn homes(&self) -> &homes::Homes {
         &self.homes
     }
 
     /// Whether a session has pulled from a consumer.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_worker(&self, cid: u64) -> bool {
         self.services.is_worker(cid)
     }
 
     /// Tells the services that a [session](ClientInfo::is_session) has ended.
-    #[doc(hidden)]
     pub fn on_disconnect(&self, cid: u64) {
         self.services.on_disconnect(cid);
     }

@@ -113,7 +113,6 @@ impl LocalClient {
     }
 
     /// Like [`Self::without_subscription`], but its unread bytes count in a budget, and it is never cut off.
-    #[doc(hidden)]
     #[must_use]
     pub fn within(router: &Arc<Router>, share: Share) -> Self {
         Self::with_queue(router, Outbound::lossless(share))

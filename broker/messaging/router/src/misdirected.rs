@@ -44,7 +44,6 @@ impl Misdirection {
 
 impl Router {
     /// Records that a connection has written to a fenced stream or a standby.
-    #[doc(hidden)]
     pub fn note_misdirected(&self, account: &AccountName, stream: &str, cid: u64) {
         let mut writers = self.misdirected.0.lock();
         if writers.len() < WRITERS_MAX {
@@ -53,7 +52,6 @@ impl Router {
     }
 
     /// By account and stream, how many connections have done so recently. Forgets the others.
-    #[doc(hidden)]
     pub fn count_misdirected(&self) -> BTreeMap<(AccountName, String), u64> {
         let mut counts = BTreeMap::<(AccountName, String), u64>::new();
         let mut writers = self.misdirected.0.lock();
@@ -69,7 +67,6 @@ impl Router {
     }
 
     /// See [`Services::passive_stream`](crate::Services::passive_stream).
-    #[doc(hidden)]
     pub fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
         self.services.passive_stream(account, only)
     }

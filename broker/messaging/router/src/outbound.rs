@@ -161,28 +161,24 @@ impl Outbound {
     }
 
     /// For a link to another server, which may be thin: every write starts the deadline again.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_link(socket: WriteHalf, max_pending: usize, write_deadline: Duration) -> Self {
         Self { deadline_bytes: 1, ..Self::new(Some(socket), max_pending, write_deadline) }
     }
 
     /// A budget for the queues of a server's connections.
-    #[doc(hidden)]
     #[must_use]
     pub fn budget(bytes: usize) -> Arc<Budget> {
         Budget::new(bytes, SOFT_MARK)
     }
 
     /// Makes this one of the queues that share a budget. They may exceed it until the memory is nearly full.
-    #[doc(hidden)]
     #[must_use]
     pub fn within(self, budget: &Arc<Budget>, is_memory_nearly_full: fn() -> bool) -> Self {
         Self { share: budget.share(), is_memory_nearly_full, ..self }
     }
 
     /// An internal queue for the same client, under the same limits.
-    #[doc(hidden)]
     #[must_use]
     pub fn inbox(&self) -> Self {
         let inbox = Self::without_socket(self.pending_limit());
@@ -195,7 +191,6 @@ impl Outbound {
     }
 
     /// Its share of the budget.
-    #[doc(hidden)]
     pub fn share(&self) -> &Share {
         &self.share
     }
@@ -328,7 +323,6 @@ impl Outbound {
     }
 
     /// Like [`Self::caught_up`], for a producer that also needs the queue to be no longer than `mark`.
-    #[doc(hidden)]
     pub async fn caught_up_to(&self, mark: usize) {
         self.drained_to(mark.min(self.soft_mark / 2), SOFT_STALL).await;
     }
@@ -360,7 +354,6 @@ impl Outbound {
     }
 
     /// Holds the output back until `wait` resolves, and then writes it together with the last words. Not cancel safe.
-    #[doc(hidden)]
     pub async fn hold_and_end(&self, wait: impl Future, reason: CloseReason, last_words: &[u8]) {
         let mut wait = std::pin::pin!(wait);
         let held = loop {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
 
-#[doc(hidden)]
 pub use self::confirmed::ConfirmingStream;
 use crate::route::{Route, RouteCache, RouteScope, settle};
 use crate::stage::{Recipients, Stage, Staged};

@@ -21,7 +21,6 @@ pub trait Services: Any + Send + Sync {
     }
 
     /// Whether a stream is a partition, and is not merely named like one.
-    #[doc(hidden)]
     fn is_partition(&self, _account: &AccountName, _stream: &str) -> bool {
         false
     }
@@ -33,19 +32,16 @@ pub trait Services: Any + Send + Sync {
 
     /// If a protocol with acknowledgments of its own must wait for the stream of this subject: the size of the largest message
     /// that the stream takes.
-    #[doc(hidden)]
     fn confirms(&self, _account: &AccountName, _subject: &[u8]) -> Option<usize> {
         None
     }
 
     /// The fenced stream or standby that a publish is meant for.
-    #[doc(hidden)]
     fn passive_capturing(&self, _account: &AccountName, _subject: &[u8]) -> Option<String> {
         None
     }
 
     /// Any stream of the account whose writes another site takes, or only the one of this name.
-    #[doc(hidden)]
     fn passive_stream(&self, _account: &AccountName, _only: Option<&str>) -> Option<String> {
         None
     }
@@ -60,22 +56,18 @@ pub trait Services: Any + Send + Sync {
     fn announce(&self, _account: &AccountName) {}
 
     /// A [session](crate::ClientInfo::is_session) has ended, and has no subscriptions left.
-    #[doc(hidden)]
     fn on_disconnect(&self, _cid: u64) {}
 
     /// Whether a session has pulled from a consumer.
-    #[doc(hidden)]
     fn is_worker(&self, _cid: u64) -> bool {
         false
     }
 
     /// Visits each consumer from which an open session has pulled, once for each such session.
-    #[doc(hidden)]
     fn visit_workers(&self, _visit: &mut dyn FnMut(WorkerView<'_>)) {}
 }
 
 /// A session that has pulled from a consumer.
-#[doc(hidden)]
 #[derive(Clone, Copy)]
 pub struct WorkerView<'a> {
     /// The session's number.
@@ -198,7 +190,6 @@ impl ServiceRegistry {
     }
 
     /// See [`Services::visit_workers`].
-    #[doc(hidden)]
     pub fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
         self.entries().for_each(|entry| entry.services.visit_workers(visit));
     }

@@ -263,7 +263,6 @@ impl ClientInfo {
     }
 
     /// Whether it is a NATS client that is connected to this server, and not a link or a local client.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_session(&self) -> bool {
         matches!(self.kind, ConnectionKind::Nats | ConnectionKind::WebSocket)

@@ -297,7 +297,6 @@ impl AccountTable {
 
     /// The subscriber whose inbox a reply subject is: the one with the longest filter, and a local one among equals. A filter that
     /// ends with `>` is taken for that of an observer.
-    #[doc(hidden)]
     #[must_use]
     pub fn inbox_subscriber(&self, reply: &[u8]) -> Option<Interest> {
         let (mut best, mut best_rank) = (None, (0, false));

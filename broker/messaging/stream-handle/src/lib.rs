@@ -1,4 +1,4 @@
-//! One way to use streams from inside the server. This crate is internal: only Levee's own crates use it.
+//! One way to use streams from inside the server.
 //!
 //! A [`Streams`] handle acts for one user. Everything that it sends passes through the router, so the user's permissions and
 //! the account's mappings and imports apply, core subscribers see appended messages, and the server needs no JetStream of its

@@ -32,15 +32,12 @@ const ADDED: [&str; 3] = ["Levee-Dead-", "Nats-", fsync::HEADER];
 const INVALID_RESET: u16 = 10204;
 
 /// In a trigger's dead letter whose original can be returned: the original's time, a space, and the mark of its last return or 0.
-#[doc(hidden)]
 pub const RETURN: &str = "Levee-Dead-Return";
 
 /// The reason to skip a dead letter that is [ahead of its trigger](DeadLetter::is_ahead) for too long.
-#[doc(hidden)]
 pub const STILL_WITH_TRIGGER: &str = "its trigger has not finished the event";
 
 /// The reason to skip a dead letter whose publish was a duplicate of a message that is gone.
-#[doc(hidden)]
 pub const COPY_IS_GONE: &str = "it was published before, but that copy is no longer stored; it can be published again after the duplicate window";
 
 /// A stored message that names its original subject.
@@ -84,7 +81,6 @@ pub fn message_id(stream: &str, created: Timestamp, seq: Seq) -> String {
 ///
 /// A message may belong to another partition by now, so the whole stream's name is first. Below feature level 4, a partition
 /// accepts only its own.
-#[doc(hidden)]
 #[must_use]
 pub fn expected_streams(origin: Option<&StreamConfig>) -> Vec<Option<StreamName>> {
     let Some(origin) = origin else { return vec![None] };
@@ -94,7 +90,6 @@ pub fn expected_streams(origin: Option<&StreamConfig>) -> Vec<Option<StreamName>
 }
 
 /// The reason to skip a dead letter whose [return](DeadLetter::return_call) has failed. Other errors may affect all of them.
-#[doc(hidden)]
 #[must_use]
 pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
     match err_code {
@@ -108,7 +103,6 @@ pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
 }
 
 /// Whether a stream can remove a message by itself that a consumer still needs.
-#[doc(hidden)]
 #[must_use]
 pub fn may_remove_unfinished(config: &StreamConfig) -> bool {
     let evicts = config.discard == DiscardPolicy::Old && (config.max_msgs > 0 || config.max_bytes > 0);
@@ -118,7 +112,6 @@ pub fn may_remove_unfinished(config: &StreamConfig) -> bool {
 }
 
 /// The state of a job whose original was returned. Its dead letter stays unless it is done.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unfinished {
     /// The consumer still has it.
@@ -187,14 +180,12 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The consumer of the trigger that has written it, if one has.
-    #[doc(hidden)]
     #[must_use]
     pub fn trigger(&self) -> Option<&'a str> {
         self.header.get_str(TRIGGER)
     }
 
     /// Whether it is a trigger's, and its original is returned even if the user has not asked for that.
-    #[doc(hidden)]
     #[must_use]
     pub fn prefers_return(&self) -> bool {
         self.header.get(RETURN).is_some()
@@ -202,7 +193,6 @@ impl<'a> DeadLetter<'a> {
 
     /// Whether a return with this response must be repeated. A trigger acknowledges an event after it has stored the letter, so
     /// an event that is still open may never be delivered again.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_ahead(&self, returned: Returned) -> bool {
         self.prefers_return() && returned.duplicate && !returned.finished
@@ -212,7 +202,6 @@ impl<'a> DeadLetter<'a> {
     /// queue, which has removed the original and gives a subject to one consumer, for connectors, and for triggers below level 6.
     ///
     /// A letter that `awaits_worker` may be left from an earlier redrive, so its job is not returned if that has finished it.
-    #[doc(hidden)]
     #[must_use]
     pub fn return_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
         let (stream, consumer, original) = self.original(origin, awaits_worker)?;
@@ -220,7 +209,6 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The request that gets the same response as the [return](Self::return_call), and changes nothing.
-    #[doc(hidden)]
     #[must_use]
     pub fn check_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
         let (stream, consumer, original) = self.original(origin, awaits_worker)?;
@@ -255,7 +243,6 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The reason to skip this dead letter if its [required consumer](Self::required_consumer) would not get it.
-    #[doc(hidden)]
     #[must_use]
     pub fn skip_for(&self, consumer: &ConsumerInfo) -> Option<String> {
         (!self.matches(consumer.config.as_ref()?))
@@ -268,7 +255,6 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The names of those consumers, other than the failed one, that would get the published message.
-    #[doc(hidden)]
     #[must_use]
     pub fn also_reaches(&self, consumers: &[ConsumerInfo]) -> Vec<String> {
         // Other triggers pass over a trigger's dead letter. Their consumers have the same description as its own.

@@ -14,13 +14,11 @@
 //! | [`resource`] | buses, triggers, event types and hooks, as users write them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-#[doc(hidden)]
 pub mod aws;
 pub mod budget;
 pub mod cesql;
 pub mod codec;
 pub mod delivery;
-#[doc(hidden)]
 pub mod dispatch;
 pub mod event;
 pub mod filter;
@@ -28,7 +26,6 @@ mod glob;
 pub mod hook;
 mod invalid;
 pub mod json;
-#[doc(hidden)]
 pub mod mask;
 pub mod resource;
 pub mod schema;

@@ -239,7 +239,6 @@ impl Client {
     }
 
     /// Like [`Self::may_publish`], for two subjects that stand for the same thing.
-    #[doc(hidden)]
     pub fn may_publish_either(&self, subjects: [&str; 2]) -> bool {
         self.identity.permissions.as_ref().is_none_or(|permissions| permissions.may_publish_either(subjects))
     }
@@ -261,7 +260,6 @@ impl Client {
     }
 
     /// Fails unless the user may send this request to the JetStream API.
-    #[doc(hidden)]
     pub fn require_api(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
         self.require(&endpoint.target(arguments).subject())
     }

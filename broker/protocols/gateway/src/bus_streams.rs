@@ -94,7 +94,6 @@ pub fn dead_letters(name: &str, bus: &Bus, num_replicas: i32) -> StreamConfig {
 }
 
 /// The stream of attempts when it is created.
-#[doc(hidden)]
 #[must_use]
 pub fn attempts(name: &str, limits: &AttemptLimits, num_replicas: i32) -> StreamConfig {
     StreamConfig {

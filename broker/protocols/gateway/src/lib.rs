@@ -60,7 +60,6 @@ use levee_runtime::tasks;
 
 pub use self::access::Client;
 use self::gateway::Gateway;
-#[doc(hidden)]
 pub use self::manage::kept::KeptParts;
 pub use self::manage::over_nats;
 pub use self::problem::Problem;

@@ -74,7 +74,6 @@ pub trait Topics {
         None
     }
     /// When the stream of a partition was created, if that is no standby and has been unreachable for longer than an election takes.
-    #[doc(hidden)]
     fn creation_of_offline(&self, _name: &str, _partition: i32) -> Option<i64> {
         None
     }

@@ -2,8 +2,6 @@
 //! (broker/design/structure.md).
 //!
 //! Both sides depend on this crate, so neither depends on the other and they compile in parallel.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -37,7 +37,6 @@ impl ConfigurationProblems {
     }
 
     /// Records the environment variables whose new values a reload could not apply.
-    #[doc(hidden)]
     pub fn set_outdated_variables(&self, names: &[&str]) {
         self.0.lock().variables = (!names.is_empty()).then(|| {
             let names = names.join(", ");
@@ -74,7 +73,6 @@ impl ConfigurationProblems {
 
 impl Monitor {
     /// Where the program reports the problems of its files.
-    #[doc(hidden)]
     #[must_use]
     pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
         Arc::clone(&self.scraper.configuration)

@@ -119,7 +119,6 @@ pub trait MonitoringSource: Send + Sync + 'static {
         self.jetstream(detail).map(Streams::from)
     }
     /// The usage of the accounts in the whole cluster. Without it, reports show that of the replicas here.
-    #[doc(hidden)]
     fn account_usage(&self) -> Option<BTreeMap<AccountName, AccountUsage>> {
         None
     }
@@ -132,7 +131,6 @@ pub trait MonitoringSource: Send + Sync + 'static {
     /// The problems found by the requested health check; empty if healthy.
     fn health(&self, query: &HealthQuery) -> Vec<HealthProblem>;
     /// Why this site takes no writes of an account, or to one of its streams, through this node.
-    #[doc(hidden)]
     fn write_refusal(&self, _account: &AccountName, _stream: Option<&str>) -> Option<String> {
         None
     }

@@ -1,10 +1,7 @@
 //! A node's monitoring: [`Monitor`] gathers data from its components on request, and the [monitoring port](http), [`prometheus`]
 //! and the [system account](system) report it. [`otlp`] exports spans.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-#[doc(hidden)]
 pub mod configuration;
 pub mod groups;
 pub mod http;

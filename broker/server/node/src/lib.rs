@@ -8,8 +8,6 @@
 //! Clients are accepted before a cluster exists: core NATS needs none, and the JetStream API reports that it
 //! is not available yet. If a cluster exists, they are accepted once the node has joined it and its streams
 //! have leaders.
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod accounts;

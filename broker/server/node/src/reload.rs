@@ -45,14 +45,12 @@ impl Node {
     }
 
     /// Where the program reports the problems of its configuration files.
-    #[doc(hidden)]
     #[must_use]
     pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
         Arc::clone(&self.configuration_problems)
     }
 
     /// A warning for each account that has streams, and that the active configuration lacks.
-    #[doc(hidden)]
     #[must_use]
     pub fn missing_accounts(&self) -> Vec<String> {
         let problems = self.jetstream.iter().flat_map(|jetstream| health::missing_accounts(jetstream));
@@ -67,7 +65,6 @@ impl Node {
 
 impl Reload<'_> {
     /// The configuration as it will be applied.
-    #[doc(hidden)]
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config

@@ -12,8 +12,6 @@
 //! | `messages` | the walk over a stream's messages, around corrupt blocks |
 //! | `archive` | the directories that `nats stream restore` takes |
 //! | `report` | the result, which is also the JSON output |
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod archive;

@@ -7,8 +7,6 @@
 //!   leaf links (leaf_sync) ─▶ ┘    ▲ ▼
 //!                             other servers (replication)
 //! ```
-//!
-//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod convert;

@@ -22,7 +22,6 @@ pub fn backup_contents() -> Call<Contents> {
 }
 
 /// Like [`backup_contents`], with what a restore may use.
-#[doc(hidden)]
 #[must_use]
 pub fn backup_extended_contents() -> Call<ExtendedContents> {
     typed(Endpoint::BackupContents, &[], Vec::new())
@@ -65,7 +64,6 @@ pub fn backup_report(request: &Report) -> Call<()> {
 }
 
 /// Records the result of verifying a backup of all accounts.
-#[doc(hidden)]
 #[must_use]
 pub fn backup_report_verified(verification: Verification) -> Call<()> {
     command(Endpoint::BackupReport.target(&[]), json(&VerificationReport { verified: Some(verification) }))

@@ -196,28 +196,24 @@ pub fn consumer_reset(stream: &str, consumer: &str, seq: u64) -> Call<ConsumerIn
 }
 
 /// Like [`consumer_reset`] to the ack floor. Levee adds the stream's latest terms to the response.
-#[doc(hidden)]
 #[must_use]
 pub fn consumer_reset_with_terms(stream: &str, consumer: &str) -> Call<ConsumerInfo> {
     typed(Endpoint::ConsumerReset, &[stream, consumer], codec::encode_reset_with_terms())
 }
 
 /// An earlier page of the stream's terms, in the consumer's metadata. Only Levee has this request.
-#[doc(hidden)]
 #[must_use]
 pub fn consumer_terms(stream: &str, consumer: &str, end: u64) -> Call<ConsumerInfo> {
     carried(&[stream, consumer], &TermPageRequest { end })
 }
 
 /// Returns one settled message to a consumer. Only Levee has this request.
-#[doc(hidden)]
 #[must_use]
 pub fn consumer_return(stream: &str, consumer: &str, original: Original) -> Call<Returned> {
     carried(&[stream, consumer], &ReturnRequest(original))
 }
 
 /// Asks what [`consumer_return`] would respond.
-#[doc(hidden)]
 #[must_use]
 pub fn consumer_return_check(stream: &str, consumer: &str, original: Original) -> Call<Returned> {
     carried(&[stream, consumer], &ReturnCheckRequest(original))

@@ -46,7 +46,6 @@ pub fn rebalance_plan() -> Call<RebalancePlan> {
 }
 
 /// Like [`rebalance_plan`], with the spread of the leaders.
-#[doc(hidden)]
 #[must_use]
 pub fn rebalance_report() -> Call<RebalanceReport> {
     typed(Endpoint::RebalancePlan, &[], Vec::new())
@@ -131,35 +130,30 @@ pub fn site_protect(request: &ProtectRule) -> Call<()> {
 }
 
 /// Like [`site_status`], with how the account is protected.
-#[doc(hidden)]
 #[must_use]
 pub fn site_status_page(request: &StatusRequest) -> Call<StatusPage> {
     typed(Endpoint::SiteStatus, &[], json(request))
 }
 
 /// Like [`site_protect`], and replaces the rule's exclusions.
-#[doc(hidden)]
 #[must_use]
 pub fn site_policy(policy: &Policy) -> Call<()> {
     carried_command(&[], policy)
 }
 
 /// Tells another site whether this one protects the account.
-#[doc(hidden)]
 #[must_use]
 pub fn site_notice(notice: &Notice) -> Call<()> {
     carried_command(&[], notice)
 }
 
 /// Sets or removes the rule for the accounts that a link lists later.
-#[doc(hidden)]
 #[must_use]
 pub fn site_later_accounts(later_accounts: Policy) -> Call<()> {
     carried_command(&[], &LaterAccountsRequest { later_accounts })
 }
 
 /// Deletes a standby if `site` no longer has its origin.
-#[doc(hidden)]
 #[must_use]
 pub fn site_prune(stream: &str, site: &str) -> Call<()> {
     carried_command(&[stream], &PruneRequest { orphan_of: site.to_owned() })
@@ -172,14 +166,12 @@ pub fn site_check(request: &CheckRequest) -> Call<Checked> {
 }
 
 /// The same request, with all of its response.
-#[doc(hidden)]
 #[must_use]
 pub fn site_outlook(request: &CheckRequest) -> Call<Outlook> {
     typed(Endpoint::SiteCheck, &[], json(request))
 }
 
 /// Whether creates and updates would be accepted.
-#[doc(hidden)]
 #[must_use]
 pub fn dry_run(request: &DryRun) -> Call<DryRunOutcome> {
     carried(&[], request)
@@ -192,7 +184,6 @@ pub fn site_accounts(request: &StatusRequest) -> Call<AccountList> {
 }
 
 /// The same request, with all of its response.
-#[doc(hidden)]
 #[must_use]
 pub fn site_accounts_page(request: &StatusRequest) -> Call<AccountsPage> {
     typed(Endpoint::SiteAccounts, &[], json(request))
@@ -219,7 +210,6 @@ pub fn site_info(stream: &str, request: &InfoRequest) -> Call<Replication> {
 }
 
 /// The contents of a stream, in the ranges of an earlier inventory if one is given.
-#[doc(hidden)]
 #[must_use]
 pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory> {
     let ends = like.iter().flat_map(|like| &like.ranges).map(|range| range.last).collect();
@@ -227,42 +217,36 @@ pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory>
 }
 
 /// The terms in which a stream has assigned its sequences.
-#[doc(hidden)]
 #[must_use]
 pub fn site_terms(stream: &str) -> Call<TermReport> {
     carried(&[stream], &TermRequest)
 }
 
 /// The live messages of a stream around a sequence.
-#[doc(hidden)]
 #[must_use]
 pub fn site_witnesses(stream: &str, seq: u64) -> Call<Witnesses> {
     carried(&[stream], &WitnessRequest { witnesses_around: seq })
 }
 
 /// Has a stream check another site's copy against its lease.
-#[doc(hidden)]
 #[must_use]
 pub fn site_lease(stream: &str, request: &LeaseRequest) -> Call<LeaseReport> {
     carried(&[stream], request)
 }
 
 /// Whether a standby's origin was deleted.
-#[doc(hidden)]
 #[must_use]
 pub fn site_deletion(standby: &str) -> Call<Deletion> {
     carried(&[standby], &DeletionRequest)
 }
 
 /// Where the account's clients belong, and how many are in this site.
-#[doc(hidden)]
 #[must_use]
 pub fn site_clients(detail: Detail) -> Call<ClientsStatus> {
     carried(&[], &ClientsQuery { clients: detail })
 }
 
 /// Moves the account's clients.
-#[doc(hidden)]
 #[must_use]
 pub fn site_move_clients(request: &MoveRequest) -> Call<Moved> {
     carried(&[codec::CLIENTS], request)
@@ -293,14 +277,12 @@ pub fn site_promote(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
 }
 
 /// Like [`site_promote`], and skips the sequences that the former origin may have used. Feature level 6.
-#[doc(hidden)]
 #[must_use]
 pub fn site_promote_with_gap(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
     typed(Endpoint::SitePromote, &[stream], codec::encode_promotion_with_gap(request))
 }
 
 /// Has a stream leave a gap in its sequences at its next promotion.
-#[doc(hidden)]
 #[must_use]
 pub fn site_gap(stream: &str) -> Call<()> {
     carried_command(&[stream], &GapRequest)
@@ -313,7 +295,6 @@ pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {
 }
 
 /// Turns zero-loss mode on for a whole stream. Feature level 7.
-#[doc(hidden)]
 #[must_use]
 pub fn site_sync(stream: &str, request: &SyncRequest) -> Call<()> {
     command(Endpoint::SiteSync.target(&[stream]), json(request))
@@ -326,14 +307,12 @@ pub fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
 }
 
 /// Updates meta's record of a stream's name.
-#[doc(hidden)]
 #[must_use]
 pub fn site_name_record(stream: &str) -> Call<()> {
     carried_command(&[stream], &NameRecordRequest)
 }
 
 /// Records that a standby's origin is gone, or is back.
-#[doc(hidden)]
 #[must_use]
 pub fn site_origin_loss(standby: &str, request: &OriginLossRequest) -> Call<()> {
     carried_command(&[standby], request)

@@ -69,7 +69,6 @@ impl Endpoint {
 
 impl Target {
     /// The accounts that may send a request to it.
-    #[doc(hidden)]
     #[must_use]
     pub const fn caller(&self) -> Caller {
         self.endpoint.caller()

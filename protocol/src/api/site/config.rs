@@ -57,14 +57,12 @@ impl StreamConfig {
     }
 
     /// Whether this standby was an origin in zero-loss mode, and its own origin has not returned to that mode.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_left_zero_loss(&self) -> bool {
         self.standby_of().is_some() && self.metadata.contains_key(LEFT_ZERO_LOSS_KEY)
     }
 
     /// Records that. Feature level 7.
-    #[doc(hidden)]
     pub fn mark_left_zero_loss(&mut self) {
         self.metadata.insert(LEFT_ZERO_LOSS_KEY.to_owned(), "true".to_owned());
     }

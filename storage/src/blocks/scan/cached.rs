@@ -14,7 +14,6 @@ use crate::blocks::messages::MessageStore;
 use crate::engine::keys::Keyspace;
 
 /// Where a scan of cached messages has stopped.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Uncached {
     /// The next sequences, all of which are assigned. The range is empty after a failure.
@@ -31,7 +30,6 @@ impl Uncached {
 
 impl MessageStore {
     /// Like [`record`](Self::record), but `None` also if the message is not in memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn cached_record(&self, seq: Seq) -> Option<Record> {
         let (row, space) = {
@@ -44,7 +42,6 @@ impl MessageStore {
     }
 
     /// Like [`scan`](Self::scan), as far as the messages are in memory.
-    #[doc(hidden)]
     pub fn scan_cached(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Uncached> {
         let (mut visited, mut visited_blocks) = (0, 0);
         self.each_row(from.0, |space, row, from, behind| {
@@ -69,7 +66,6 @@ impl MessageStore {
     }
 
     /// Like [`summaries`](Self::summaries), as far as they or their blocks are in memory.
-    #[doc(hidden)]
     pub fn cached_summaries(&self, from: Seq, visit: &mut SummaryVisitor<'_>) -> Result<(), Uncached> {
         self.each_row(from.0, |space, row, from, _| {
             let find = || self.storage.summaries().find(space, row.log_index);

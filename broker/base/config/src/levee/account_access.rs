@@ -12,7 +12,6 @@ use crate::options::{all_or_problems, credential, each, mismatch, other, texts};
 const ALL: &str = "*";
 
 /// One entry of the list.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AccountGrant {
     /// The user's name or NKey.

@@ -13,7 +13,6 @@ use crate::options::{all_or_problems, each, mismatch, other, text, texts};
 const ALL: &str = "*";
 
 /// One entry of the list.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AwsCredentials {
     /// What triggers call it.

@@ -12,7 +12,6 @@ use crate::options::{Read, text, texts};
 const ALL: &str = "*";
 
 /// What the operator has decided about the stream option `levee.fsync`.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct FsyncPolicy {
     is_background_default: bool,

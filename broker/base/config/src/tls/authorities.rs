@@ -24,7 +24,6 @@ pub struct Authorities {
 
 impl Authorities {
     /// Trusts the listed certificates.
-    #[doc(hidden)]
     pub fn new(
         listed: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,

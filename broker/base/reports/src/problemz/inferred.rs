@@ -19,7 +19,6 @@ pub fn server_offline(name: &str) -> Problem {
 }
 
 /// The server `observer` does not reach `server`, although that runs.
-#[doc(hidden)]
 #[must_use]
 pub fn broken_link(observer: &str, server: &str) -> Problem {
     SERVERS_PARTITIONED
@@ -42,14 +41,12 @@ pub fn all_replicas_offline(stream: Affected) -> Problem {
 }
 
 /// Whether the problem is that a stream has no leader. A leader can report its stream as unavailable for other reasons.
-#[doc(hidden)]
 #[must_use]
 pub fn is_leaderless(problem: &Problem) -> bool {
     problem.is(STREAM_UNAVAILABLE) && [NO_LEADER, ALL_OFFLINE].contains(&problem.cause.as_str())
 }
 
 /// The stream has a leader, but `server` sees none.
-#[doc(hidden)]
 #[must_use]
 pub fn out_of_contact(stream: Affected, server: &str) -> Problem {
     SERVER_UNHEALTHY.of(stream.on(server), format!("{server} is not in contact with the stream's leader"))

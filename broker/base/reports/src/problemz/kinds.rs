@@ -25,7 +25,6 @@ pub const TRANSACTION_BLOCKING: Kind = warning("transaction_blocking", "LeveeTra
 pub const CORRUPTION: Kind = error("corruption", "LeveeCorruptionUnresolved");
 pub const RESTORE_UNFINISHED: Kind = error("restore_unfinished", "LeveeRestoreUnfinished");
 pub const BACKUP_TOO_OLD: Kind = warning("backup_too_old", "LeveeBackupTooOld");
-#[doc(hidden)]
 pub const BACKUP_DAMAGED: Kind = warning("backup_damaged", "LeveeBackupDamaged");
 
 pub const TIER_UNREACHABLE: Kind = error("tier_unreachable", "LeveeTierUnreachable");
@@ -43,83 +42,46 @@ pub const MIRROR_BROKEN: Kind = error("mirror_broken", "LeveeMirrorBroken");
 pub const REPLICATION_LAGGING: Kind = warning("replication_lagging", "LeveeReplicationLagging");
 pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");
 
-#[doc(hidden)]
 pub const TWO_ORIGINS: Kind = error("two_origins", "LeveeTwoOrigins");
-#[doc(hidden)]
 pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
-#[doc(hidden)]
 pub const PEER_REFUSED: Kind = error("peer_refused", "LeveePeerRefused");
-#[doc(hidden)]
 pub const CLUSTER_BLOCK_MISSING: Kind = error("cluster_block_missing", "LeveeClusterBlockMissing");
-#[doc(hidden)]
 pub const ACCOUNT_MISSING: Kind = error("account_missing", "LeveeAccountMissing");
-#[doc(hidden)]
 pub const STREAM_UNPROTECTED: Kind = warning("stream_unprotected", "LeveeStreamUnprotected");
-#[doc(hidden)]
 pub const CLIENTS_MISDIRECTED: Kind = warning("clients_misdirected", "LeveeClientsMisdirected");
-#[doc(hidden)]
 pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");
-#[doc(hidden)]
 pub const JETSTREAM_BY_DEFAULT: Kind = warning("jetstream_by_default", "LeveeJetStreamByDefault");
-#[doc(hidden)]
 pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");
-#[doc(hidden)]
 pub const RELOAD_FAILED: Kind = warning("reload_failed", "LeveeReloadFailed");
-#[doc(hidden)]
 pub const RESTART_WILL_FAIL: Kind = warning("restart_will_fail", "LeveeRestartWillFail");
-#[doc(hidden)]
 pub const CERTIFICATE_UNUSABLE: Kind = warning("certificate_unusable", "LeveeCertificateUnusable");
-#[doc(hidden)]
 pub const SETTINGS_DIFFER: Kind = warning("settings_differ", "LeveeSettingsDiffer");
-#[doc(hidden)]
 pub const PASSWORDS_UNENCRYPTED: Kind = warning("passwords_unencrypted", "LeveePasswordsUnencrypted");
-#[doc(hidden)]
 pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
-#[doc(hidden)]
 pub const OPTION_DROPPED: Kind = warning("option_dropped", "LeveeOptionDropped");
-#[doc(hidden)]
 pub const MEMORY_LOW: Kind = warning("memory_low", "LeveeMemoryLow");
-#[doc(hidden)]
 pub const SUBJECTS_REFUSED: Kind = error("subjects_refused", "LeveeSubjectsRefused");
-#[doc(hidden)]
 pub const DISK_SLOW: Kind = warning("disk_slow", "LeveeDiskSlow");
-#[doc(hidden)]
 pub const DISK_OUTLIER: Kind = warning("disk_outlier", "LeveeDiskSlow");
-#[doc(hidden)]
 pub const CONNECTIONS_REFUSED: Kind = warning("connections_refused", "LeveeConnectionsRefused");
-#[doc(hidden)]
 pub const STREAM_TIME_AHEAD: Kind = warning("stream_time_ahead", "LeveeStreamTimeAhead");
-#[doc(hidden)]
 pub const MESSAGES_POSSIBLY_LOST: Kind = warning("messages_possibly_lost", "LeveeMessagesPossiblyLost");
 
 // What happens to the clients of one stream. None of these makes a cluster unhealthy.
-#[doc(hidden)]
 pub const PUBLISHES_REFUSED: Kind = warning("publishes_refused", "LeveePublishesRefused");
-#[doc(hidden)]
 pub const UNREAD_MESSAGES_REMOVED: Kind = warning("unread_messages_removed", "LeveeUnreadMessagesRemoved");
-#[doc(hidden)]
 pub const CONSUMER_DEAD_LETTERING: Kind = warning("consumer_dead_lettering", "LeveeConsumerDeadLettering");
 
 // The alerts of these compute the same condition from other metrics.
-#[doc(hidden)]
 pub const FSYNCS_SLOW: Kind = warning("fsyncs_slow", "LeveeSlowFsync");
-#[doc(hidden)]
 pub const COMMITS_SLOW: Kind = warning("commits_slow", "LeveeSlowCommits");
-#[doc(hidden)]
 pub const FREQUENT_ELECTIONS: Kind = warning("frequent_elections", "LeveeFrequentElections");
-#[doc(hidden)]
 pub const UPGRADE_UNFINISHED: Kind = warning("upgrade_unfinished", "LeveeUpgradeUnfinished");
-#[doc(hidden)]
 pub const CORRUPTION_FOUND: Kind = warning("corruption_found", "LeveeCorruptionFound");
-#[doc(hidden)]
 pub const CONSUMER_LAGGING: Kind = warning("consumer_lagging", "LeveeConsumerLagging");
-#[doc(hidden)]
 pub const COPIES_DROPPED: Kind = warning("copies_dropped", "LeveeCopiesDropped");
-#[doc(hidden)]
 pub const SLOW_CONSUMERS: Kind = warning("slow_consumers", "LeveeSlowConsumers");
-#[doc(hidden)]
 pub const METRICS_OMITTED: Kind = warning("metrics_omitted", "LeveeMetricsOmitted");
-#[doc(hidden)]
 pub const LEAF_LINKS_CUT_OFF: Kind = warning("leaf_links_cut_off", "LeveeLeafLinksCutOff");
 
 /// The warnings during which an operator must not stop another server.
@@ -133,7 +95,6 @@ pub const fn error(name: &'static str, runbook: &'static str) -> Kind {
 }
 
 /// A kind that can become an error.
-#[doc(hidden)]
 #[must_use]
 pub const fn warning(name: &'static str, runbook: &'static str) -> Kind {
     Kind { name, severity: Severity::Warning, runbook }

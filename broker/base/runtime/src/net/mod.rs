@@ -6,7 +6,6 @@ pub mod admission;
 pub mod authorities;
 pub mod certificate;
 pub mod descriptors;
-#[doc(hidden)]
 pub mod refusals;
 pub mod tcp;
 #[cfg(any(test, feature = "testing"))]

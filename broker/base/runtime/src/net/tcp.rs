@@ -165,7 +165,6 @@ fn source_to(ip: IpAddr) -> Option<IpAddr> {
 
 /// Connects to the first address of `target` that accepts within `timeout`. The lookup has only the resolver's own time limit:
 /// while the first name server is down, every lookup takes seconds and then succeeds.
-#[doc(hidden)]
 pub async fn connect(target: impl tokio::net::ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let addresses: Vec<SocketAddr> = tokio::net::lookup_host(target).await?.collect();
     let mut failure = io::Error::other("the name has no address");

@@ -45,7 +45,6 @@ pub(super) fn add_forbidden(jetstream: &JetStream, found: &mut Vec<Problem>) {
 
 impl JetStream {
     /// Refuses a reload that forbids the option in an account whose streams have it.
-    #[doc(hidden)]
     pub fn check_fsync_policy(&self, new: &FsyncPolicy) -> Result<(), String> {
         let old = self.server.fsync_policy();
         self.nodes.meta().read(|meta| {

@@ -12,7 +12,6 @@ use crate::JetStream;
 const CREATION_TIME: Nanos = Nanos::from_secs(2);
 
 /// The replicated streams for which this server's health check fails.
-#[doc(hidden)]
 #[must_use]
 pub fn replicas_out_of_sync(jetstream: &JetStream) -> BTreeSet<GroupId> {
     let (node, now) = (jetstream.nodes.node(), jetstream.server.clock().now());

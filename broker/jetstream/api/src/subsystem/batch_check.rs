@@ -17,7 +17,6 @@ pub trait BatchRules: Send + Sync {
     fn check(self: Arc<Self>, account: &AccountName, stream: &str, messages: &Inbound) -> Option<Verdict>;
 
     /// The sink that takes the publishes for a stream of buses in place of `sink`. It must have the same id.
-    #[doc(hidden)]
     fn wrap(self: Arc<Self>, _account: &AccountName, _stream: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
         sink
     }

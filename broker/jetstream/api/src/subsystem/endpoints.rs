@@ -18,7 +18,6 @@ pub struct FrontendEndpoints(RwLock<Vec<(Endpoint, Arc<Handler>)>>);
 
 impl FrontendEndpoints {
     /// Serves an endpoint that JetStream has no handler for.
-    #[doc(hidden)]
     pub fn serve(
         &self,
         endpoint: Endpoint,

@@ -21,7 +21,6 @@ mod permits;
 pub mod restore;
 pub(crate) mod room;
 pub mod snapshot;
-#[doc(hidden)]
 pub mod standby;
 mod tiered;
 

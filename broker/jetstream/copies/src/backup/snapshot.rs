@@ -132,7 +132,6 @@ impl Snapshot {
 }
 
 /// The error for a copy that would begin during a sweep. A restored stream would keep the rest of its messages for good.
-#[doc(hidden)]
 #[must_use]
 pub fn sweeping() -> ApiError {
     ApiError::backup_cut_ended("a large removal has yet to end")

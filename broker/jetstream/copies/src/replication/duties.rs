@@ -58,7 +58,6 @@ impl RoleTasks {
     }
 
     /// What the last comparison with each linked site has left for the operator.
-    #[doc(hidden)]
     pub fn findings(&self, server: &Server) -> BTreeMap<String, Finding> {
         let mut findings = self.findings.lock().clone();
         findings.retain(|site, _| server.links().is_remote(site));

@@ -25,14 +25,11 @@ pub mod fencing;
 mod follower;
 pub mod import;
 mod late;
-#[doc(hidden)]
 pub mod names;
 mod origin;
 mod origin_loss;
-#[doc(hidden)]
 pub mod policies;
 mod protect;
-#[doc(hidden)]
 pub mod records;
 mod seed;
 mod store;
@@ -50,8 +47,7 @@ use levee_runtime::{clock, tasks};
 use tokio::time::Instant;
 
 pub use self::comparison::Finding;
-pub use self::duties::RoleTasks;
-pub use self::duties::register_duty;
+pub use self::duties::{RoleTasks, register_duty};
 pub use self::tunnel::register_rpcs;
 use crate::mirror::Receivers;
 

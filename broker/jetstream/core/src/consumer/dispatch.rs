@@ -479,7 +479,6 @@ impl Dispatch {
     }
 
     /// Takes back a completed scan after a failed read, for the next attempt.
-    #[doc(hidden)]
     pub fn take_pending_scan(&mut self) -> Option<PendingScan> {
         self.backlog.take_pending_scan()
     }

@@ -76,22 +76,18 @@ mod tests;
 
 pub(crate) use archived::restored_ack_state;
 pub use dead_letter::DeadLetter;
-#[doc(hidden)]
-pub use dispatch::WorkerState;
 pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
+    WorkerState,
 };
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice, Unfilled};
 pub use pending_scan::PendingScan;
 pub use preview::ConsumerPreview;
-#[doc(hidden)]
 pub use priority::CarriedPin;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub(crate) use set::Consumers;
 pub use settle::Run;
-pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction};
-#[doc(hidden)]
-pub use slicer::{TakenPull, leader_timeout};
+pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction, TakenPull, leader_timeout};
 pub use tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 pub use update::{CreateRequest, Creation, create_or_update};

@@ -120,14 +120,12 @@ impl Notice {
     }
 
     /// No leader could serve a request. Clients know the status as "no responders".
-    #[doc(hidden)]
     #[must_use]
     pub fn unavailable(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "503", left)
     }
 
     /// The client should pull again. nats.java does so only if the status states what was left.
-    #[doc(hidden)]
     #[must_use]
     pub fn leadership_change(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Leadership Change", left)
@@ -135,7 +133,6 @@ impl Notice {
 
     /// Whether the sender of a request may stop reading for good at [`unavailable`](Self::unavailable). Python's nats-jetstream
     /// does, and is recognized by a default that the other libraries omit (broker/design/consumers.md).
-    #[doc(hidden)]
     #[must_use]
     pub fn is_unavailable_fatal(body: &[u8]) -> bool {
         serde_json::from_slice::<serde_json::Value>(body)
@@ -143,7 +140,6 @@ impl Notice {
     }
 
     /// The server stops, and no other continues the request.
-    #[doc(hidden)]
     #[must_use]
     pub fn server_shutdown(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Server Shutdown", left)
@@ -167,7 +163,6 @@ impl Notice {
 
     /// The heartbeat of a consumer that has delivered nothing. A library that has had a delivery takes it for a lost position, and
     /// creates its ordered consumer again.
-    #[doc(hidden)]
     #[must_use]
     pub fn position_lost(to: Bytes) -> Self {
         Self::heartbeat(to, Position::default(), None)

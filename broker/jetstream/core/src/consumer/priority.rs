@@ -42,7 +42,6 @@ struct Pin {
 }
 
 /// A pin on its way to the next leader.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct CarriedPin {
     /// The priority group.

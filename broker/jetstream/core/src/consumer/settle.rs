@@ -152,7 +152,6 @@ impl AckState {
     }
 
     /// The messages whose nak delays them for more than an ack wait from now.
-    #[doc(hidden)]
     #[must_use]
     pub fn delayed(&self, now: Timestamp) -> Vec<Seq> {
         self.unacked.iter().filter(|(_, unacked)| unacked.at > now).map(|(seq, _)| *seq).collect()
@@ -258,14 +257,12 @@ impl AckState {
     }
 
     /// Whether a returned message is open.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_returned(&self) -> bool {
         !self.returned.is_empty()
     }
 
     /// The mark of an open message's return, or 0.
-    #[doc(hidden)]
     #[must_use]
     pub fn return_mark(&self, seq: Seq) -> u64 {
         self.returned.get(&seq).copied().unwrap_or(0)

@@ -40,7 +40,6 @@ const TRANSFER_TIME_MAX: Nanos = Nanos::from_millis(500);
 const STATUS_MARGIN: Nanos = Nanos::from_millis(250);
 
 /// How long a request waits for its first leader, unless it expires before.
-#[doc(hidden)]
 #[must_use]
 pub fn leader_timeout(request: &PullRequest) -> Nanos {
     let early = Nanos(request.expires.0.saturating_sub(STATUS_MARGIN.0));
@@ -63,14 +62,12 @@ pub trait PartitionView {
     /// Whether a reply subject has a subscriber.
     fn has_interest(&self, reply: &[u8]) -> bool;
     /// Whether a worker's connection is open.
-    #[doc(hidden)]
     fn is_connected(&self, _worker: u64) -> bool {
         true
     }
 }
 
 /// A request that has left its slicer without a status.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct TakenPull {
     /// Its reply subject.
@@ -227,7 +224,6 @@ impl<L: Copy> Slicer<L> {
     }
 
     /// Like [`push`](Self::push), for a request that may have arrived earlier, at another node. `worker` is its connection.
-    #[doc(hidden)]
     pub fn resume(
         &mut self,
         worker: Option<u64>,
@@ -260,14 +256,12 @@ impl<L: Copy> Slicer<L> {
     }
 
     /// Removes all requests.
-    #[doc(hidden)]
     #[must_use]
     pub fn take_all(&mut self) -> Vec<TakenPull> {
         self.pulls.drain(..).map(|pull| pull.taken()).collect()
     }
 
     /// The requests that the last [`advance`](Self::advance) has removed because their clients were gone.
-    #[doc(hidden)]
     #[must_use]
     pub fn take_disconnected(&mut self) -> Vec<TakenPull> {
         std::mem::take(&mut self.disconnected)
@@ -275,21 +269,18 @@ impl<L: Copy> Slicer<L> {
 
     /// The reply subjects that need `409 Leadership Change` once there is a leader, because 503 does not make their clients
     /// pull again.
-    #[doc(hidden)]
     #[must_use]
     pub fn take_stalled(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.stalled)
     }
 
     /// Whether a partition has a request now.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_slice(&self) -> bool {
         self.pulls.iter().any(|pull| pull.slice.is_some())
     }
 
     /// The worker whose request has this slice.
-    #[doc(hidden)]
     #[must_use]
     pub fn worker_of(&self, ticket: Ticket) -> Option<u64> {
         if ticket.scope != PullScope::Slice {

@@ -45,7 +45,6 @@ pub(crate) fn initial_ack_state(
 
 impl StreamMachine {
     /// The tally without which creating this consumer would examine very many subjects in one piece.
-    #[doc(hidden)]
     #[must_use]
     pub fn tally_for_start(&self, name: &ConsumerName, config: &ConsumerConfig) -> Option<WantedTally> {
         let filters = parse_filters(config);

@@ -58,7 +58,6 @@ impl Tracking {
 
     /// Takes a request back. A leader replaces a request by one with the same ticket, and ends that without a status if nothing is
     /// left of it.
-    #[doc(hidden)]
     #[must_use]
     pub fn recall(ticket: Ticket) -> Self {
         Self { served: Served { messages: u64::MAX, bytes: u64::MAX }, age: Nanos(1), ..Self::new(ticket) }
@@ -82,7 +81,6 @@ impl Served {
     }
 
     /// Whether these deliveries end a request without a status. A full batch with bytes left gets one from a leader.
-    #[doc(hidden)]
     #[must_use]
     pub fn fills(self, request: &PullRequest) -> bool {
         let left = self.left_of(request);

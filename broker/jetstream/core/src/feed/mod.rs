@@ -23,7 +23,6 @@ pub(crate) mod retained;
 pub mod seed;
 mod sender;
 pub mod standby;
-#[doc(hidden)]
 pub mod writers;
 
 #[cfg(test)]

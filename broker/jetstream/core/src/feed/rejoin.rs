@@ -75,7 +75,6 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
 }
 
 /// The witnesses around a sequence.
-#[doc(hidden)]
 #[must_use]
 pub fn witnesses_around(machine: &StreamMachine, view: &dyn MessageView, seq: u64) -> Witnesses {
     let stamp = |seq: Seq| Some((seq.0, time_of(seq, view)?.0));

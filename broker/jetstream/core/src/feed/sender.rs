@@ -120,14 +120,12 @@ impl FeedSender {
     }
 
     /// What to propose after a standby's report, if its lease is due.
-    #[doc(hidden)]
     #[must_use]
     pub fn renewal(&self, machine: &StreamMachine) -> Option<Registration> {
         self.lease.as_ref()?.renewal(machine)
     }
 
     /// Goes on as if the [`renewal`](Self::renewal) had been stored. Until one is, the origin may be unable to verify the standby.
-    #[doc(hidden)]
     pub fn waive_renewal(&mut self) {
         self.lease.iter_mut().for_each(LeaseTracker::waive);
     }

@@ -83,7 +83,6 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
 }
 
 /// When the term of a standby's last sequence began, or 0 if that is unknown.
-#[doc(hidden)]
 #[must_use]
 pub fn last_term(machine: &StreamMachine) -> i64 {
     machine.site().terms().of(machine.last_seq().0).map_or(0, |term| term.at)
@@ -91,7 +90,6 @@ pub fn last_term(machine: &StreamMachine) -> i64 {
 
 /// Whether a standby that this origin would accept has its last sequence from [another term](last_term). Unlike
 /// [`is_rolled_back`], this does not depend on the messages that either still has.
-#[doc(hidden)]
 #[must_use]
 pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_term: i64) -> bool {
     let differs = match origin.site().terms().of(standby.last_seq) {
@@ -107,7 +105,6 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
 
 /// Why an origin cannot verify a standby that it would otherwise accept. The standby might remove messages that the origin
 /// never had, or go on without some that it has.
-#[doc(hidden)]
 #[must_use]
 pub fn doubt(
     origin: &StreamMachine,
@@ -129,7 +126,6 @@ pub fn doubt(
 }
 
 /// Whether a standby's lease rules out that `newest` is its last message up to `last_seq`.
-#[doc(hidden)]
 #[must_use]
 pub fn contradicts_lease(
     origin: &StreamMachine,

@@ -52,14 +52,12 @@ impl MetaMachine {
     }
 
     /// The result of the last verification that `levee backup create` has reported.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_verification(&self) -> Option<Verification> {
         serde_json::from_str(&self.resource(&AccountName::system(), &record_path(VERIFIED))?.body).ok()
     }
 
     /// The change that sets [`Self::last_verification`].
-    #[doc(hidden)]
     #[must_use]
     pub fn record_verification(&self, verification: &Verification) -> ResourceChange {
         self.record(VERIFIED, serde_json::json!(verification).to_string())

@@ -34,9 +34,7 @@ mod nodes;
 mod offline;
 mod partitions;
 pub mod placement;
-#[doc(hidden)]
 pub mod protected;
-#[doc(hidden)]
 pub mod protection;
 pub(crate) mod recovery;
 mod replacement;
@@ -113,7 +111,6 @@ pub enum MetaReply {
 
 impl MetaMachine {
     /// Applies one committed command.
-    #[doc(hidden)]
     pub fn apply(&mut self, log_index: u64, command: &MetaCommand) -> MetaReply {
         let answer = match command {
             MetaCommand::RegisterNode { now, node } => {

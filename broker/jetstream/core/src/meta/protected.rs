@@ -89,14 +89,12 @@ pub(super) struct ProtectedNames {
 
 impl MetaMachine {
     /// The record of a name.
-    #[doc(hidden)]
     #[must_use]
     pub fn protected_name(&self, account: &AccountName, name: &str) -> Option<&ProtectedName> {
         self.protected.get(account, name).map(|(_, record)| record)
     }
 
     /// All records, by account and name.
-    #[doc(hidden)]
     pub fn protected_names(&self) -> impl Iterator<Item = (&AccountName, &str, &ProtectedName)> {
         self.protected.all.iter().flat_map(|(account, names)| {
             names.iter().map(move |(name, (_, record))| (account, name.as_str(), record))
@@ -104,7 +102,6 @@ impl MetaMachine {
     }
 
     /// The command that brings the record of a stream in the site `here` up to date, if it needs one.
-    #[doc(hidden)]
     #[must_use]
     pub fn record_name(
         &self,
@@ -128,7 +125,6 @@ impl MetaMachine {
     }
 
     /// The command that drops a record, unless it changes first.
-    #[doc(hidden)]
     #[must_use]
     pub fn forget_name(&self, account: &AccountName, name: &str) -> MetaCommand {
         self.protected.command(account, name, None)

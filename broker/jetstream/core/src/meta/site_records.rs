@@ -34,7 +34,6 @@ struct Stored {
 
 impl MetaMachine {
     /// One record.
-    #[doc(hidden)]
     pub fn site_record<T: SiteRecord>(
         &self,
         account: &AccountName,
@@ -45,7 +44,6 @@ impl MetaMachine {
     }
 
     /// The records of a kind, by account and name.
-    #[doc(hidden)]
     pub fn site_records<T: SiteRecord>(
         &self,
     ) -> impl Iterator<Item = (&AccountName, &str, Result<T, UnreadableRecord>)> {
@@ -63,7 +61,6 @@ impl MetaMachine {
     }
 
     /// The records of all accounts that do not parse.
-    #[doc(hidden)]
     pub fn unreadable_site_records(&self) -> impl Iterator<Item = UnreadableRecord> {
         self.site_records.all.iter().filter_map(check)
     }
@@ -77,7 +74,6 @@ impl MetaMachine {
     }
 
     /// The change that writes or deletes a record, also one that does not parse, unless it changes first. `None` if it is as wanted.
-    #[doc(hidden)]
     pub fn set_site_record<T: SiteRecord>(
         &self,
         account: &AccountName,

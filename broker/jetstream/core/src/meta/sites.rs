@@ -19,7 +19,6 @@ impl MetaMachine {
     }
 
     /// Whether the rule for `site` leaves a stream out.
-    #[doc(hidden)]
     pub fn is_excluded(
         &self,
         account: &AccountName,
@@ -59,7 +58,6 @@ impl MetaMachine {
     }
 
     /// Such a copy on which streams can also be placed.
-    #[doc(hidden)]
     #[must_use]
     pub fn copy_with_nodes(&self, account: &AccountName) -> Self {
         let mut copy = Self::new();

@@ -173,7 +173,6 @@ impl MetaMachine {
     }
 
     /// An account's mirrors of streams with this name in other accounts, domains or sites.
-    #[doc(hidden)]
     pub fn external_mirrors_of(
         &self,
         account: &AccountName,

@@ -229,7 +229,6 @@ impl MetaMachine {
     }
 
     /// Whether the cluster has enough nodes, online or not, for a stream's replicas and tags.
-    #[doc(hidden)]
     #[must_use]
     pub fn can_place(&self, config: &StreamConfig) -> bool {
         let nodes: Vec<NodeId> = self.nodes().map(|node| node.id).collect();

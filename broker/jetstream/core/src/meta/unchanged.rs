@@ -13,7 +13,6 @@ impl MetaMachine {
     /// The command is applied to a copy that has only this stream, so the cost does not grow with the account. Other streams and
     /// the nodes matter only for what a command adds, but they may decide why it is rejected. So the only rejection that this
     /// returns is that of a create whose name is in use.
-    #[doc(hidden)]
     #[must_use]
     pub fn reply_if_unchanged(&self, command: &MetaCommand) -> Option<MetaReply> {
         let (MetaCommand::CreateStream { account, config, .. }

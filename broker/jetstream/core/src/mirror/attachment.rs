@@ -53,7 +53,6 @@ pub struct Attachment {
 }
 
 /// Why a consumer's reader may lack messages, and is not getting them.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Hindrance {
     /// Nothing arrives on the deliver subject.
@@ -140,7 +139,6 @@ impl Attachment {
     }
 
     /// The reader is ready for the next response.
-    #[doc(hidden)]
     pub fn on_ready(&mut self, now: Timestamp) {
         if let Some(taken_at) = self.taken_at.take() {
             self.store_time = now.since(taken_at);
@@ -148,7 +146,6 @@ impl Attachment {
     }
 
     /// Sets the round trip of the idle link, which the flow control replies report.
-    #[doc(hidden)]
     pub fn set_distance(&mut self, distance: Nanos) {
         self.distance = distance;
     }
@@ -160,7 +157,6 @@ impl Attachment {
     }
 
     /// `None` while the reader is getting messages, or heartbeats show that it has them all.
-    #[doc(hidden)]
     #[must_use]
     pub fn hindrance(&self, now: Timestamp) -> Option<Hindrance> {
         let is_silent = now.since(self.last_received) > HEARTBEAT_LIFETIME;

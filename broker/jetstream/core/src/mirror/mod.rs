@@ -15,9 +15,7 @@ mod puller;
 pub mod pushed;
 pub mod readers;
 pub mod server;
-#[doc(hidden)]
 pub mod terms;
-#[doc(hidden)]
 pub mod window;
 pub mod witness;
 
@@ -25,9 +23,7 @@ pub mod witness;
 mod tests;
 
 pub use ancestry::{Ancestry, identity_of};
-#[doc(hidden)]
-pub use attachment::Hindrance;
-pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
+pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply, Hindrance};
 pub use copier::{Copied, Copier};
 pub use position::{OriginLineage, mirror_is_ahead};
 pub use puller::{FetchMode, MirrorStatus, Puller};

@@ -92,7 +92,6 @@ impl OriginLineage {
 
     /// For a source that enters another history with the last response: its position there, if it already has the response's
     /// first message. Its present position can show that, or one that it has given up.
-    #[doc(hidden)]
     #[must_use]
     pub fn already_copied(&self, answer: &FetchAnswer, reader: &StreamMachine, key: &str) -> Option<Origin> {
         let (lineage, first) = self.lineage.as_ref().zip(answer.seqs.first().copied())?;

@@ -6,7 +6,6 @@ use levee_protocol::api::{AckPolicy, ConsumerConfig};
 pub const PUSHED_KEY: &str = "_levee.reader.pushed";
 
 /// The metadata key of a consumer whose reader knows that its account lacks the import for flow control replies.
-#[doc(hidden)]
 pub const CANNOT_REPLY_KEY: &str = "_levee.reader.cannot_reply";
 
 /// In a heartbeat to a reader: the number of undelivered messages. Present if there are any, or if a flow control reply is

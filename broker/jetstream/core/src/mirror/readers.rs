@@ -72,7 +72,6 @@ pub fn identify(reader: &mut Reader, site: &str, origin_site: &str) {
 
 /// Returns the next command that the origin must apply to track a reader before it responds, or `None` if it
 /// is up to date. Applying the command can make another one necessary.
-#[doc(hidden)]
 pub fn tracking_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -199,7 +198,6 @@ pub fn initial_requests(stream: &StreamAssignment, origin: &str, domain: &str) -
 /// Returns the command that registers a reader before the origin leaves limits retention, under which it
 /// tracks no readers. The consumer starts at the reader's configured start, and the reader's next request
 /// settles what it has stored.
-#[doc(hidden)]
 pub fn preregister_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -319,7 +317,6 @@ pub(crate) fn remote_site(config: &ConsumerConfig) -> Option<&str> {
 }
 
 /// A mirror or source in another site that a stream keeps messages for.
-#[doc(hidden)]
 #[derive(Debug, Eq, PartialEq)]
 pub struct RemoteReader {
     /// The consumer that represents it.
@@ -333,7 +330,6 @@ pub struct RemoteReader {
 }
 
 /// The readers of a stream in another site.
-#[doc(hidden)]
 #[must_use]
 pub fn in_site(machine: &StreamMachine, site: &str) -> Vec<RemoteReader> {
     let remote = machine.consumers().filter(|(_, ledger)| remote_site(ledger.config()) == Some(site));

@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use levee_protocol::api::consumer_policy::ConsumerDefaults;
-use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
+use levee_protocol::api::consumer_policy::{ConsumerDefaults, TRIGGER_PREFIX};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, SpanState};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -38,7 +37,6 @@ impl StreamMachine {
     }
 
     /// The configuration by which a consumer delivers in this stream.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_effect<'a>(&self, config: &'a ConsumerConfig) -> Cow<'a, ConsumerConfig> {
         config.in_effect(self.consumer_defaults().map(Arc::as_ref))

@@ -19,7 +19,6 @@ const DELETED_PAGE_BYTES: usize = 560;
 
 impl StreamMachine {
     /// The approximate bytes of the state. Called after every command, so it must take constant time.
-    #[doc(hidden)]
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let (messages, subjects) = (&self.messages, &self.messages.subjects);
@@ -40,14 +39,12 @@ impl StreamMachine {
     }
 
     /// How many subjects have messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn subject_count(&self) -> usize {
         self.messages.subjects.len()
     }
 
     /// Whether this subject has messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_subject(&self, subject: &[u8]) -> bool {
         self.messages.subjects.position(subject).is_some()

@@ -12,7 +12,6 @@ use crate::feed::standby::time_of;
 impl StreamMachine {
     /// An inventory whose ranges have only their ends: `ends`, or else those that divide the stream evenly. The caller fills in
     /// each with [`Self::range_digest`], and can let commands be applied in between.
-    #[doc(hidden)]
     #[must_use]
     pub fn blank_inventory(&self, mut ends: Vec<u64>, after_seq: u64) -> Inventory {
         let last_seq = self.messages.last;
@@ -40,7 +39,6 @@ impl StreamMachine {
     }
 
     /// Describes the live messages within `first..=last`. It takes one step for each run of them, and one read.
-    #[doc(hidden)]
     #[must_use]
     pub fn range_digest(&self, first: u64, last: u64, view: &dyn MessageView) -> RangeDigest {
         let (mut hasher, mut messages, mut newest) = (SipHasher13::new(), 0, None);

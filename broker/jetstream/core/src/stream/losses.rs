@@ -25,7 +25,6 @@ const BATCH_SPAN: Nanos = Nanos::from_secs(1);
 const RECENT: Nanos = Nanos::from_secs(15 * 60);
 
 /// What one reader has lost since this replica was loaded.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Loss {
     /// The name of a consumer, or of a stream that copies this one.
@@ -39,7 +38,6 @@ pub struct Loss {
 }
 
 /// A number of messages.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LossCount {
     /// Their number.
@@ -154,7 +152,6 @@ impl Losses {
 
 impl StreamMachine {
     /// The readers that have lost messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn losses(&self, now: Timestamp) -> Vec<Loss> {
         let of_consumers = self.losses.consumers.iter().map(|(name, losses)| Loss {
@@ -168,7 +165,6 @@ impl StreamMachine {
     }
 
     /// The latest consecutive sequences that `max_msgs`, `max_bytes` or `max_age` removed since this replica was loaded.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_evicted(&self) -> Range<u64> {
         self.losses.last_evicted.clone()

@@ -94,23 +94,16 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use losses::{Loss, LossCount};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
-#[doc(hidden)]
 pub use possible_loss::PossibleLoss;
 pub(crate) use publish::compose::is_valid_subject;
 pub use publish::compose::{Composition, Republished};
-#[doc(hidden)]
 pub use publish::objects::ObjectChunks;
-#[doc(hidden)]
 pub use reads::tallied::WantedTally;
-#[doc(hidden)]
 pub use retention::growth::Growth;
 pub(crate) use retention::purge::SEQ_MAX;
-pub use site::LateArrivals;
-#[doc(hidden)]
-pub use site::Site;
+pub use site::{LateArrivals, Site};
 pub use state::Loading;
 pub(crate) use subject_spans::{Sought, Stretch};
 pub use subject_spans::{SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
@@ -121,7 +114,6 @@ pub use view::{MessageView, ReadFailed};
 const TICK_INTERVAL: Nanos = Nanos::from_millis(250);
 
 /// The position of an entry in its Raft log.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct EntryId {
     /// Its index, which also identifies anything that it creates.
@@ -195,7 +187,6 @@ impl StreamMachine {
     }
 
     /// Applies one committed entry. The server, the offline tools and the tests all apply entries here.
-    #[doc(hidden)]
     pub fn apply_entry(
         &mut self,
         EntryId { index, raft_term }: EntryId,

@@ -13,7 +13,6 @@ use super::state::Settings;
 use super::{Outcome, Reply, StreamMachine, gap};
 
 /// The stream's last recovery from a power cut that may have taken acknowledged messages.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PossibleLoss {
     /// When the stream came back.
@@ -41,14 +40,12 @@ pub(super) struct StoredLoss {
 
 impl StreamMachine {
     /// Whether the stream's configuration lets it acknowledge publishes before their sync.
-    #[doc(hidden)]
     #[must_use]
     pub fn acks_early(&self) -> bool {
         self.level >= FeatureLevel::V7 && self.settings.as_ref().is_some_and(|settings| settings.acks_early)
     }
 
     /// The last time that the stream may have lost acknowledged messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn possible_loss(&self) -> Option<PossibleLoss> {
         self.possible_loss.map(|stored| PossibleLoss {

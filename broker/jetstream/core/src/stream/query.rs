@@ -151,7 +151,6 @@ impl StreamMachine {
     }
 
     /// The runs of [`deleted`](Self::deleted) that `num_deleted` counts.
-    #[doc(hidden)]
     pub fn deleted_outside_gaps(&self) -> impl Iterator<Item = (Seq, Seq)> {
         self.deleted().filter(|(first, last)| !gap::is_wide(first.0, last.0))
     }

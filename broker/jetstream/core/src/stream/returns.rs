@@ -20,7 +20,6 @@ impl StreamMachine {
     /// The command that returns a message, or why there is none. The leader checks the message here, so that applying reads nothing.
     ///
     /// The command's reply is [`Reply::Reset`], or [`Reply::None`] if the consumer has not settled the message.
-    #[doc(hidden)]
     pub fn return_command(
         &self,
         name: &ConsumerName,
@@ -41,7 +40,6 @@ impl StreamMachine {
     }
 
     /// The response that a return would get now. `letter_mark` is that of the request.
-    #[doc(hidden)]
     pub fn would_return(
         &self,
         name: &ConsumerName,

@@ -92,7 +92,6 @@ use super::{MessageView, gap};
 use crate::consumer::Consumers;
 
 /// A stream as the rules between sites read it: their own state, and the parts of the stream that they depend on.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Site<'a> {
     pub(super) state: &'a SiteState,

@@ -13,7 +13,6 @@ use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 impl StreamMachine {
     /// The stream between sites.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub const fn site(&self) -> Site<'_> {

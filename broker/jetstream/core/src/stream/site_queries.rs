@@ -21,7 +21,6 @@ impl StreamMachine {
     }
 
     /// The first half of [`Self::backup_cut`]. Fails if the message that identifies `base` cannot be read.
-    #[doc(hidden)]
     pub fn backup_draft(
         &self,
         base: Option<&Base>,

@@ -80,7 +80,6 @@ impl StreamMachine {
     }
 
     /// The first message at or after `from` that is live, not aborted, and not below a purge of all subjects.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn next_kept(&self, from: Seq) -> Option<Seq> {

@@ -57,13 +57,11 @@ pub trait MessageView {
 
     /// Fails with [`ReadFailed::Uncached`] if the reader builds this tally, and then repeats the read. Otherwise the query
     /// examines the subjects in one piece.
-    #[doc(hidden)]
     fn miss_tally(&self, _wanted: WantedTally) -> Result<(), ReadFailed> {
         Ok(())
     }
 
     /// If this read is being repeated, the stream's first and last sequence at its first attempt.
-    #[doc(hidden)]
     fn first_bounds(&self) -> Option<(Seq, Seq)> {
         None
     }
@@ -71,7 +69,6 @@ pub trait MessageView {
 
 impl dyn MessageView + '_ {
     /// If `error` is that of an uncached message, has these stored messages loaded with it, which saves attempts.
-    #[doc(hidden)]
     pub fn load_also(&self, error: &ReadFailed, seqs: impl Iterator<Item = Seq>) {
         if error.is_uncached() {
             seqs.for_each(|seq| drop(self.record(seq)));

@@ -21,14 +21,12 @@ pub struct Buses {
 
 impl Directory {
     /// Replaces what is known of buses. A server without JetStream knows only the streams that they have created.
-    #[doc(hidden)]
     pub fn set_buses(&self, buses: BusesByStream) {
         self.streams.write().buses = buses;
         self.bump_generation();
     }
 
     /// Whether a bus with `bindings` uses a stream.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_bindings(&self, account: &AccountName, stream: &str) -> bool {
         self.streams
@@ -41,7 +39,6 @@ impl Directory {
 
     /// The name of a group's stream, without a partition's suffix, if a bus may use it. A stream that a bus has created counts
     /// before that bus is known here.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_of_buses(&self, group: GroupId) -> Option<String> {
         let streams = self.streams.read();
@@ -53,7 +50,6 @@ impl Directory {
 
     /// If the stream or standby of a subject must have an MQTT message before that is acknowledged: the size of the largest
     /// message that it takes.
-    #[doc(hidden)]
     #[must_use]
     pub fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
         let streams = self.streams.read();

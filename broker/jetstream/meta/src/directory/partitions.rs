@@ -24,7 +24,6 @@ impl Partitions {
     }
 
     /// The same for the stream of a bus with `bindings`.
-    #[doc(hidden)]
     #[must_use]
     pub fn choose_for_event(&self, subject: &[u8], header: &[u8], payload: &[u8]) -> Option<GroupId> {
         self.groups[self.key.partition_of_event(subject, header, payload, self.groups.len())]

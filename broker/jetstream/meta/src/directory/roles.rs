@@ -79,25 +79,21 @@ impl Directory {
     }
 
     /// The same for a stream's group.
-    #[doc(hidden)]
     pub fn is_standby_group(&self, group: GroupId) -> bool {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_standby)
     }
 
     /// Whether a restore is filling a stream to replace another one.
-    #[doc(hidden)]
     pub fn is_staged(&self, group: GroupId) -> bool {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_staged)
     }
 
     /// Whether a stream is a standby or fenced.
-    #[doc(hidden)]
     pub fn is_passive(&self, group: GroupId) -> bool {
         self.is_standby_group(group) || self.streams.read().is_fenced(group)
     }
 
     /// The fenced stream or standby that a publish is meant for.
-    #[doc(hidden)]
     pub fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
         let streams = self.has_had_passive.load(Ordering::Relaxed).then(|| self.streams.read())?;
         let known = streams.by_account.get(account)?;
@@ -108,7 +104,6 @@ impl Directory {
     }
 
     /// Any stream of the account whose writes another site takes, or only the one of this name.
-    #[doc(hidden)]
     pub fn passive_stream(&self, account: &AccountName, only: Option<&str>) -> Option<String> {
         let streams = self.has_had_passive.load(Ordering::Relaxed).then(|| self.streams.read())?;
         let known = streams.by_account.get(account)?;

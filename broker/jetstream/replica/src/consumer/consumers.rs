@@ -132,7 +132,6 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Waits until a consumer has a driver. `None` if it never will, because it is deleted or the drivers have ended.
-    #[doc(hidden)]
     pub async fn wait_for_driver(&self, name: &ConsumerName) -> Option<Arc<Driver<H>>> {
         loop {
             // Created before the checks, so that no notification is missed.
@@ -309,13 +308,11 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Suspends all deliveries, because the node stops or rebuilds this leader. Acks still count.
-    #[doc(hidden)]
     pub fn begin_stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
     }
 
     /// After [`begin_stop`](Self::begin_stop): returns when all deliveries are sent, and committed along with the acks so far.
-    #[doc(hidden)]
     pub async fn commit_all(&self) {
         self.settle().await;
         self.progress.acks_applied().await;

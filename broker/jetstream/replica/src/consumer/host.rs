@@ -50,23 +50,19 @@ pub trait Host: Send + Sync + 'static {
     fn report_pulls(&self, _route: &mut RouteBatch, _reports: &[Report]) {}
 
     /// Whether the owner of pull requests has disconnected within this time, and so may not know them any more.
-    #[doc(hidden)]
     fn is_owner_gone(&self, _owner: NodeId, _within: Nanos) -> bool {
         false
     }
 
     /// Keeps acks that no driver has processed for the next leader.
-    #[doc(hidden)]
     fn hold_acks(&self, _batch: &Inbound) {}
 
     /// Serves the request of a `+NXT` from all partitions. Returns false if this partition has to serve it.
-    #[doc(hidden)]
     fn pull_from_partitions(&self, _consumer: &ConsumerName, _reply: &[u8], _body: &[u8]) -> bool {
         false
     }
 
     /// Reports that a worker's client has reconnected, as the second of these workers.
-    #[doc(hidden)]
     fn on_reconnect(&self, _consumer: &ConsumerName, _workers: (u64, u64)) {}
 
     /// Publishes an advisory about a consumer's message or priority group.
@@ -100,7 +96,6 @@ pub trait StreamReplica: Send + Sync + 'static {
     fn now(&self, clock: &Clock) -> Timestamp;
 
     /// Whether progress that no client waits for may commit before its sync.
-    #[doc(hidden)]
     fn acks_early(&self) -> bool {
         false
     }
@@ -109,7 +104,6 @@ pub trait StreamReplica: Send + Sync + 'static {
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T;
 
     /// Like `read`, but may let `look` fail at an uncached message, load that while entries are applied, and call `look` again.
-    #[doc(hidden)]
     fn try_read_messages<T>(
         &self,
         look: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, ReadFailed>,

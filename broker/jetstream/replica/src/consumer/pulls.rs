@@ -157,7 +157,6 @@ impl Pulls {
 
     /// Takes a pull request from a client, or from a peer that wants no reports. Returns the peer that it was sent to. The consumer
     /// is notified when `client` disconnects.
-    #[doc(hidden)]
     pub fn accept_from(
         self: &Arc<Self>,
         client: Option<&ClientInfo>,

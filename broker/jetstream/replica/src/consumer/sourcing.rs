@@ -30,11 +30,13 @@ pub struct Extent {
 }
 
 /// Where a reader was told to begin, and the stream that it has read since.
-#[doc(hidden)]
 #[derive(Deserialize, Serialize)]
 pub struct ReaderStart {
+    /// The identity of that stream.
     pub identity: String,
+    /// The start sequence.
     pub seq: u64,
+    /// The start time, if it was given one.
     pub time: Option<i64>,
 }
 
@@ -54,7 +56,6 @@ impl ReaderStart {
 }
 
 /// Adds a page of the stream's terms to a response, if the stream offers any.
-#[doc(hidden)]
 pub fn show_terms(config: &mut ConsumerConfig, machine: &StreamMachine, raft_term: u64, end: u64) {
     if !terms::are_offered(machine) {
         return;
@@ -68,13 +69,11 @@ pub fn show_terms(config: &mut ConsumerConfig, machine: &StreamMachine, raft_ter
 }
 
 /// Whether an origin's response is about its terms too. Those of nats-server and of earlier releases are not.
-#[doc(hidden)]
 pub fn offers_terms(config: &ConsumerConfig) -> bool {
     config.metadata.contains_key(TERMS_KEY)
 }
 
 /// The page of terms in an origin's response.
-#[doc(hidden)]
 pub fn shown_terms(config: &ConsumerConfig) -> Option<TermReport> {
     serde_json::from_str(config.metadata.get(TERMS_KEY)?).ok()
 }

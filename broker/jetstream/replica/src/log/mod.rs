@@ -31,9 +31,7 @@ use levee_protocol::ids::GroupId;
 pub use self::append::Run;
 pub use self::position::{Position, positions};
 pub use self::read::Page;
-pub use self::transactions::end_transaction;
-#[doc(hidden)]
-pub use self::transactions::unless_replaced;
+pub use self::transactions::{end_transaction, unless_replaced};
 use crate::stream::duty::DutyRegistry;
 use crate::stream::{Leader, LeaderHandle, Replica, StreamHost};
 
@@ -83,7 +81,6 @@ impl Log {
     }
 
     /// Whether `count` replicas have all that is committed, or get it in time.
-    #[doc(hidden)]
     pub async fn wait_for_copies(&self, count: usize, timeout: Duration) -> bool {
         self.replica.group().wait_for_copies(count, timeout).await
     }

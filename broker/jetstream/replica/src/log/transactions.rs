@@ -47,7 +47,6 @@ impl Log {
     }
 
     /// The transactions that must be aborted, because they hold back too many messages beyond the limits.
-    #[doc(hidden)]
     #[must_use]
     pub fn overfilling_transactions(&self) -> Vec<TransactionId> {
         let (stream, quota) = (self.replica.assignment(), self.host.quota());
@@ -117,7 +116,6 @@ pub async fn end_transaction(
 }
 
 /// Awaits a call to a stream's leader. `None` soon after another server leads, because one that hangs would use up the timeout.
-#[doc(hidden)]
 pub async fn unless_replaced<T>(
     directory: &Directory,
     group: GroupId,

@@ -38,7 +38,6 @@ type Look<'a> = dyn FnMut(&StreamMachine, &dyn MessageView) -> bool + 'a;
 impl Replica {
     /// Like [`Self::read`], but releases the lock to read from the disk. `look` is called again if it fails after it has missed a
     /// message, and entries may be applied in between.
-    #[doc(hidden)]
     #[track_caller]
     pub fn try_read_messages<T, E>(
         &self,
@@ -50,7 +49,6 @@ impl Replica {
     }
 
     /// Like [`Self::try_read_messages`], for a `look` that may hide failed reads. It is called until it misses nothing.
-    #[doc(hidden)]
     #[track_caller]
     pub fn read_messages<T>(&self, look: impl Fn(&StreamMachine, &dyn MessageView) -> T) -> T {
         let mut result = None;

@@ -31,7 +31,6 @@ pub fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch:
 
 /// Like [`encode`], with a trailer if there is one. Only for frames of requests, of which every release skips the items that have
 /// no API subject.
-#[doc(hidden)]
 #[must_use]
 pub fn encode_with_trailer(
     account: &AccountName,
@@ -43,7 +42,6 @@ pub fn encode_with_trailer(
 }
 
 /// The trailer of a decoded batch.
-#[doc(hidden)]
 #[must_use]
 pub fn trailer(batch: &Inbound) -> Option<&[u8]> {
     batch.items.last().filter(|item| batch.subject(item).is_empty()).map(|item| batch.payload(item))

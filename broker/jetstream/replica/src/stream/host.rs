@@ -33,7 +33,6 @@ pub struct StreamHost {
     /// The server that the streams are on.
     pub server: Arc<Server>,
     /// The memory of the replicas' state.
-    #[doc(hidden)]
     pub memory: StateMemory,
     replicas: Replicas,
     quota: Quota,

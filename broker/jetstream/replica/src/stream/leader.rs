@@ -62,7 +62,6 @@ pub struct Leader {
     /// Gets that wait for a quorum to confirm this leader.
     pub reads: ReadQueue,
     /// Gets that a quorum had confirmed on arrival, and that wait only for removals or for each other.
-    #[doc(hidden)]
     pub confirmed_reads: ReadQueue,
     /// The stream's consumers.
     pub consumers: Arc<Consumers<ConsumerHost>>,
@@ -456,7 +455,6 @@ impl Drop for RestartGuard {
 
 impl Replica {
     /// Proposes a command and waits for its reply, and for the removals that it causes. Fails on every node but the leader.
-    #[doc(hidden)]
     pub async fn commit(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         self.tally_before(command);
         let (index, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
@@ -465,7 +463,6 @@ impl Replica {
     }
 
     /// [`unavailable::failed`] for a proposal to this stream.
-    #[doc(hidden)]
     #[track_caller]
     #[must_use]
     pub fn failed(&self, attempted: &str, error: &ProposeError) -> ApiError {

@@ -16,11 +16,9 @@ pub mod forwarder;
 mod host;
 pub mod ingest;
 pub mod leader;
-#[doc(hidden)]
 pub mod lock;
 pub mod machine;
 pub mod members;
-#[doc(hidden)]
 pub mod memory;
 pub mod no_responders;
 pub mod probe;
@@ -215,7 +213,6 @@ impl Replica {
     }
 
     /// The time of the last tick. Gets skip only the messages that had expired by then.
-    #[doc(hidden)]
     #[must_use]
     pub fn ticked(&self) -> Timestamp {
         Timestamp(self.ticked.load(Ordering::Acquire))

@@ -39,7 +39,6 @@ impl ReadQueue {
     }
 
     /// Like [`push`](Self::push), for a read that a follower may have forwarded with its confirmation.
-    #[doc(hidden)]
     pub fn push_with(
         &self,
         read: Read,
@@ -104,7 +103,6 @@ pub struct Batch {
     /// When the first of them arrived.
     pub since: Option<Instant>,
     /// The confirmation that each of them arrived with, if there is one.
-    #[doc(hidden)]
     pub confirmation: Option<Confirmation>,
 }
 

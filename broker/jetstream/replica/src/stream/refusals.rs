@@ -37,13 +37,11 @@ impl Episode {
 
 impl Replica {
     /// How many publishes this replica has refused as the leader.
-    #[doc(hidden)]
     pub fn refused_total(&self) -> u64 {
         self.refusals.lock().total
     }
 
     /// The number of recent refusals that no other problem explains, and the reason for the last.
-    #[doc(hidden)]
     pub fn recent_refusals(&self) -> Option<(u64, String)> {
         let (revision, refusals) = (self.assignment().revision, self.refusals.lock());
         let episode = refusals.latest.as_ref().filter(|episode| episode.continues(revision))?;

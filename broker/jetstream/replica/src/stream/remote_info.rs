@@ -83,7 +83,6 @@ pub async fn decided(host: &StreamHost, assignment: &StreamAssignment) -> Result
 
 /// Like [`from_leaders`], but also waits for the sweeps that put these assignments into effect. A stream whose sweep takes
 /// too long is left out.
-#[doc(hidden)]
 pub async fn adopted(
     host: &StreamHost,
     streams: &[&StreamAssignment],

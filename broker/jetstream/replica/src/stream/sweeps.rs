@@ -21,14 +21,12 @@ impl Replica {
     }
 
     /// Returns true when the stream has no sweep, and false when this node cannot end them.
-    #[doc(hidden)]
     pub async fn swept(&self) -> bool {
         !self.is_sweeping()
             || Box::pin(self.while_advancing(|| (!self.is_sweeping()).then_some(()))).await.is_some()
     }
 
     /// Gives the sweeps of purges and rollups a moment to correct the counts. Takes the stream's lock only during a sweep.
-    #[doc(hidden)]
     pub async fn settle_counts(&self) {
         if self.is_sweeping() {
             let are_exact = || self.read(|machine, _| !machine.counts_purged()).then_some(());

@@ -63,7 +63,6 @@ pub(super) fn records<'a>(
 }
 
 /// The bytes that an account's streams hold in the whole cluster, with every replica. Its limits apply to these.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccountUsage {
     /// In memory streams.
@@ -73,7 +72,6 @@ pub struct AccountUsage {
 }
 
 /// The usage of each account that has streams. It asks no other node, and waits for no stream.
-#[doc(hidden)]
 pub fn by_account(host: &StreamHost) -> BTreeMap<AccountName, AccountUsage> {
     let mut bytes = host.quota().reported_bytes();
     for ReplicaSize { assignment, total_bytes, led_in, .. } in host.replicas().sizes() {

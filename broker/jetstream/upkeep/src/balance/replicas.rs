@@ -134,7 +134,6 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
 
 /// The command that starts a move, which is checked against the cluster as it is now. `None` if the move was started before,
 /// so that a request can be repeated.
-#[doc(hidden)]
 pub fn move_command<'a>(
     server: &'a Server,
     request: &'a ReplicaMove,

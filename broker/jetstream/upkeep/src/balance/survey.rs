@@ -52,7 +52,6 @@ impl Survey {
 }
 
 /// The leaderships of all servers, judged by the driver's rule, for `levee rebalance`.
-#[doc(hidden)]
 pub fn leader_loads(server: &Server) -> Vec<LeaderLoad> {
     let (survey, online) = (Survey::take(server), server.nodes.reachable());
     let mut loads: Vec<LeaderLoad> = server.nodes.meta().read(|machine| {

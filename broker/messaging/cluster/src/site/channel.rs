@@ -100,7 +100,6 @@ pub struct ChannelReceiver {
 
 impl ChannelReceiver {
     /// The bytes that [`recv`](Self::recv) has read, including those of an incomplete frame.
-    #[doc(hidden)]
     #[must_use]
     pub fn received_bytes(&self) -> u64 {
         self.reader.received_bytes

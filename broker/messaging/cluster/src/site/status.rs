@@ -57,7 +57,6 @@ impl Links {
     }
 
     /// The shortest round trip that this server's connections to a site have seen; zero if it has none.
-    #[doc(hidden)]
     #[must_use]
     pub fn distance(&self, site: &str) -> Nanos {
         let Some(remote) = self.remotes.read().get(site).cloned() else { return Nanos::ZERO };

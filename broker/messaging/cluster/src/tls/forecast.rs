@@ -12,7 +12,6 @@ use crate::PeerView;
 
 impl RouteTls {
     /// The chain that this server would present, in DER. Empty if it has several, because the handshake chooses then.
-    #[doc(hidden)]
     #[must_use]
     pub fn own_chain(&self) -> Vec<Vec<u8>> {
         match self.keyring.current().certified.as_slice() {
@@ -22,7 +21,6 @@ impl RouteTls {
     }
 
     /// Why this server would refuse a peer that presents `chain`, if it would.
-    #[doc(hidden)]
     #[must_use]
     pub fn would_refuse(&self, peer: &PeerView, chain: &[Vec<u8>]) -> Option<String> {
         let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();

@@ -77,7 +77,6 @@ pub fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String> {
 }
 
 /// Checks that a server's certificate has the dialed name, and is one of the authorities or chains to one.
-#[doc(hidden)]
 pub fn verifier_by_name(
     authorities: Authorities,
     algorithms: WebPkiSupportedAlgorithms,

@@ -30,7 +30,6 @@ pub enum Offered {
 
 impl<S> Client<S> {
     /// Like [`Self::publish`], unless the message has to wait. It counts against the rate limits at once.
-    #[doc(hidden)]
     #[inline]
     pub fn offer(&mut self, message: MessageRef<'_>, wait: Wait) -> Offered {
         self.refresh_routes();
@@ -47,7 +46,6 @@ impl<S> Client<S> {
     }
 
     /// The streams that confirm a message on a subject that the user may publish to.
-    #[doc(hidden)]
     pub fn confirming_streams(&mut self, subject: &[u8]) -> Vec<ConfirmingStream> {
         self.refresh_routes();
         let route = self.publisher.route_again(subject);
@@ -55,7 +53,6 @@ impl<S> Client<S> {
     }
 
     /// Stages a held message for those who subscribe now, and for all streams but these.
-    #[doc(hidden)]
     pub fn publish_held(
         &mut self,
         message: MessageRef<'_>,

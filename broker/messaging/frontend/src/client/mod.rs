@@ -28,7 +28,6 @@ use levee_runtime::budget::Share;
 use levee_runtime::clock;
 use levee_runtime::net::tcp;
 
-#[doc(hidden)]
 pub use self::held::{Offered, Wait};
 use self::port::PortState;
 pub use self::port::{AuthOverrides, ClientHandler, ClientPort};
@@ -190,20 +189,17 @@ impl<S> Client<S> {
 
     /// Why it may not stay in this site. When that begins, it [needs reauthorization](Self::needs_reauthorization), and is
     /// closed a moment later.
-    #[doc(hidden)]
     #[must_use]
     pub fn site_refusal(&self) -> Option<String> {
         self.port.sessions.site_refusal(&self.handle)
     }
 
     /// Records how often it has promised to ping, for `levee site drill`. Zero means never.
-    #[doc(hidden)]
     pub fn declare_ping_interval(&self, interval: Duration) {
         self.handle.liveness.pings.set_interval(if interval.is_zero() { Duration::MAX } else { interval });
     }
 
     /// Whether this site would turn it away whichever user it is, apart from those of the system account.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_refused_before_login(&self) -> bool {
         let (auth, sessions) = (self.port.auth.load(), &self.port.sessions);
@@ -561,7 +557,6 @@ impl<S> Client<S> {
     }
 
     /// A share of the server's budget for unread messages, for a queue that the protocol keeps.
-    #[doc(hidden)]
     #[must_use]
     pub fn unread_share(&self) -> Share {
         self.handle.outbound.share().sibling()

@@ -56,7 +56,6 @@ pub trait ClientHandler: Send + Sync + 'static {
     }
 
     /// Lame duck mode: the port is closed, and the node has transferred its leaderships. Must not block.
-    #[doc(hidden)]
     fn on_lame_duck(&self) {}
 
     /// See [`Frontend::save`].

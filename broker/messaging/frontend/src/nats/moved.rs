@@ -35,7 +35,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Sessions {
     /// Serves [`ClientsRpc`]. The future sends clients away until it is dropped.
-    #[doc(hidden)]
     pub fn follow_homes(self: &Arc<Self>, peers: &Peers) -> impl Future<Output = ()> + use<> {
         peers.serve(ClientsRpc, self, respond);
         let (sessions, mut changes) = (Arc::clone(self), self.router().homes().changes());

@@ -484,7 +484,6 @@ impl Sessions {
     }
 
     /// A share of the budget for unread messages, for a buffer that belongs to no connection.
-    #[doc(hidden)]
     #[must_use]
     pub fn unread_share(&self) -> Share {
         self.unread.load().share()

@@ -139,7 +139,6 @@ impl Router {
     }
 
     /// Whether a subject stands for the reply subject of an imported request, which only this node can resolve.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_own_import_reply(&self, subject: &[u8]) -> bool {
         subject.starts_with(self.crossings.prefix.as_bytes())

@@ -131,7 +131,6 @@ impl AccountRules {
 
 impl AccountTable {
     /// Whether a mapping applies to a client's message on `subject`.
-    #[doc(hidden)]
     pub fn is_mapped(&self, subject: &[u8]) -> bool {
         let rules = self.rules.load();
         rules.as_ref().is_some_and(|rules| rules.mapping(subject).is_some())
@@ -148,7 +147,6 @@ impl AccountTable {
     }
 
     /// Whether a subscriber gets `subject` through a stream import, in an account that imports no service under `reply`.
-    #[doc(hidden)]
     pub fn lacks_reply_import(&self, subject: &[u8], reply: &[u8]) -> bool {
         self.any_crossing(subject, &|importer, local| {
             importer.has_literal_interest(local) && !importer.imports_service(reply)

@@ -123,7 +123,6 @@ impl Requester {
     }
 
     /// Like [`Self::with_inbox`], but a request reaches only the stream that captures its subject. No permissions apply.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_streams(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
         Self::with_publish(router, user, prefix, LocalClient::publish_to_stream)

@@ -26,7 +26,6 @@ pub struct ConfirmingStream {
 impl Publisher {
     /// The streams that confirm the next message on this route, after mappings and imports. With a `size`, only those that would
     /// refuse a message of that size.
-    #[doc(hidden)]
     #[inline]
     pub fn confirming_streams(
         &mut self,
@@ -42,7 +41,6 @@ impl Publisher {
     }
 
     /// Like [`Self::publish`], for all destinations but these streams.
-    #[doc(hidden)]
     pub fn publish_past_streams(
         &mut self,
         id: RouteId,

@@ -1,4 +1,4 @@
-//! Compiles JSON Schemas for `levee-events`. This crate is internal to Levee.
+//! Compiles JSON Schemas for `levee-events`.
 //!
 //! The compiler and all validators of `jsonschema` are generic, so a fully optimized crate that calls them compiles them a
 //! second time. This crate is optimized for size, like `jsonschema`, which lets it link to the copy in that library.

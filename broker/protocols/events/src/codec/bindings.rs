@@ -23,7 +23,6 @@ const SECRET_HEADERS: [&str; 2] = ["authorization", "cookie"];
 
 impl Message<'_> {
     /// Like [`Self::to_event_in`], for a bus with `bindings`.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_event_by_bindings(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
         let header = HeaderBlock(self.header);
@@ -49,7 +48,6 @@ impl Message<'_> {
     }
 
     /// The event as its publisher sent it. `None` if the message is no valid event, and is wrapped in one.
-    #[doc(hidden)]
     #[must_use]
     pub fn decode_by_bindings(&self) -> Option<Event> {
         let (content_type, is_structured) = self.mode();

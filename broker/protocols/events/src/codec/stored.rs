@@ -102,7 +102,6 @@ impl Message<'_> {
 
     /// Like [`Self::to_event`], for a reader of all partitions. A given source does not name the partition, so the id must,
     /// because receivers deduplicate by the two.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_event_in(&self, partition: Option<u32>, wrap_as: Option<(&str, &str)>) -> Event {
         decode(self.header, self.payload)

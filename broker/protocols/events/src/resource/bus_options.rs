@@ -80,7 +80,6 @@ impl AttemptLimits {
 
 impl Bus {
     /// Like [`Self::deferred`], for JSON that may also have [`BusOptions`].
-    #[doc(hidden)]
     pub fn from_json(name: &str, spec: &Value) -> Result<Self, Invalid> {
         Self::deferred(name, BusOptions::split(spec)?.0)
     }

@@ -10,17 +10,14 @@ mod trigger;
 mod trigger_options;
 
 pub use self::bus::{Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
-#[doc(hidden)]
 pub use self::bus_options::{AttemptLimits, BusOptions};
 pub use self::event_type::{EventType, TypeSpec};
 pub use self::hook::HookSpec;
-#[doc(hidden)]
 pub use self::schedule::Schedule;
 pub use self::trigger::{
     Auth, BasicAuth, ClientCertificate, DeliverySpec, Format, Order, Signing, Start, StartSpec, Trigger,
     TriggerSpec,
 };
-#[doc(hidden)]
 pub use self::trigger_options::{AwsAuth, OAuth2, OnOutage, TriggerOptions};
 use crate::Invalid;
 

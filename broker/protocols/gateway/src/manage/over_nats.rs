@@ -29,10 +29,8 @@ pub const SUBJECT: &str = "$LEVEE.API.GATEWAY";
 pub const CHECK_SINKS: &str = "/v1/sinks/check";
 /// A `GET` of this path with the `stream` and `seq` of a dead letter as its body asks whether its trigger would still deliver the
 /// event. The response is `null`, or the reason why it would not.
-#[doc(hidden)]
 pub const CHECK_LETTER: &str = "/v1/letters/check";
 /// The path that says whether the `attempts` of the `bus` in the body were written apart from its other settings.
-#[doc(hidden)]
 pub const SEPARATE_ATTEMPTS: &str = "/v1/attempts/check";
 
 /// A request to a route that manages resources.
@@ -88,7 +86,6 @@ impl Management {
     }
 
     /// See [`CHECK_LETTER`]. It needs only the permission to read the dead letter.
-    #[doc(hidden)]
     pub async fn check_letter(
         &self,
         client: &Client,

@@ -57,7 +57,6 @@ struct Comparison {
 
 impl Monitor {
     /// Responds to the peers' comparisons from now on. The future makes this server's own, until it is dropped.
-    #[doc(hidden)]
     pub fn compare_configurations(
         self: Arc<Self>,
         tls: Option<Arc<RouteTls>>,

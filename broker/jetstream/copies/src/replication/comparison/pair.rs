@@ -21,7 +21,6 @@ use crate::replication::{Replicator, RoleTasks, STREAM_NOT_FOUND, describe, fenc
 
 /// What the operator must resolve between a stream and another site.
 #[derive(Clone, Default, Eq, PartialEq)]
-#[doc(hidden)]
 pub struct Finding {
     /// The stream there that accepts writes too.
     pub rival: Option<String>,

@@ -50,7 +50,6 @@ impl Dispatch {
     }
 
     /// Whether a client has pulled or subscribed under this leader, as of the last [`bind`](Self::bind).
-    #[doc(hidden)]
     #[must_use]
     pub fn has_had_client(&self) -> bool {
         self.has_had_client

@@ -35,7 +35,6 @@ impl Dispatch {
     }
 
     /// Whether delivery is suspended.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_suspended(&self) -> bool {
         self.is_suspended

@@ -69,7 +69,6 @@ impl Dispatch {
 
     /// The number of events in the next progress report, if nothing waits for its commit. A publisher may wait for the space
     /// of the messages that a report removes. A disposable consumer's report counts as one event, since losing it harms no client.
-    #[doc(hidden)]
     #[must_use]
     pub fn deferrable_events(&self, stream: &StreamMachine) -> Option<u64> {
         let settles = self.progress.has_settlements() || self.config.ack_policy == AckPolicy::None;

@@ -8,7 +8,6 @@ use crate::stream::{MessageView, StreamMachine};
 
 impl Dispatch {
     /// Goes on with an upper bound until `scan` is complete, if that costs more than `outlines_max`. Returns whether it does.
-    #[doc(hidden)]
     pub fn begin_estimate(
         &mut self,
         scan: &PendingScan,
@@ -27,14 +26,12 @@ impl Dispatch {
     }
 
     /// Whether the number of pending messages is only an upper bound.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_estimated(&self) -> bool {
         self.backlog.is_estimated()
     }
 
     /// Makes [`required_scan`](Self::required_scan) return the scan again. Call it if none is running.
-    #[doc(hidden)]
     pub fn end_estimate(&mut self) {
         self.backlog.end_estimate();
     }

@@ -15,7 +15,6 @@ use crate::mirror::pushed::delivers_to_reader;
 
 impl Dispatch {
     /// For a consumer that an earlier leader created or last reset: asks a mirror or source to attach again.
-    #[doc(hidden)]
     pub fn announce_leader(&mut self) {
         if let Some(push) = &mut self.push {
             push.announces_leader = delivers_to_reader(&self.config);
@@ -24,7 +23,6 @@ impl Dispatch {
 
     /// Widens the first window of a mirror or source that cannot answer flow control. `cannot_reply` gets the deliver subject and
     /// a flow control subject, once for each subscriber.
-    #[doc(hidden)]
     pub fn check_reply_route(&mut self, cannot_reply: impl FnOnce(&[u8], &[u8]) -> bool) {
         if let Some(push) = &mut self.push {
             push.check_reply_route(cannot_reply);

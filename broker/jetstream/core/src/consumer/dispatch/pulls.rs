@@ -71,14 +71,12 @@ impl Dispatch {
     }
 
     /// The pin, for the next leader.
-    #[doc(hidden)]
     #[must_use]
     pub fn carried_pin(&self, now: Timestamp) -> Option<CarriedPin> {
         self.priority.carried_pin(now)
     }
 
     /// Continues the previous leader's pin. Call it before the first request.
-    #[doc(hidden)]
     pub fn inherit_pin(&mut self, pin: CarriedPin, now: Timestamp) {
         self.priority.inherit_pin(pin, now);
     }
@@ -91,7 +89,6 @@ impl Dispatch {
 
     /// The statuses for the waiting requests that cannot return to their owners. `is_gone` reports whether an owner has
     /// disconnected within a time.
-    #[doc(hidden)]
     pub fn orphan_notices(&self, is_gone: &dyn Fn(NodeId, Nanos) -> bool, now: Timestamp) -> Vec<Notice> {
         let is_orphan = |waiter: &&Waiter| {
             waiter

@@ -47,7 +47,6 @@ struct Holder {
 }
 
 /// What a leader knows about a worker that has messages.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkerState {
     /// The hash of the inbox of its last pull or delivery.
@@ -138,20 +137,17 @@ impl Workers {
 
 impl Dispatch {
     /// Whether the consumer acts on its workers' disconnects.
-    #[doc(hidden)]
     #[must_use]
     pub fn tracks_workers(&self) -> bool {
         self.workers.grace.is_some()
     }
 
     /// Names the worker of the request that is passed to [`on_tracked_pull`](Self::on_tracked_pull) next.
-    #[doc(hidden)]
     pub fn set_worker(&mut self, ticket: Ticket, worker: u64) {
         self.workers.by_request.insert(ticket, worker);
     }
 
     /// Names the sender of the ack of any kind that is passed to [`on_ack`](Self::on_ack) next.
-    #[doc(hidden)]
     pub fn on_worker_ack(&mut self, ack: &AckReply<'_>, worker: u64, now: Timestamp) {
         if let Some(&holder) = self.workers.by_message.get(&ack.stream_seq)
             && self.is_current_attempt(ack.stream_seq, ack.attempt)
@@ -161,7 +157,6 @@ impl Dispatch {
     }
 
     /// Names the sender of a progress ack, which may have reconnected or got the message from another leader.
-    #[doc(hidden)]
     pub fn on_worker_progress(&mut self, ack: &AckReply<'_>, worker: u64, now: Timestamp) {
         if let Some(earlier) = self.set_holder(ack.stream_seq, ack.attempt, worker) {
             self.pass_pin(earlier, worker, now);
@@ -169,7 +164,6 @@ impl Dispatch {
     }
 
     /// Shortens a worker's pin and the ack wait of its messages to the grace period. A successor restores both.
-    #[doc(hidden)]
     pub fn on_disconnect(&mut self, worker: u64, now: Timestamp) {
         let Workers { grace: Some(grace), by_request, closed, .. } = &mut self.workers else {
             return;
@@ -185,7 +179,6 @@ impl Dispatch {
     }
 
     /// Handles a disconnect that says nothing about the worker's health, because its server stops. No grace period begins.
-    #[doc(hidden)]
     pub fn on_sent_away(&mut self, worker: u64, now: Timestamp) {
         for seq in self.workers.messages_of(worker) {
             self.remember_wait(seq);
@@ -196,7 +189,6 @@ impl Dispatch {
     }
 
     /// Records that a worker's client has reconnected as `successor`. Returns whether that is news.
-    #[doc(hidden)]
     pub fn on_reconnect(&mut self, worker: u64, successor: u64, now: Timestamp) -> bool {
         let holders = &mut self.workers.holders;
         if worker == successor || holders.get(&successor).is_some_and(|it| it.state.is_closed) {
@@ -211,13 +203,11 @@ impl Dispatch {
     }
 
     /// Takes the workers whose successors this dispatcher has recognized itself, each with its successor.
-    #[doc(hidden)]
     pub fn take_reconnects(&mut self) -> Vec<(u64, u64)> {
         std::mem::take(&mut self.workers.recognized)
     }
 
     /// For the next leader: the pinned worker, and each message that a worker has, with its attempt and that worker.
-    #[doc(hidden)]
     pub fn carried_workers(&self) -> (Option<u64>, impl Iterator<Item = (Seq, u32, u64)>) {
         let held = self
             .workers
@@ -228,13 +218,11 @@ impl Dispatch {
     }
 
     /// For the next leader: the state of each worker that has a message.
-    #[doc(hidden)]
     pub fn worker_states(&self) -> impl Iterator<Item = (u64, WorkerState)> {
         self.workers.holders.iter().map(|(worker, holder)| (*worker, holder.state))
     }
 
     /// Takes over the previous leader's [`carried_workers`](Self::carried_workers), after its pin.
-    #[doc(hidden)]
     pub fn inherit_workers(
         &mut self,
         pinned: Option<u64>,
@@ -250,7 +238,6 @@ impl Dispatch {
     }
 
     /// Takes over one of the previous leader's [`worker_states`](Self::worker_states), after its workers.
-    #[doc(hidden)]
     pub fn inherit_worker_state(&mut self, worker: u64, state: WorkerState) {
         self.workers.set_inbox(worker, state.inbox);
         if let Some(holder) = self.workers.holders.get_mut(&worker) {

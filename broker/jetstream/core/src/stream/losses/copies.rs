@@ -68,7 +68,6 @@ impl Copies {
 
 impl StreamMachine {
     /// Takes the response that this state has given to a mirror or source.
-    #[doc(hidden)]
     pub fn note_fetch(&self, reader: &Reader, request: &FetchRequest, answer: &FetchAnswer, now: Timestamp) {
         let mut readers = self.losses.copies.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A reader has not lost what was removed before its start.

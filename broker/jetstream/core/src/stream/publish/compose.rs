@@ -177,7 +177,6 @@ impl StreamMachine {
     }
 
     /// A composition that rewrites nothing, for a stream that has none.
-    #[doc(hidden)]
     #[must_use]
     pub fn verbatim_composition(&self) -> Option<Composition> {
         self.settings.as_ref().map(|settings| Composition {

@@ -44,7 +44,6 @@ impl StreamMachine {
     }
 
     /// Like [`Self::last_up_to`], but may fail to have a tally built.
-    #[doc(hidden)]
     pub fn try_last_up_to(
         &self,
         filters: &[Filter],

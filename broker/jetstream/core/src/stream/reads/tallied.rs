@@ -10,7 +10,6 @@ use crate::stream::index::tally::Tally;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// A tally that a query lacks.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct WantedTally {
     filters: Filters,
@@ -19,14 +18,12 @@ pub struct WantedTally {
 
 impl StreamMachine {
     /// Examines a bounded number of subjects for a tally. Returns whether the query should be repeated now.
-    #[doc(hidden)]
     #[must_use]
     pub fn tally_step(&self, wanted: &WantedTally) -> bool {
         self.messages.subjects.tally_step(&wanted.filters, wanted.split)
     }
 
     /// Like [`Self::last_for`], but may fail to have a tally built.
-    #[doc(hidden)]
     pub fn try_last_for(&self, filter: &Filter, view: &dyn MessageView) -> Result<Option<Seq>, ReadFailed> {
         let filters = std::slice::from_ref(filter);
         if self.messages.subjects.may_tally(filters) && !self.covers(filter) {
@@ -36,13 +33,11 @@ impl StreamMachine {
     }
 
     /// The positions of a superset of the subjects that match. They can be collected without the stream's lock.
-    #[doc(hidden)]
     pub fn candidate_positions(&self, filter: &Filter) -> impl Iterator<Item = u32> + use<> {
         self.messages.subjects.candidate_positions(std::slice::from_ref(filter))
     }
 
     /// The tally without which a purge would examine very many subjects to find a few.
-    #[doc(hidden)]
     #[must_use]
     pub fn tally_for_purge(&self, request: &PurgeRequest) -> Option<WantedTally> {
         let filter = Filter::parse(&request.filter).ok()?;

@@ -18,7 +18,6 @@ pub struct Growth {
 
 impl StreamMachine {
     /// The growth by these publishes.
-    #[doc(hidden)]
     #[must_use]
     pub fn growth_by_messages<'a>(&self, messages: impl Iterator<Item = RecordRef<'a>>) -> Growth {
         let (mut count, mut bytes) = (0, 0);
@@ -31,7 +30,6 @@ impl StreamMachine {
     }
 
     /// The growth by a block of which only the size is known.
-    #[doc(hidden)]
     #[must_use]
     pub fn growth_by_bytes(&self, bytes: u64) -> Growth {
         self.growth(0, bytes)

@@ -234,21 +234,18 @@ impl StreamMachine {
     }
 
     /// Whether ticks have a sweep to continue.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_sweeping(&self) -> bool {
         !self.messages.sweeps.queue.is_empty() && !self.restoring
     }
 
     /// Whether a sweep is still putting the configuration into effect.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_adopting(&self) -> bool {
         self.is_sweeping() && self.messages.sweeps.is_adopting()
     }
 
     /// Whether a configuration must wait for the sweeps, because it lowers a size limit. Only feature level 6 has this rule.
-    #[doc(hidden)]
     #[must_use]
     pub fn sweeps_before(&self, config: &StreamConfig) -> bool {
         let Some(settings) = self.settings.as_ref().filter(|_| self.is_sweeping()) else { return false };
@@ -259,21 +256,18 @@ impl StreamMachine {
     }
 
     /// Whether a configuration takes its full effect only after a sweep.
-    #[doc(hidden)]
     #[must_use]
     pub fn sweeps_for(&self, config: &StreamConfig) -> bool {
         self.sweeps_before(config) || (self.is_sweeping() && self.is_shrinking())
     }
 
     /// Whether the size limits wait for a sweep.
-    #[doc(hidden)]
     #[must_use]
     pub fn suspends_size_limits(&self) -> bool {
         self.messages.sweeps.suspend_size_limits()
     }
 
     /// `None` while the command at this log index has a sweep. Afterwards, how many messages that has purged.
-    #[doc(hidden)]
     #[must_use]
     pub fn swept_by(&self, entry: u64) -> Option<u64> {
         let Sweeps { queue, results, .. } = &self.messages.sweeps;

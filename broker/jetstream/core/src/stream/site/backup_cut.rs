@@ -29,7 +29,6 @@ pub struct BackupCut {
 }
 
 /// A [`BackupCut`] before its ranges are listed and its pages encoded, which needs no lock on the stream.
-#[doc(hidden)]
 pub struct BackupDraft {
     cut: BackupCut,
     shrunk: Vec<Shrunk>,

@@ -7,7 +7,6 @@ use crate::stream::{StreamMachine, gap};
 
 impl StreamMachine {
     /// The last sequence without the skipped ones at the end. A reader that waits for the last message would never get to those.
-    #[doc(hidden)]
     #[must_use]
     pub fn log_end(&self) -> Seq {
         Seq(self.messages.last_used).max(self.log_start().previous()).min(self.last_seq())

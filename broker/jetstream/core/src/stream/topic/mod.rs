@@ -63,7 +63,6 @@ impl StreamMachine {
 }
 
 /// The two types that [`StreamMachine::scan_live`] has taken in releases.
-#[doc(hidden)]
 pub trait ScanRange {
     /// The first and the last sequence.
     fn bounds(self) -> (Seq, Seq);

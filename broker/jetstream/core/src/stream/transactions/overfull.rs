@@ -15,7 +15,6 @@ const ABORT_TIMEOUT: Nanos = Nanos::from_secs(20);
 
 impl StreamMachine {
     /// The transactions that keep retention from freeing space, if the stream cannot afford to wait for them any longer.
-    #[doc(hidden)]
     #[must_use]
     pub fn overfilling_transactions(&self, is_storage_full: bool, now: Timestamp) -> Vec<TransactionId> {
         let by_size = if is_storage_full || self.is_overfull() { self.count_blocking_size() } else { 0 };
@@ -49,7 +48,6 @@ impl StreamMachine {
     }
 
     /// Whether the stream exceeds its size limits by messages that a transaction has just released.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_released_excess(&self) -> bool {
         self.shrinks_at().is_some_and(|due| due > self.clock)

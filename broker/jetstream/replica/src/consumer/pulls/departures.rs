@@ -53,7 +53,6 @@ impl Pulls {
 
     /// In the old site, once it has closed an account's clients: collects their waiting readers from all servers, for
     /// [`adopt_readers`](Self::adopt_readers). This site no longer continues those pull requests.
-    #[doc(hidden)]
     pub async fn release_readers(&self, account: &AccountName) -> Vec<u8> {
         let others = self.peers.peers().into_iter().map(|peer| peer.node);
         let nodes = others.filter(|node| self.peers.supports(*node, FeatureLevel::V7)).chain([self.node]);
@@ -68,7 +67,6 @@ impl Pulls {
     }
 
     /// In the new site: continues each pull request and restarts each watcher when its client has subscribed here.
-    #[doc(hidden)]
     pub fn adopt_readers(
         self: &Arc<Self>,
         account: &AccountName,

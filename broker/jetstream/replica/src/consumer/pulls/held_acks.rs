@@ -50,7 +50,6 @@ impl HeldAcks {
 
 impl Pulls {
     /// Passes acks for one consumer to its leader, or holds them. Returns the peer that they were sent to.
-    #[doc(hidden)]
     pub fn route_acks(
         self: &Arc<Self>,
         account: &AccountName,

@@ -38,13 +38,11 @@ pub(super) struct Stops {
 
 impl Pulls {
     /// Records that this node has asked its clients to move, so that their disconnects are no sign of a crash.
-    #[doc(hidden)]
     pub fn enter_lame_duck_mode(&self) {
         self.stops.is_lame_duck.store(true, Ordering::SeqCst);
     }
 
     /// The first step of a stop: ends the deliveries to this node's clients, and gives those a moment for their acks.
-    #[doc(hidden)]
     pub async fn recall(self: &Arc<Self>) {
         self.stops.has_begun.store(true, Ordering::SeqCst);
         // Otherwise a leader that stays can still serve a client that reconnects.
@@ -58,7 +56,6 @@ impl Pulls {
     }
 
     /// The last step before the clients are closed: answers the requests that no other node will continue.
-    #[doc(hidden)]
     pub fn answer_stranded(self: &Arc<Self>) {
         let (has_heir, ending) = (!self.heirs(FeatureLevel::V5).is_empty(), Ending::Closed(Closed::Shutdown));
         self.stops.refuses.store(!has_heir, Ordering::SeqCst);
@@ -78,7 +75,6 @@ impl Pulls {
     }
 
     /// The step after the clients are closed: passes the remaining requests and acks to peers.
-    #[doc(hidden)]
     pub async fn pass_all_on(self: &Arc<Self>) {
         self.end_whole(|_| Some(Ending::PassedOn));
         self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));

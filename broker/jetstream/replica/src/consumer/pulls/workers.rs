@@ -133,13 +133,11 @@ impl Workers {
 
 impl Pulls {
     /// Whether an open connection has pulled, or has sent a progress ack.
-    #[doc(hidden)]
     pub fn is_worker(&self, cid: u64) -> bool {
         self.workers.shard(cid).lock().get(&cid).is_some_and(|worker| worker.is_worker)
     }
 
     /// Visits each consumer that an open connection has used. `visit` runs under a lock that pulls take.
-    #[doc(hidden)]
     pub fn visit_workers(&self, visit: &mut dyn FnMut(WorkerView<'_>)) {
         let now = clock::ticks();
         for shard in &self.workers.shards {
@@ -170,7 +168,6 @@ impl Pulls {
 
     /// Reports a closed connection to the leaders of the consumers that it has used. It follows that connection's acks.
     /// Its waiting requests are taken back.
-    #[doc(hidden)]
     pub fn on_disconnect(self: &Arc<Self>, cid: u64) {
         let Some(closed) = self.workers.shard(cid).lock().remove(&cid) else { return };
         let worker = self.workers.offset + cid;
@@ -210,7 +207,6 @@ impl Pulls {
     }
 
     /// A copy of a client's acks that name their worker, unless the client is a link or this process.
-    #[doc(hidden)]
     pub fn name_worker(&self, from: &ClientInfo, acks: &Inbound) -> Option<Inbound> {
         // Flow control responses need their own headers.
         let is_ack = |item: &InboundItem| acks.subject(item).starts_with(AckReply::PREFIX.as_bytes());

@@ -13,14 +13,12 @@ const DELETIONS_PER_STEP: usize = 1024;
 
 impl LeaderHandle {
     /// Whether [`delete_abandoned_consumers`](Self::delete_abandoned_consumers) has succeeded under this leader.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_deleted_abandoned_consumers(&self) -> bool {
         self.leader.abandoned_deleted.initialized()
     }
 
     /// Returns when the abandoned consumers are deleted. Concurrent calls share the work.
-    #[doc(hidden)]
     pub async fn delete_abandoned_consumers(&self) -> Result<(), ProposeError> {
         let delete = async || {
             for step in self.inherited_disposable_consumers().chunks(DELETIONS_PER_STEP) {

@@ -19,7 +19,6 @@ const STEP_SEQS: Threshold<u64> = Threshold::new("expiry.search", if cfg!(test) 
 
 impl StreamMachine {
     /// The time of the last tick.
-    #[doc(hidden)]
     #[must_use]
     pub fn ticked(&self) -> Timestamp {
         self.ticked

@@ -153,7 +153,6 @@ impl StreamMachine {
     }
 
     /// Whether the counts may include purged messages.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn counts_purged(&self) -> bool {
@@ -161,7 +160,6 @@ impl StreamMachine {
     }
 
     /// Whether a purge or a rollup has taken this live message.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn is_purged(&self, seq: Seq, subject: &[u8]) -> bool {
@@ -169,7 +167,6 @@ impl StreamMachine {
     }
 
     /// Whether readers must skip a live message, because it is purged or has expired at `now`.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn is_gone(&self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> bool {
@@ -177,7 +174,6 @@ impl StreamMachine {
     }
 
     /// Whether the sweep of a purge, a rollup or a release is going to remove this message, if no consumer changes.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaits_sweep(&self, Seq(seq): Seq, subject: &[u8]) -> bool {
         self.messages.sweeps.queue.iter().any(|sweep| match (&sweep.rule, &self.settings) {
