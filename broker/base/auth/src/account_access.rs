@@ -28,7 +28,7 @@ impl AccountAccess {
     #[must_use]
     pub fn of(config: &Config) -> Self {
         let mut by_user = BTreeMap::<String, BTreeSet<AccountName>>::new();
-        for grant in &config.later().account_access {
+        for grant in &config.levee.account_access {
             by_user.entry(grant.user.clone()).or_default().extend(grant.accounts(config));
         }
         Self { system: Some(config.system_account()), by_user }

@@ -5,7 +5,7 @@ use crate::{Config, ConfigError, JetStream};
 
 /// Why a server with peers or leaf links has JetStream, or lacks it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) enum JetStreamChoice {
+pub enum JetStreamChoice {
     /// The operator has chosen, or the server is alone.
     #[default]
     Intended,
@@ -31,7 +31,7 @@ impl Config {
                  has streams; write `jetstream: disabled` or a `jetstream` block to decide that yourself",
                 jetstream.data_dir().display()
             ));
-            self.later_mut().jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
+            self.jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
         } else {
             self.run_by_default(jetstream);
         }
@@ -45,19 +45,19 @@ impl Config {
             && !domains.is_empty()
             && others.all(|account| account.jetstream.is_none())
             && self.frontend_ports().next().is_none()
-            && !self.later().require_store_marker
+            && !self.levee.require_store_marker
             && self.validate().is_ok()
     }
 
     fn run_by_default(&mut self, jetstream: JetStream) {
         self.jetstream = Some(jetstream);
-        self.later_mut().jetstream_choice = JetStreamChoice::Default;
+        self.jetstream_choice = JetStreamChoice::Default;
     }
 
     /// The JetStream that a leaf leaves off, because its file points at the hub's.
     #[must_use]
     pub fn dormant_jetstream(&self) -> Option<&JetStream> {
-        match &self.later().jetstream_choice {
+        match &self.jetstream_choice {
             JetStreamChoice::Dormant(jetstream) => Some(jetstream),
             JetStreamChoice::Intended | JetStreamChoice::Default => None,
         }
@@ -75,7 +75,7 @@ impl Config {
     pub fn postpone_default_jetstream(&mut self) -> Result<(), ConfigError> {
         let Some(warning) = self.jetstream_by_default() else { return Ok(()) };
         let Some(jetstream) = self.jetstream.take() else { return Ok(()) };
-        self.later_mut().jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
+        self.jetstream_choice = JetStreamChoice::Dormant(Box::new(jetstream));
         self.notes.retain(|note| *note != warning);
         self.notes.push(
             "the file has no `jetstream` block, so this leaf will run a JetStream of its own after its next start, and none \
@@ -89,7 +89,7 @@ impl Config {
     #[must_use]
     pub fn jetstream_by_default(&self) -> Option<String> {
         let jetstream =
-            self.jetstream.as_ref().filter(|_| self.later().jetstream_choice == JetStreamChoice::Default)?;
+            self.jetstream.as_ref().filter(|_| self.jetstream_choice == JetStreamChoice::Default)?;
         Some(format!(
             "the file has no `jetstream` block, but unlike nats-server this server runs JetStream, and may store streams in {}; \
              write `jetstream: disabled` if it should store none, or else a `jetstream` block",

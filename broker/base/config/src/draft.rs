@@ -17,6 +17,8 @@ pub(crate) struct Draft {
     pub(crate) store_dir: Option<PathBuf>,
     /// Whether JetStream is on as `levee serve`'s default, and neither the file nor a flag has mentioned it.
     pub(crate) has_default_jetstream: bool,
+    /// Whether the file gives `jetstream { sync_interval }` a duration.
+    pub(crate) has_sync_interval: bool,
     /// Only set if explicit: the default depends on `tls`, which a later flag may also enable.
     pub(crate) auth_timeout: Option<Duration>,
     /// Whether monitoring was given as a port alone, and listens where clients do.
@@ -94,6 +96,7 @@ impl Draft {
             cluster,
             operator: operator::parse::OperatorDraft::default(),
             store_dir,
+            has_sync_interval: false,
             auth_timeout: None,
             http_host_follows: false,
             tls_at: None,
@@ -139,7 +142,9 @@ impl Draft {
         config.notes.extend(config.jetstream_by_default());
         config.notes.extend(config.missing_domain());
         config.notes.extend(config.unexpanded_permissions());
-        config.notes.extend(config.fsync_advice());
+        if self.has_sync_interval {
+            config.notes.extend(config.fsync_advice());
+        }
         Ok(config)
     }
 }

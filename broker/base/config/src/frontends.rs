@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 pub use self::read::{BlockReader, Field, ReadBlock};
 use crate::grammar::{Position, Problem};
-use crate::later::LaterOptions;
 use crate::reload::check_tls_reload;
 pub use crate::reload::{require_equal, require_same_text};
 use crate::tls::Tls;
@@ -127,7 +126,6 @@ impl FrontendPort<'_> {
 #[derive(Clone, Debug, Default)]
 pub struct FrontendBlocks {
     blocks: Vec<Arc<dyn AnyBlock>>,
-    pub(crate) later: LaterOptions,
 }
 
 impl FrontendBlocks {
@@ -141,8 +139,7 @@ impl FrontendBlocks {
 
 impl PartialEq for FrontendBlocks {
     fn eq(&self, other: &Self) -> bool {
-        self.later == other.later
-            && self.blocks.len() == other.blocks.len()
+        self.blocks.len() == other.blocks.len()
             && self.blocks.iter().zip(&other.blocks).all(|(one, other)| one.equals(&**other))
     }
 }

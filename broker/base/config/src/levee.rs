@@ -73,6 +73,22 @@ pub struct Levee {
     pub tiering: Option<Tiering>,
     /// How long an object stays in that store after the last reference to it is gone. Default: one hour.
     pub tier_grace_period: Duration,
+    /// The users of the system account that may act in other accounts. Default: none.
+    pub account_access: Vec<AccountGrant>,
+    /// The renewed AWS credentials that triggers may use. Default: none.
+    pub aws_credentials: Vec<AwsCredentials>,
+    /// `default_fsync` and `require_fsync`. Default: a stream syncs before each ack unless it has the option, and any stream may
+    /// have it. Set them equally on all nodes, because the meta leader decides.
+    pub fsync: FsyncPolicy,
+    /// Whether leaders refuse new subjects while the streams' state is near the limit of the server's memory. Default: no.
+    pub low_memory_refuses_subjects: bool,
+    /// Whether the server refuses to start without a marker in `store_dir`. Set it if the store has its own volume. Default: no.
+    pub require_store_marker: bool,
+    /// How long servers may differ in a shared setting before that is a problem. Set it above one step of a rolling change.
+    /// Default: none, five minutes.
+    pub settings_grace_period: Option<Duration>,
+    /// The keys of the ports that lack TLS on purpose, as behind a proxy. Default: none.
+    pub unencrypted_ports: Vec<String>,
 }
 
 impl Default for Levee {
@@ -95,6 +111,13 @@ impl Default for Levee {
             rate_limits: Vec::new(),
             tiering: None,
             tier_grace_period: Duration::from_secs(3600),
+            account_access: Vec::new(),
+            aws_credentials: Vec::new(),
+            fsync: FsyncPolicy::default(),
+            low_memory_refuses_subjects: false,
+            require_store_marker: false,
+            settings_grace_period: None,
+            unencrypted_ports: Vec::new(),
         }
     }
 }
@@ -106,8 +129,8 @@ impl Levee {
             return Err("levee.tiering needs JetStream on this server: add `jetstream {}`".to_owned());
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
-        config.later().account_access.iter().try_for_each(|grant| grant.validate(config))?;
-        config.later().fsync.validate(config)?;
+        self.account_access.iter().try_for_each(|grant| grant.validate(config))?;
+        self.fsync.validate(config)?;
         self.rate_limits.iter().try_for_each(|limit| limit.validate(config))
     }
 
@@ -119,9 +142,6 @@ impl Levee {
 
 pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) -> Result<(), Vec<Problem>> {
     let mut levee = Levee::default();
-    // This block replaces an earlier one, and so withdraws its grants.
-    config.later_mut().account_access.clear();
-    config.later_mut().aws_credentials.clear();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         read_key(config, &mut levee, entry, key, readers).map_err(|problems| {
             if is_unknown(entry, key, &problems) && options::is_top_key(entry, key) {
@@ -150,7 +170,9 @@ fn read_key(
     readers: &[BlockReader],
 ) -> Result<(), Vec<Problem>> {
     let done = match key {
-        "account_access" => return account_access::read(config, entry),
+        "account_access" => {
+            return account_access::read(config, entry).map(|grants| levee.account_access = grants);
+        }
         "backup_max_age" => max_age(config, entry, key).map(|age| levee.backup_max_age = age),
         "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
         "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
@@ -158,32 +180,31 @@ fn read_key(
         "catch_up_log_size" => catch_up_log_bytes(entry).map(|bytes| levee.catch_up_log_bytes = bytes),
         "catch_up_snapshot_rate" => snapshot_rate(entry).map(|rate| levee.catch_up_snapshot_rate = rate),
         "console" => console::read(entry).map(|mode| levee.console = mode),
-        "default_fsync" => config.later_mut().fsync.read_default(entry),
+        "default_fsync" => levee.fsync.read_default(entry),
         "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
         "log_format" => text(entry)
             .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
             .map(|format| config.log.format = format),
-        "low_memory_refuses_subjects" => {
-            boolean(entry).map(|on| config.later_mut().low_memory_refuses_subjects = on)
-        }
+        "low_memory_refuses_subjects" => boolean(entry).map(|on| levee.low_memory_refuses_subjects = on),
         "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
         "settings_grace_period" => {
-            max_age(config, entry, key).map(|time| config.later_mut().settings_grace_period = Some(time))
+            max_age(config, entry, key).map(|time| levee.settings_grace_period = Some(time))
         }
         "unencrypted_ports" => options::texts(entry).map(|keys| {
-            config.later_mut().unencrypted_ports = keys.into_iter().map(|(_, key)| key.to_owned()).collect();
+            levee.unencrypted_ports = keys.into_iter().map(|(_, key)| key.to_owned()).collect();
         }),
         "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
         "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
         "event_gateway" => {
-            return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
+            return event_gateway::read(config, entry, &mut levee.aws_credentials)
+                .map(|read| levee.event_gateway = Some(read));
         }
         "opentelemetry" => {
             return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
         }
         "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
-        "require_fsync" => config.later_mut().fsync.read_required(entry),
-        "require_store_marker" => boolean(entry).map(|on| config.later_mut().require_store_marker = on),
+        "require_fsync" => levee.fsync.read_required(entry),
+        "require_store_marker" => boolean(entry).map(|on| levee.require_store_marker = on),
         "tiering" => return tiering::read(config, entry, levee),
         _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
             Some(reader) => return (reader.read)(config, entry),

@@ -28,7 +28,6 @@ pub mod frontends;
 pub mod grammar;
 mod hazards;
 pub mod jwt;
-pub mod later;
 mod leafnodes;
 pub mod levee;
 mod log_format;
@@ -55,12 +54,13 @@ mod websocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use levee_protocol::api::ServerLimits;
+use levee_protocol::api::{ServerLimits, Strictness};
 pub use levee_protocol::encryption::{Cipher, Encryption};
 use levee_protocol::ids::AccountName;
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;
+pub use self::default_jetstream::JetStreamChoice;
 use self::draft::{Draft, DraftCluster};
 pub use self::duration::{InvalidDuration, format_duration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
@@ -173,6 +173,11 @@ pub struct Config {
     pub leafnodes: LeafNodes,
     /// JetStream. Default: off when run as nats-server, on in `./levee-data` for `levee serve`.
     pub jetstream: Option<JetStream>,
+    /// Why a server with peers or leaf links has JetStream, or lacks it. Loading sets it.
+    pub jetstream_choice: JetStreamChoice,
+    /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
+    /// nodes, because the leader that handles a request decides.
+    pub strictness: Strictness,
     /// Options that nats-server does not have.
     pub levee: Levee,
     /// The blocks of frontends that have no field here; see [`Self::frontend`]. Default: none.
@@ -462,6 +467,8 @@ impl Default for Config {
             cluster_gateway: None,
             leafnodes: LeafNodes::default(),
             jetstream: None,
+            jetstream_choice: JetStreamChoice::default(),
+            strictness: Strictness::default(),
             levee: Levee::default(),
             frontends: FrontendBlocks::default(),
             log: Log::default(),

@@ -362,7 +362,7 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
                 }
                 _ => duration(&mut draft.config.warnings, entry, key).map(|every| {
                     jetstream.sync_interval = SyncInterval::Every(every);
-                    draft.config.later_mut().has_sync_interval = true;
+                    draft.has_sync_interval = true;
                 }),
             },
             "limits" => match limits(draft, &mut jetstream.limits, entry) {
@@ -373,8 +373,7 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
                 Err(problems) => return Err(problems),
             },
             "strict" => boolean(entry).map(|strict| {
-                draft.config.later_mut().strictness =
-                    if strict { Strictness::Strict } else { Strictness::Lenient };
+                draft.config.strictness = if strict { Strictness::Strict } else { Strictness::Lenient };
             }),
             _ => {
                 other(&mut draft.config, entry, key, JETSTREAM_NO_EFFECT, JETSTREAM_UNSUPPORTED, "jetstream.")

@@ -42,7 +42,7 @@ impl Config {
             .iter()
             .filter(|port| port.tls.is_none() || (port.key == CLIENTS && self.allow_non_tls))
             .filter(|port| {
-                !is_loopback(&port.listen.host) && !self.later().unencrypted_ports.contains(&port.key)
+                !is_loopback(&port.listen.host) && !self.levee.unencrypted_ports.contains(&port.key)
             })
             .filter(|port| is_protected(self.passwords(port)))
             .map(|port| format!("{} ({})", port.key, port.listen))

@@ -22,7 +22,7 @@ impl Config {
         all.add("max_payload", [self.max_payload]);
         all.add("system_account", [self.system_account()]);
         all.add("mappings", &self.mappings);
-        all.add("levee.account_access", &self.later().account_access);
+        all.add("levee.account_access", &self.levee.account_access);
         all.add(
             "operator",
             self.operator.iter().map(|operator| (&operator.trust, &operator.pinned_accounts)),
@@ -90,8 +90,8 @@ impl Fingerprints {
         self.add("jetstream.domain", jetstream.domain.as_ref());
         self.add("jetstream.unique_tag", jetstream.unique_tag.as_ref());
         self.add("jetstream.limits", [jetstream.limits]);
-        self.add("jetstream.strict", [&config.later().strictness]);
-        self.add("levee.default_fsync or levee.require_fsync", [&config.later().fsync]);
+        self.add("jetstream.strict", [&config.strictness]);
+        self.add("levee.default_fsync or levee.require_fsync", [&config.levee.fsync]);
         // Each leader sends its own streams, so every server needs the links. Their addresses may differ.
         let links = config.levee.links.iter().map(|links| {
             (

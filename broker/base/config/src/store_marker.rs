@@ -11,7 +11,7 @@ impl Config {
     /// Why the server must not start, if `require_store_marker` is set and `store_dir` has no marker.
     #[must_use]
     pub fn missing_store_marker(&self) -> Option<String> {
-        let jetstream = self.jetstream.as_ref().filter(|_| self.later().require_store_marker)?;
+        let jetstream = self.jetstream.as_ref().filter(|_| self.levee.require_store_marker)?;
         let path = jetstream.data_dir().with_file_name(FILE);
         let (error, path) = (path.metadata().err()?, path.display());
         Some(if error.kind() == ErrorKind::NotFound {

@@ -176,7 +176,7 @@ impl Server {
 
     /// Applies `jetstream { strict }`.
     pub fn set_strictness(&self, config: &Config) {
-        self.strictness.store(Arc::new(config.later().strictness));
+        self.strictness.store(Arc::new(config.strictness));
     }
 
     /// Which streams may acknowledge publishes before the sync, and which do so by default.
@@ -187,7 +187,7 @@ impl Server {
 
     /// Applies `levee { default_fsync, require_fsync }`.
     pub fn set_fsync_policy(&self, config: &Config) {
-        self.fsync_policy.store(Arc::new(config.later().fsync.clone()));
+        self.fsync_policy.store(Arc::new(config.levee.fsync.clone()));
     }
 
     /// Applies the reloaded limits other than storage.

@@ -116,10 +116,6 @@ impl Settings {
 
     /// The AWS credentials of this name, if the operator allows them to the account.
     pub(crate) fn aws_credentials(&self, account: &AccountName, name: &str) -> Option<&AwsCredentials> {
-        self.config
-            .later()
-            .aws_credentials
-            .iter()
-            .find(|source| source.name == name && source.allows(account))
+        self.config.levee.aws_credentials.iter().find(|source| source.name == name && source.allows(account))
     }
 }

@@ -38,7 +38,7 @@ impl Node {
         }
         self.active_config.load().config.may_become(&config)?;
         if let Some(jetstream) = &self.jetstream {
-            jetstream.check_fsync_policy(&config.later().fsync).map_err(ConfigError::Invalid)?;
+            jetstream.check_fsync_policy(&config.levee.fsync).map_err(ConfigError::Invalid)?;
         }
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })

@@ -59,11 +59,9 @@ impl AccountGrant {
     }
 }
 
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
+pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Vec<AccountGrant>, Vec<Problem>> {
     let Value::List(list) = &entry.value else { return Err(vec![mismatch(entry, "a list")]) };
-    let grants = list.iter().map(|element| read_grant(config, element)).collect::<Result<_, _>>()?;
-    config.later_mut().account_access = grants;
-    Ok(())
+    list.iter().map(|element| read_grant(config, element)).collect()
 }
 
 fn read_grant(config: &mut Config, element: &Element) -> Result<AccountGrant, Vec<Problem>> {

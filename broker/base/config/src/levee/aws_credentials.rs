@@ -31,7 +31,11 @@ impl AwsCredentials {
 }
 
 /// `path` is the full name of the key.
-pub(super) fn read(config: &mut Config, entry: &Entry, path: &str) -> Result<(), Vec<Problem>> {
+pub(super) fn read(
+    config: &mut Config,
+    entry: &Entry,
+    path: &str,
+) -> Result<Vec<AwsCredentials>, Vec<Problem>> {
     let Value::List(list) = &entry.value else { return Err(vec![mismatch(entry, "a list")]) };
     let mut all: Vec<AwsCredentials> = Vec::new();
     for element in list {
@@ -41,8 +45,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, path: &str) -> Result<(),
         }
         all.push(one);
     }
-    config.later_mut().aws_credentials = all;
-    Ok(())
+    Ok(all)
 }
 
 fn read_one(config: &mut Config, element: &Element, path: &str) -> Result<AwsCredentials, Vec<Problem>> {

@@ -89,13 +89,16 @@ impl FrontendBlock for EventGateway {
 impl Config {
     /// The key and the value, if this server has a gateway. All that do must agree, because a trigger runs on its stream's leader.
     pub(crate) fn shared_aws_credentials(&self) -> Option<(&'static str, &[AwsCredentials])> {
-        self.levee.event_gateway.as_ref().map(|_| (AWS_CREDENTIALS, self.later().aws_credentials.as_slice()))
+        self.levee.event_gateway.as_ref().map(|_| (AWS_CREDENTIALS, self.levee.aws_credentials.as_slice()))
     }
 }
 
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<EventGateway, Vec<Problem>> {
+pub(super) fn read(
+    config: &mut Config,
+    entry: &Entry,
+    credentials: &mut Vec<AwsCredentials>,
+) -> Result<EventGateway, Vec<Problem>> {
     let mut gateway = EventGateway::default();
-    config.later_mut().aws_credentials.clear();
     let count = |entry: &Entry| positive(entry).map(|count| count.min(u64::from(u32::MAX)) as usize);
     all_or_problems(each(block_of(entry, "levee.event_gateway")?, |entry, key| {
         let done = match key {
@@ -109,7 +112,9 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<EventGateway, V
                 .map(|hosts| gateway.allowed_hosts = hosts),
             "allow_sinks" => list(entry, "an address or a network such as 10.0.0.0/8", network)
                 .map(|networks| gateway.allow_sinks = Some(networks)),
-            "aws_credentials" => return aws_credentials::read(config, entry, AWS_CREDENTIALS),
+            "aws_credentials" => {
+                return aws_credentials::read(config, entry, AWS_CREDENTIALS).map(|all| *credentials = all);
+            }
             "max_connections" => count(entry).map(|max| gateway.max_connections = max),
             "max_open_streams" => count(entry).map(|max| gateway.max_open_streams = max),
             _ => other(config, entry, key, &[], &[], "levee.event_gateway."),

@@ -60,10 +60,9 @@ impl FsyncPolicy {
 }
 
 impl Config {
-    /// A hint if the file asks for acks before the sync in nats-server's way, and has not decided on Levee's option.
+    /// A hint for a file that asks for acks before the sync in nats-server's way, unless it has decided on Levee's option.
     pub(crate) fn fsync_advice(&self) -> Option<String> {
-        let later = self.later();
-        (self.jetstream.is_some() && later.has_sync_interval && later.fsync == FsyncPolicy::default()).then(|| {
+        (self.jetstream.is_some() && self.levee.fsync == FsyncPolicy::default()).then(|| {
             format!(
                 "sync_interval has no effect, so each PubAck waits for a sync; for acks before the sync, set the option \
                  {KEY}={BACKGROUND} on a stream, or `levee {{ default_fsync: {BACKGROUND} }}` for all new streams"

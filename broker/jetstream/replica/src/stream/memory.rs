@@ -26,7 +26,7 @@ pub struct StateMemory {
 impl StateMemory {
     /// Applies the operator's choice, at the start or at a reload.
     pub fn configure(&self, config: &Config) {
-        self.may_refuse.store(config.later().low_memory_refuses_subjects, Ordering::Relaxed);
+        self.may_refuse.store(config.levee.low_memory_refuses_subjects, Ordering::Relaxed);
     }
 
     /// The estimate for all replicas.

@@ -117,7 +117,7 @@ impl Comparison {
         let comparable = self.peers.values().filter(|(peer, _)| peer.version == LEVEE_VERSION);
         let theirs: Vec<_> =
             comparable.map(|(peer, summary)| (peer.name.as_str(), &summary.settings)).collect();
-        let grace_period = config.later().settings_grace_period.unwrap_or(GRACE_PERIOD_DEFAULT);
+        let grace_period = config.levee.settings_grace_period.unwrap_or(GRACE_PERIOD_DEFAULT);
         let difference =
             self.differences.update(&self.own.lock().settings, &theirs, grace_period, clock::monotonic());
         let refusals = self.peers.values().filter_map(|(peer, summary)| {

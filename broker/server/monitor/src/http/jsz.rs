@@ -159,7 +159,7 @@ pub(super) fn config(server: &ServerFacts, facts: &JetStreamFacts) -> Config {
         sync_always,
         domain: jetstream.and_then(|jetstream| jetstream.domain.clone()),
         unique_tag: jetstream.and_then(|jetstream| jetstream.unique_tag.clone()),
-        strict: server.config.later().strictness == Strictness::Strict,
+        strict: server.config.strictness == Strictness::Strict,
     }
 }
 
