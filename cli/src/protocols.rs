@@ -6,9 +6,9 @@ use levee_node::Protocols;
 pub(crate) fn all() -> Protocols {
     Protocols::default()
         // MQTT 3.1.1 and 5.
-        .with(levee_mqtt::Mqtt::default())
+        .with(levee_mqtt::Mqtt)
         // Kafka's producers, consumers and tools.
         .with(levee_kafka::Kafka)
         // CloudEvents over HTTP.
-        .with(levee_gateway::EventGateway::default())
+        .with(levee_gateway::EventGateway)
 }

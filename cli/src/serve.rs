@@ -515,7 +515,6 @@ mod tests {
         let listen = |host: &str, port| Listen { host: host.to_owned(), port };
         let addresses = Addresses {
             leafnodes: None,
-            mqtt: None,
             client: listen("0.0.0.0", 4222),
             http: Some(listen("::", 8222)),
             https: None,

@@ -6,26 +6,16 @@ use crate::{SourceFile, code, demand_none, product_sources};
 const NAMES: &[&str] = &["mqtt", "sparkplug", "kafka", "eventgateway", "leveegateway"];
 
 /// The crates in `broker/` that are frontends, or that only those use or build on.
-const ABOVE: &[&str] = &["src/", "protocols/"];
+const ABOVE: &[&str] = &["protocols/"];
 
 /// Files in `broker/`, and why each may name a frontend. A new protocol needs none of these.
 const EXEMPT: &[(&str, &str)] = &[
-    ("base/config/src/mqtt.rs", "`Config::load` fills the released field"),
-    ("base/config/src/levee/event_gateway.rs", "`Config::load` fills the released field"),
-    ("base/config/src/lib.rs", "declares the released fields of `Config` and `Addresses`"),
-    ("base/config/src/levee.rs", "declares and fills the released field of `Levee`"),
-    ("base/config/src/options.rs", "passes the `mqtt` block to its parser"),
-    ("base/config/src/reload.rs", "lists every field of `Config`"),
-    ("base/config/src/frontends/released.rs", "presents the released fields as blocks"),
     ("base/config/src/accounts.rs", "nats-server's `allowed_connection_types`"),
     ("base/auth/src/credentials.rs", "nats-server's connection types, and what differs by them"),
     ("base/auth/src/callout.rs", "nats-server's claims of an authorization request"),
-    ("messaging/router/src/sink.rs", "a released variant of `ConnectionKind`"),
+    ("messaging/router/src/sink.rs", "nats-server's kinds of connections"),
     ("jetstream/api/src/api/mod.rs", "lists every variant of `Endpoint`"),
-    ("jetstream/meta/src/resources.rs", "a released error message"),
-    ("server/node/src/error.rs", "released variants of `StartError`"),
-    ("server/monitor/src/http.rs", "a released field of `ServerFacts`"),
-    ("server/monitor/src/lib.rs", "fills that field"),
+    ("jetstream/meta/src/resources.rs", "an error message that names the feature"),
     ("server/monitor/src/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
     ("server/monitor/src/system/options.rs", "the same filter in a system request"),
     ("server/monitor/src/system/events.rs", "nats-server's `client_id` field"),

@@ -129,8 +129,7 @@ mod tests {
             ("default_js_domain { '$G': hub }", false),
             ("default_js_domain { A: '' }, accounts { A { jetstream: enabled } }", false),
             ("default_js_domain { A: hub }, accounts { A {}, B { jetstream: enabled } }", true),
-            ("default_js_domain { '$G': '' }, server_name: a, mqtt { port: 1883 }", true),
-            ("default_js_domain { '$G': '' }, levee { event_gateway { listen: '127.0.0.1:8080' } }", true),
+            ("default_js_domain { '$G': '' }, levee { require_store_marker: true }", true),
         ] {
             assert_eq!(load(&format!("{LEAF}, {settings}"), &[]), (runs, true), "{settings}");
         }

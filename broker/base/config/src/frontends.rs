@@ -2,7 +2,6 @@
 //! needs: parsing, validation with `-t`, and the rules of a reload.
 
 mod read;
-mod released;
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -10,9 +9,9 @@ use std::sync::Arc;
 
 pub use self::read::{BlockReader, Field, ReadBlock};
 use crate::grammar::{Position, Problem};
-use crate::reload::check_tls_reload;
-pub use crate::reload::{require_equal, require_same_text};
+pub use crate::reload::{check_tls_reload, require_equal, require_same_text};
 use crate::tls::Tls;
+pub use crate::websocket::port_authorization;
 use crate::{Authorization, Config, ConfigError, ConnectionTypes, Listen, Source};
 
 /// The settings of a frontend, which has one TCP port and may have further, named ones.
@@ -25,8 +24,6 @@ pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
     const PURPOSE: &'static str = Self::NAME;
     /// Its name in the error of a reload that adds or removes the block.
     const RELOAD_NAME: &'static str = Self::KEY;
-    /// Whether a reload that changes the block names it in the log.
-    const LOGS_CHANGES: bool = true;
 
     /// The address of the port. A reload can't change it.
     fn listen(&self) -> &Listen;
@@ -57,6 +54,16 @@ pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
     /// The keys and values that must be equal on all servers that have the block.
     fn shared_settings(&self) -> Vec<(&'static str, String)> {
         Vec::new()
+    }
+
+    /// The same for lists, whose order may differ.
+    fn shared_lists(&self) -> Vec<(&'static str, Vec<&dyn Debug>)> {
+        Vec::new()
+    }
+
+    /// What the log names after a reload to `new`.
+    fn changes(&self, new: &Self) -> Vec<&'static str> {
+        if self == new { Vec::new() } else { vec![Self::KEY] }
     }
 
     /// Refuses changes of further settings that are not reloadable.
@@ -122,7 +129,7 @@ impl FrontendPort<'_> {
     }
 }
 
-/// The blocks whose types this crate does not know.
+/// The configured blocks: those that nats-server has too, and then those in `levee {}`.
 #[derive(Clone, Debug, Default)]
 pub struct FrontendBlocks {
     blocks: Vec<Arc<dyn AnyBlock>>,
@@ -131,9 +138,13 @@ pub struct FrontendBlocks {
 impl FrontendBlocks {
     /// Adds a block, in place of an earlier one with its key.
     pub fn insert<B: FrontendBlock>(&mut self, block: B) {
-        self.blocks.retain(|known| known.port().key != B::KEY);
+        self.remove(B::KEY);
         self.blocks.push(Arc::new(block));
-        self.blocks.sort_by_key(|block| block.port().key);
+        self.blocks.sort_by_key(|block| (block.port().key.starts_with("levee."), block.port().key));
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) {
+        self.blocks.retain(|known| known.port().key != key);
     }
 }
 
@@ -159,7 +170,7 @@ impl Config {
     }
 
     fn frontend_blocks(&self) -> impl Iterator<Item = &dyn AnyBlock> {
-        released::blocks(self).chain(self.frontends.blocks.iter().map(|block| &**block))
+        self.frontends.blocks.iter().map(|block| &**block)
     }
 
     fn frontend_block(&self, key: &str) -> Option<&dyn AnyBlock> {
@@ -206,13 +217,14 @@ impl Config {
         self.frontend_blocks().flat_map(AnyBlock::shared).collect()
     }
 
-    /// The keys of the blocks that differ in `new`, for the log.
-    pub(crate) fn changed_frontends(&self, new: &Self) -> impl Iterator<Item = &'static str> {
-        let logged = self.frontend_blocks().filter(|block| block.logs_changes());
-        logged.filter_map(|block| {
-            let key = block.port().key;
-            (!new.frontend_block(key).is_some_and(|new| block.equals(new))).then_some(key)
-        })
+    pub(crate) fn shared_frontend_lists(&self) -> Vec<(String, Vec<&dyn Debug>)> {
+        self.frontend_blocks().flat_map(AnyBlock::lists).collect()
+    }
+
+    /// What differs in the blocks of `new`, for the log.
+    pub(crate) fn changed_frontends(&self, new: &Self) -> Vec<&'static str> {
+        let pairs = self.frontend_blocks().filter_map(|old| Some((old, new.frontend_block(old.port().key)?)));
+        pairs.flat_map(|(old, new)| old.changed(new)).collect()
     }
 }
 
@@ -221,7 +233,8 @@ trait AnyBlock: Any + Debug + Send + Sync {
     fn port(&self) -> FrontendPort<'_>;
     fn ports(&self) -> Vec<FrontendPort<'_>>;
     fn reload_name(&self) -> &'static str;
-    fn logs_changes(&self) -> bool;
+    fn changed(&self, new: &dyn AnyBlock) -> Vec<&'static str>;
+    fn lists(&self) -> Vec<(String, Vec<&dyn Debug>)>;
     fn shared(&self) -> Vec<(String, String)>;
     fn equals(&self, other: &dyn AnyBlock) -> bool;
     fn check(&self, config: &Config) -> Result<(), ConfigError>;
@@ -259,8 +272,12 @@ impl<B: FrontendBlock> AnyBlock for B {
         B::RELOAD_NAME
     }
 
-    fn logs_changes(&self) -> bool {
-        B::LOGS_CHANGES
+    fn changed(&self, new: &dyn AnyBlock) -> Vec<&'static str> {
+        downcast(new).map(|new| self.changes(new)).unwrap_or_default()
+    }
+
+    fn lists(&self) -> Vec<(String, Vec<&dyn Debug>)> {
+        self.shared_lists().into_iter().map(|(key, list)| (format!("{}.{key}", B::KEY), list)).collect()
     }
 
     fn shared(&self) -> Vec<(String, String)> {

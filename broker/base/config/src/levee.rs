@@ -1,9 +1,7 @@
 //! The `levee` block: options that nats-server does not have.
 
 mod account_access;
-mod aws_credentials;
 mod console;
-mod event_gateway;
 mod fsync;
 mod links;
 mod metrics;
@@ -17,9 +15,7 @@ use std::time::Duration;
 pub use levee_tier::Settings as Tiering;
 
 pub use self::account_access::AccountGrant;
-pub use self::aws_credentials::AwsCredentials;
 pub use self::console::ConsoleMode;
-pub use self::event_gateway::EventGateway;
 pub use self::fsync::FsyncPolicy;
 pub use self::links::{Links, Remote};
 pub use self::metrics::Metrics;
@@ -63,8 +59,6 @@ pub struct Levee {
     pub backup_max_age: Duration,
     /// The web console. Default: read only.
     pub console: ConsoleMode,
-    /// The event gateway. Default: none.
-    pub event_gateway: Option<EventGateway>,
     /// The export of spans. Default: none.
     pub opentelemetry: Option<OpenTelemetry>,
     /// Limits on the publishes of accounts and users. Default: none.
@@ -75,8 +69,6 @@ pub struct Levee {
     pub tier_grace_period: Duration,
     /// The users of the system account that may act in other accounts. Default: none.
     pub account_access: Vec<AccountGrant>,
-    /// The renewed AWS credentials that triggers may use. Default: none.
-    pub aws_credentials: Vec<AwsCredentials>,
     /// `default_fsync` and `require_fsync`. Default: a stream syncs before each ack unless it has the option, and any stream may
     /// have it. Set them equally on all nodes, because the meta leader decides.
     pub fsync: FsyncPolicy,
@@ -106,13 +98,11 @@ impl Default for Levee {
             metrics: Metrics::default(),
             backup_max_age: Duration::from_secs(26 * 3600),
             console: ConsoleMode::default(),
-            event_gateway: None,
             opentelemetry: None,
             rate_limits: Vec::new(),
             tiering: None,
             tier_grace_period: Duration::from_secs(3600),
             account_access: Vec::new(),
-            aws_credentials: Vec::new(),
             fsync: FsyncPolicy::default(),
             low_memory_refuses_subjects: false,
             require_store_marker: false,
@@ -142,9 +132,13 @@ impl Levee {
 
 pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) -> Result<(), Vec<Problem>> {
     let mut levee = Levee::default();
+    // This block replaces an earlier one, with the blocks of frontends in it.
+    for reader in readers.iter().filter(|reader| reader.key.starts_with("levee.")) {
+        config.frontends.remove(reader.key);
+    }
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         read_key(config, &mut levee, entry, key, readers).map_err(|problems| {
-            if is_unknown(entry, key, &problems) && options::is_top_key(entry, key) {
+            if is_unknown(entry, key, &problems) && options::is_top_key(entry, key, readers) {
                 return vec![
                     entry.problem(format!("{key} belongs at the top level: move it out of the levee block")),
                 ];
@@ -195,10 +189,6 @@ fn read_key(
         }),
         "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
         "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
-        "event_gateway" => {
-            return event_gateway::read(config, entry, &mut levee.aws_credentials)
-                .map(|read| levee.event_gateway = Some(read));
-        }
         "opentelemetry" => {
             return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
         }

@@ -32,10 +32,9 @@ mod leafnodes;
 pub mod levee;
 mod log_format;
 pub mod memory;
-mod mqtt;
 mod open_ports;
 pub mod operator;
-mod options;
+pub mod options;
 pub mod permissions;
 mod plain_passwords;
 mod reload;
@@ -69,7 +68,6 @@ pub use self::grammar::{Problem, Source};
 pub use self::leafnodes::{LeafNodes, LeafRemote, LeafUrl, Version};
 use self::levee::Levee;
 pub use self::log_format::LogFormat;
-pub use self::mqtt::Mqtt;
 pub use self::open_ports::is_loopback;
 pub use self::reload::ActiveConfig;
 pub use self::resources::{disk_free, memory_total};
@@ -118,8 +116,6 @@ pub struct Config {
     pub allow_non_tls: bool,
     /// The WebSocket listener. Default: none.
     pub websocket: Option<WebSocket>,
-    /// The MQTT listener. Default: none.
-    pub mqtt: Option<Mqtt>,
     /// Client authentication. Default: none.
     pub authorization: Authorization,
     /// Whether there is an `authorization` block, even one without users. Default: no.
@@ -180,7 +176,7 @@ pub struct Config {
     pub strictness: Strictness,
     /// Options that nats-server does not have.
     pub levee: Levee,
-    /// The blocks of frontends that have no field here; see [`Self::frontend`]. Default: none.
+    /// The blocks of frontends; see [`Self::frontend`]. Default: none.
     pub frontends: FrontendBlocks,
     /// Logging options.
     pub log: Log,
@@ -228,8 +224,6 @@ pub struct Addresses {
     pub ws: Option<Listen>,
     /// For WebSocket clients over TLS; excludes `ws`.
     pub wss: Option<Listen>,
-    /// For MQTT clients.
-    pub mqtt: Option<Listen>,
     /// For other nodes.
     pub cluster: Option<Listen>,
     /// For leaf nodes.
@@ -441,7 +435,6 @@ impl Default for Config {
             tls: None,
             allow_non_tls: false,
             websocket: None,
-            mqtt: None,
             authorization: Authorization::Open,
             has_authorization: false,
             accounts: Vec::new(),
@@ -520,7 +513,7 @@ impl Config {
         Self::load_with(base, flags, source, Vec::new())
     }
 
-    /// Like [`Self::load`], for a program with frontends that parse their own blocks.
+    /// Like [`Self::load`], with the blocks of these frontends.
     pub fn load_with(
         base: Self,
         flags: &Flags,

@@ -4,6 +4,8 @@
 //! accepts its only harmless value, `NO_EFFECT` (accepted, with a note at startup), or `UNSUPPORTED`
 //! (rejected, unless its value leaves the feature off). Any other key is unknown, which is an error unless a
 //! variable refers to it.
+//!
+//! The crates of frontends read their blocks with the public functions.
 
 mod values;
 
@@ -14,11 +16,14 @@ use levee_protocol::api::envelope::Strictness;
 use levee_protocol::time::Nanos;
 
 use self::values::{at_least_one, limit, name, small};
+pub use self::values::{
+    boolean, duration, duration_or, host, integer, listen, mismatch, optional, port, positive, text, texts,
+};
 pub(super) use self::values::{
-    boolean, credential, duration, duration_or, host, host_name, host_port, integer, listen, mismatch,
-    optional, port, port_number, seconds, storage_size, text, texts, unless_empty,
+    credential, host_name, host_port, port_number, seconds, storage_size, unless_empty,
 };
 use super::encryption::EncryptionDraft;
+use super::frontends::BlockReader;
 use super::grammar::{Block, Entry, Problem, Value};
 use super::{
     Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
@@ -94,8 +99,8 @@ pub(super) fn apply(draft: &mut Draft, block: &Block) -> Vec<Problem> {
 }
 
 /// Whether the top level has this key.
-pub(super) fn is_top_key(entry: &Entry, key: &str) -> bool {
-    !top(&mut Draft::new(Config::default()), entry, key)
+pub(super) fn is_top_key(entry: &Entry, key: &str, readers: &[BlockReader]) -> bool {
+    !top(&mut Draft { readers: readers.to_vec(), ..Draft::new(Config::default()) }, entry, key)
         .is_err_and(|problems| is_unknown(entry, key, &problems))
 }
 
@@ -104,12 +109,11 @@ pub(super) fn is_unknown(entry: &Entry, key: &str, problems: &[Problem]) -> bool
     entry.key.eq_ignore_ascii_case(key) && problems == [unknown(entry)]
 }
 
-pub(super) type Read<T> = Result<T, Problem>;
+/// A value, or what is wrong with it.
+pub type Read<T> = Result<T, Problem>;
 
-pub(super) fn each(
-    block: &Block,
-    mut apply: impl FnMut(&Entry, &str) -> Result<(), Vec<Problem>>,
-) -> Vec<Problem> {
+/// Applies each entry of a block with its key in lowercase, and returns all problems. A mistyped key gets a suggestion.
+pub fn each(block: &Block, mut apply: impl FnMut(&Entry, &str) -> Result<(), Vec<Problem>>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for entry in block.entries() {
         let key = entry.key.to_ascii_lowercase();
@@ -146,7 +150,6 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         }
         "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
         "levee" => return levee::read(&mut draft.config, entry, &draft.readers),
-        "mqtt" => return super::mqtt::read(draft, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
             draft.config.tls = Some(tls::read_of_client_port(&mut draft.config, entry)?);
@@ -158,7 +161,18 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         }
         _ => {}
     }
-    top_value(draft, entry, key).map_err(|problem| vec![problem])
+    match draft.readers.iter().find(|reader| reader.key == key && !key.starts_with("levee.")) {
+        Some(&reader) => frontend(draft, reader, entry),
+        None => top_value(draft, entry, key).map_err(|problem| vec![problem]),
+    }
+}
+
+/// The block of a frontend that nats-server has too. As there, unusable certificates are reported with their position.
+fn frontend(draft: &mut Draft, reader: BlockReader, entry: &Entry) -> Result<(), Vec<Problem>> {
+    (reader.read)(&mut draft.config, entry)?;
+    let tls = block_of(entry, reader.key)?.entries().filter(|entry| entry.key.eq_ignore_ascii_case("tls"));
+    draft.frontend_tls_at.extend(tls.map(|entry| (reader.key, entry.at.clone())));
+    Ok(())
 }
 
 fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
@@ -434,7 +448,8 @@ fn limits(draft: &mut Draft, limits: &mut ServerLimits, entry: &Entry) -> Result
     all_or_problems(problems).map(|()| batches)
 }
 
-pub(super) fn block_of<'a>(entry: &'a Entry, what: &str) -> Result<&'a Block, Vec<Problem>> {
+/// The value as a block. `what` names it in the error.
+pub fn block_of<'a>(entry: &'a Entry, what: &str) -> Result<&'a Block, Vec<Problem>> {
     match &entry.value {
         Value::Block(block) => Ok(block),
         other => {
@@ -531,11 +546,13 @@ fn authorization(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     Ok(())
 }
 
-pub(super) fn all_or_problems(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
+/// Fails if there is a problem.
+pub fn all_or_problems(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-pub(super) fn other(
+/// Handles a key that no arm applies. `block` is the prefix of its name in messages, such as `cluster.`.
+pub fn other(
     config: &mut Config,
     entry: &Entry,
     key: &str,

@@ -41,7 +41,6 @@ impl Config {
             tls,
             allow_non_tls,
             websocket,
-            mqtt: _,
             authorization: _,
             has_authorization: _,
             accounts: _,
@@ -168,7 +167,6 @@ impl Config {
             ("accounts", self.accounts != new.accounts),
             ("levee.account_access", self.levee.account_access != new.levee.account_access),
             ("levee.default_fsync or levee.require_fsync", self.levee.fsync != new.levee.fsync),
-            ("levee.event_gateway.aws_credentials", self.levee.aws_credentials != new.levee.aws_credentials),
             ("mappings", self.mappings != new.mappings),
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),
@@ -180,7 +178,7 @@ impl Config {
             ("levee.links", self.levee.links != new.levee.links),
         ];
         changes.extend(blocks.iter().filter(|(_, is)| *is).map(|(name, _)| (*name).to_owned()));
-        changes.extend(self.changed_frontends(new).map(str::to_owned));
+        changes.extend(self.changed_frontends(new).into_iter().map(str::to_owned));
         changes
     }
 }
@@ -260,7 +258,7 @@ fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), Co
 }
 
 /// The rule for a port whose open connections are not checked again: TLS stays on or off, and no key loses its access.
-pub(crate) fn check_tls_reload(field: &str, old: Option<&Tls>, new: Option<&Tls>) -> Result<(), ConfigError> {
+pub fn check_tls_reload(field: &str, old: Option<&Tls>, new: Option<&Tls>) -> Result<(), ConfigError> {
     require_same_text(field, on_or_off(old), on_or_off(new))?;
     let Some((old, new)) = old.zip(new).map(|(old, new)| (&old.pinned_certs, &new.pinned_certs)) else {
         return Ok(());

@@ -113,8 +113,8 @@ impl Fingerprints {
         if let Some(port) = &config.cluster_gateway {
             self.add("gateway.authorization", port.authorization.iter().map(credentials));
         }
-        if let Some((name, sources)) = config.shared_aws_credentials() {
-            self.add(name, sources);
+        for (name, list) in config.shared_frontend_lists() {
+            self.add(&name, list);
         }
         for port in config.frontend_ports() {
             if let Some(own) = port.login.authorization {

@@ -159,8 +159,8 @@ pub(super) fn read_of_client_port(config: &mut Config, entry: &Entry) -> Result<
     read_with(config, entry, |_, _| None)
 }
 
-/// The same for any other port.
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
+/// Parses the `tls` block of any other port.
+pub fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
     let tls = read_of_client_port(config, entry)?;
     if tls.connection_rate_limit.is_some() {
         let reason = "only the top-level `tls` block limits handshakes";

@@ -140,7 +140,7 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
             "compression" | "compress" => boolean(entry).map(|on| websocket.compression = on),
             "authorization" | "authentication" => {
                 (websocket.authorization, websocket.auth_timeout) =
-                    authorization(config, "websocket", entry)?;
+                    port_authorization(config, "websocket", entry)?;
                 Ok(())
             }
             "no_auth_user" => optional(entry).map(|user| websocket.no_auth_user = user),
@@ -185,7 +185,7 @@ fn origins(entry: &Entry) -> Read<Vec<Origin>> {
 }
 
 /// The `authorization` of a listener's block, and its timeout.
-pub(super) fn authorization(
+pub fn port_authorization(
     config: &mut Config,
     block: &str,
     entry: &Entry,

@@ -106,7 +106,7 @@ pub(crate) async fn gateway(
     actor: Actor,
     request: Request,
 ) -> Result<Response, Problem> {
-    if console.config().levee.event_gateway.is_none() {
+    if console.config().frontend::<levee_gateway::GatewayBlock>().is_none() {
         return Err(Problem::new(StatusCode::NOT_FOUND, "this server has no event gateway"));
     }
     let management =

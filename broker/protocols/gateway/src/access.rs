@@ -17,7 +17,6 @@ use levee_auth::rate_limits::Throttle;
 use levee_auth::users::{Credentials, Identity};
 use levee_auth::{Authenticator, ClientDetails, RecordedUsers, Rejection};
 use levee_config::Config;
-use levee_config::levee::EventGateway;
 use levee_frontend::admission::Admission;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
@@ -32,6 +31,7 @@ use parking_lot::RwLock;
 use serde_json::Value;
 
 use self::author::Author;
+use crate::block::GatewayBlock;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::server::Connection;
@@ -54,7 +54,7 @@ type ClientKey = (AccountName, Option<String>);
 pub(crate) struct Access {
     sessions: Arc<Sessions>,
     authenticator: Authenticator,
-    options: EventGateway,
+    options: GatewayBlock,
     requires_certificates: bool,
     pub(crate) users: RecordedUsers,
     clients: RwLock<HashMap<ClientKey, Arc<Client>>>,
@@ -63,7 +63,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(crate) fn new(config: &Config, options: &EventGateway, sessions: &Arc<Sessions>) -> Self {
+    pub(crate) fn new(config: &Config, options: &GatewayBlock, sessions: &Arc<Sessions>) -> Self {
         let tls = options.tls.as_ref();
         let authenticator = sessions.authenticator(settings::auth(config, tls, |types| types.standard));
         Self {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use levee_config::Config;
-use levee_config::levee::{AwsCredentials, EventGateway};
 use levee_events::sink::AddressPolicy;
 use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
@@ -14,6 +13,7 @@ use levee_protocol::ids::AccountName;
 use levee_runtime::tasks::Stop;
 
 use crate::access::Access;
+use crate::block::{AwsCredentials, GatewayBlock};
 use crate::catalog::Catalog;
 use crate::filters::FilterThreads;
 use crate::ingest::batches::BusSchemas;
@@ -41,7 +41,7 @@ pub(crate) struct Gateway {
 /// What a reload replaces.
 pub(crate) struct Settings {
     config: Config,
-    pub(crate) options: EventGateway,
+    pub(crate) options: GatewayBlock,
     pub(crate) access: Access,
     pub(crate) sinks: Arc<AddressPolicy>,
     /// Ends the open streams that were authorized by users or permissions which have changed since.
@@ -103,8 +103,10 @@ impl Gateway {
 
 impl Settings {
     fn new(config: &Config, listeners: Vec<SocketAddr>, sessions: &Arc<Sessions>, revoked: Stop) -> Self {
-        let options =
-            config.levee.event_gateway.clone().expect("the node has checked that the gateway is configured");
+        let options = config
+            .frontend::<GatewayBlock>()
+            .cloned()
+            .expect("the node has checked that the gateway is configured");
         Self {
             access: Access::new(config, &options, sessions),
             sinks: Arc::new(AddressPolicy { allowed: options.allow_sinks.clone(), listeners }),
@@ -116,6 +118,6 @@ impl Settings {
 
     /// The AWS credentials of this name, if the operator allows them to the account.
     pub(crate) fn aws_credentials(&self, account: &AccountName, name: &str) -> Option<&AwsCredentials> {
-        self.config.levee.aws_credentials.iter().find(|source| source.name == name && source.allows(account))
+        self.options.aws_credentials.iter().find(|source| source.name == name && source.allows(account))
     }
 }

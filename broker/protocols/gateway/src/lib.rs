@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `protocol` | what the node needs to know of the gateway |
+//! | `protocol`, `block` | what the node needs to know of the gateway; its block of the configuration |
 //! | `server`, `routes` | connections; the routes, their OpenAPI document, and cross-origin rules |
 //! | `access` | authentication, and each user's client inside the broker; authors, and tokens for browsers |
 //! | [`policy`] | what a request without credentials may do |
@@ -24,6 +24,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
+mod block;
 mod body;
 mod bus_directory;
 mod bus_events;
@@ -54,35 +55,37 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use levee_config::Config;
+use levee_extension::FrontendParts;
 use levee_frontend::Frontend;
+use levee_frontend::listener::Port;
 use levee_reports::problemz;
 use levee_runtime::tasks;
 
 pub use self::access::Client;
+pub use self::block::GatewayBlock;
 use self::gateway::Gateway;
 pub use self::manage::kept::KeptParts;
 pub use self::manage::over_nats;
 pub use self::problem::Problem;
 pub use self::programs::run_if_worker;
-pub use self::protocol::{EventGateway, GatewayFactory, GatewayParts, GatewayPort};
+pub use self::protocol::EventGateway;
 pub use self::read::page::{Entry, Page, Source};
 use self::server::Server;
 
 /// Builds the gateway of a node.
-#[must_use]
-pub fn frontend(parts: GatewayParts) -> Box<dyn Frontend> {
+fn frontend(parts: FrontendParts) -> Option<Box<dyn Frontend>> {
     metrics::describe();
-    let GatewayParts { config, port, own_addresses, gate, sessions, jetstream } = parts;
-    let gateway = Gateway::new(&config, own_addresses, gate, sessions, jetstream);
+    let FrontendParts { config, port, own_addresses, gate, sessions, jetstream, .. } = parts;
+    let gateway = Gateway::new(&config, own_addresses, gate, sessions, jetstream?);
     let server = Server::new(&gateway, routes::router(&gateway));
-    Box::new(GatewayFrontend { gateway, server, port: Some(port) })
+    Some(Box::new(GatewayFrontend { gateway, server, port: Some(port) }))
 }
 
 struct GatewayFrontend {
     gateway: Arc<Gateway>,
     server: Arc<Server>,
     /// Until the start.
-    port: Option<GatewayPort>,
+    port: Option<Port>,
 }
 
 #[async_trait]

@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use levee_auth::keyring::Keyring;
+use levee_frontend::listener::Port;
 use levee_runtime::clock;
 use levee_runtime::net::admission::{CappedListener, CappedStream, Slot};
 use levee_runtime::net::certificate::Certificate;
@@ -22,7 +23,6 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use crate::gateway::Gateway;
-use crate::protocol::GatewayPort;
 use crate::shares::budget::Permit;
 use crate::shares::{self, Shares};
 
@@ -113,8 +113,8 @@ impl Server {
     }
 
     /// Accepts connections until the gateway refuses requests.
-    pub(crate) async fn accept(self: Arc<Self>, port: GatewayPort) {
-        let GatewayPort { listener, keyring } = port;
+    pub(crate) async fn accept(self: Arc<Self>, port: Port) {
+        let Port { listener, keyring } = port;
         let mut listener =
             CappedListener::with_slots(listener, Shares::anonymous_connections_max(), EVICTION_GRACE);
         let mut logged_at = None;

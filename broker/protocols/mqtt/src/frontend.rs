@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use levee_auth::ConnectionType;
 use levee_cluster::Peers;
 use levee_config::frontends::{BlockReader, FrontendBlock as _};
-use levee_config::{Config, Listen, Mqtt as Settings};
+use levee_config::{Config, Listen};
 use levee_extension::{FrontendParts, Protocol};
 use levee_frontend::Frontend;
 use levee_frontend::client::{self, AuthOverrides, ClientHandler, ClientPort};
@@ -21,23 +21,16 @@ use levee_runtime::net::tcp::ReadHalf;
 use levee_runtime::tasks;
 use serde_json::{Value, json};
 
-use crate::unused_streams;
+use crate::account::Accounts;
+use crate::settings::{self, Settings};
+use crate::{connection, monitoring, unused_streams};
 
 /// An MQTT connection as the rest of the node sees it.
-pub type Client = client::Client<Settings>;
+pub(crate) type Client = client::Client<Settings>;
 
-/// Builds the protocol for `mqtt {}`.
-pub type MqttFactory = fn(MqttParts) -> Arc<dyn MqttProtocol>;
-
-/// MQTT, for a program's list of protocols. The default speaks this crate's [`protocol`](crate::protocol).
-#[derive(Clone, Copy, Debug)]
-pub struct Mqtt(pub MqttFactory);
-
-impl Default for Mqtt {
-    fn default() -> Self {
-        Self(crate::protocol)
-    }
-}
+/// MQTT, for a program's list of protocols.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Mqtt;
 
 impl Protocol for Mqtt {
     fn key(&self) -> &'static str {
@@ -45,13 +38,14 @@ impl Protocol for Mqtt {
     }
 
     fn block_reader(&self) -> Option<BlockReader> {
-        None
+        Some(BlockReader::new(Settings::KEY, settings::read))
     }
 
     fn frontend(&self, parts: FrontendParts) -> Option<Box<dyn Frontend>> {
         let FrontendParts { config, port, gate, sessions, peers, jetstream, .. } = parts;
         let port = ClientPort::<Handler>::new(&config, &sessions, port, gate, |settings| {
-            Handler((self.0)(MqttParts::new(settings, &sessions, peers, jetstream)))
+            monitoring::describe();
+            Handler(Arc::new(Accounts::new(MqttParts::new(settings, &sessions, peers, jetstream))))
         })?;
         Some(Box::new(port))
     }
@@ -66,7 +60,8 @@ impl Protocol for Mqtt {
 
     /// As on nats-server, the member is there without the block too.
     fn varz(&self, config: &Config, bound: Option<&Listen>) -> Option<(&'static str, Value)> {
-        let settings = config.mqtt.as_ref().zip(bound).map(|(settings, bound)| describe(settings, bound));
+        let settings =
+            config.frontend::<Settings>().zip(bound).map(|(settings, bound)| describe(settings, bound));
         Some(("mqtt", settings.unwrap_or_else(|| json!({}))))
     }
 
@@ -108,19 +103,19 @@ fn describe(settings: &Settings, bound: &Listen) -> Value {
 }
 
 /// What a node gives the MQTT protocol.
-pub struct MqttParts {
+pub(crate) struct MqttParts {
     /// The router and the clock.
-    pub sessions: Arc<Sessions>,
+    pub(crate) sessions: Arc<Sessions>,
     /// The settings in force.
-    pub settings: Arc<ArcSwap<Settings>>,
+    pub(crate) settings: Arc<ArcSwap<Settings>>,
     /// The number of the cluster's servers that can hold replicas.
-    pub jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
+    pub(crate) jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
     /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
-    pub may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
     /// The cluster's feature level. A server without JetStream does not know it.
-    pub level: Box<dyn Fn() -> Option<FeatureLevel> + Send + Sync>,
+    pub(crate) level: Box<dyn Fn() -> Option<FeatureLevel> + Send + Sync>,
     /// The other servers of the cluster.
-    pub peers: Arc<Peers>,
+    pub(crate) peers: Arc<Peers>,
 }
 
 impl MqttParts {
@@ -149,22 +144,7 @@ impl MqttParts {
     }
 }
 
-/// The MQTT protocol of a node.
-#[async_trait]
-pub trait MqttProtocol: Send + Sync {
-    /// Serves an admitted connection from its first MQTT byte. Must not block.
-    fn serve(&self, client: Client, reader: ReadHalf);
-
-    /// Its part of the server's list of problems.
-    fn problems(&self) -> Vec<Problem> {
-        Vec::new()
-    }
-
-    /// Closes all connections, and waits until their sessions are saved.
-    async fn disconnect_all(&self);
-}
-
-struct Handler(Arc<dyn MqttProtocol>);
+struct Handler(Arc<Accounts>);
 
 #[async_trait]
 impl ClientHandler for Handler {
@@ -179,7 +159,9 @@ impl ClientHandler for Handler {
     }
 
     fn serve(&self, client: Client, reader: ReadHalf) {
-        self.0.serve(client, reader);
+        // Boxed, because the task would hold the future twice.
+        let serve = Box::pin(connection::serve(Arc::clone(&self.0), Box::new(client), reader));
+        tasks::spawn("MQTT connection", serve);
     }
 
     fn problems(&self) -> Vec<Problem> {

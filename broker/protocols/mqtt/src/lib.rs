@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `frontend` | what the node needs to know of MQTT |
+//! | `frontend`, `settings` | what the node needs to know of MQTT; its block of the configuration |
 //! | `packet`, `ending` | the wire format; why a connection ends |
 //! | `topic`, `headers` | topics as subjects; properties as headers |
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
@@ -37,6 +37,7 @@ mod packet;
 mod pull;
 mod refusal;
 mod session;
+mod settings;
 mod site;
 mod store;
 mod subscriptions;
@@ -46,39 +47,5 @@ mod unused_streams;
 mod window;
 mod writes;
 
-use std::sync::Arc;
-
-use async_trait::async_trait;
-use levee_reports::problemz::Problem;
-use levee_runtime::net::tcp::ReadHalf;
-use levee_runtime::tasks;
-
-use self::account::Accounts;
-pub use self::frontend::{Client, Mqtt, MqttFactory, MqttParts, MqttProtocol};
+pub use self::frontend::Mqtt;
 pub use self::store::CONSUMERS_DEFAULT;
-
-/// Builds the MQTT protocol of a node.
-#[must_use]
-pub fn protocol(parts: MqttParts) -> Arc<dyn MqttProtocol> {
-    monitoring::describe();
-    Arc::new(Protocol(Arc::new(Accounts::new(parts))))
-}
-
-struct Protocol(Arc<Accounts>);
-
-#[async_trait]
-impl MqttProtocol for Protocol {
-    fn serve(&self, client: Client, reader: ReadHalf) {
-        // Boxed, because the task would hold the future twice.
-        let serve = Box::pin(connection::serve(Arc::clone(&self.0), Box::new(client), reader));
-        tasks::spawn("MQTT connection", serve);
-    }
-
-    fn problems(&self) -> Vec<Problem> {
-        self.0.problems()
-    }
-
-    async fn disconnect_all(&self) {
-        self.0.disconnect_all().await;
-    }
-}

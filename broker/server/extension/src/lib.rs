@@ -23,7 +23,7 @@ pub trait Protocol: Send + Sync {
     /// The [key](levee_config::frontends::FrontendBlock::KEY) of its block.
     fn key(&self) -> &'static str;
 
-    /// Parses its block. `None` if [`Config::load`] does that.
+    /// Parses its block. `None` if a file cannot have it.
     fn block_reader(&self) -> Option<BlockReader>;
 
     /// Builds its frontend, once the node is ready. `None` if the node lacks a part that the block's validation requires.

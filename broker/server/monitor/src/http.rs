@@ -171,8 +171,6 @@ pub struct ServerFacts {
     pub certificate_not_after: Option<Timestamp>,
     /// The WebSocket address, with or without TLS.
     pub websocket: Option<Listen>,
-    /// The MQTT address.
-    pub mqtt: Option<Listen>,
     /// Expiry of the WebSocket port's certificate.
     pub websocket_not_after: Option<Timestamp>,
     /// Where it listens for other nodes.

@@ -111,7 +111,6 @@ impl MonitoringSource for Monitor {
             https: self.addresses.https.clone(),
             certificate_not_after: self.keyring.as_ref().and_then(|keyring| keyring.current().not_after),
             websocket: self.addresses.ws.clone().or_else(|| self.addresses.wss.clone()),
-            mqtt: self.addresses.mqtt.clone(),
             websocket_not_after: self
                 .websocket_keyring
                 .as_ref()
@@ -531,7 +530,6 @@ mod tests {
                 https: None,
                 ws: None,
                 wss: None,
-                mqtt: None,
                 cluster: None,
                 leafnodes: None,
             },

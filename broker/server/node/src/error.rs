@@ -16,12 +16,6 @@ pub enum StartError {
     /// The certificates can't be used.
     #[error("tls: {0}")]
     Tls(String),
-    /// The configuration has an event gateway, and the program that embeds the node has none.
-    #[error("levee.event_gateway is set, but this program has no event gateway")]
-    NoGateway,
-    /// The configuration has an `mqtt` block, and the program that embeds the node has no MQTT.
-    #[error("mqtt is set, but this program has no MQTT")]
-    NoMqtt,
     /// The exporter of spans can't be built, for example from its environment variables.
     #[error("levee.opentelemetry: {0}")]
     OpenTelemetry(String),

@@ -79,7 +79,7 @@ impl Listeners {
     }
 
     /// The configured addresses with the ports actually bound.
-    pub(super) fn addresses(&self, config: &Config, protocols: &BoundProtocols) -> Addresses {
+    pub(super) fn addresses(&self, config: &Config) -> Addresses {
         let monitoring = |at: &Option<Listen>| Some(bound(at.as_ref()?, self.monitoring.as_ref()?));
         let websocket = |is_encrypted| {
             let websocket = config.websocket.as_ref().filter(|port| port.tls.is_some() == is_encrypted)?;
@@ -95,7 +95,7 @@ impl Listeners {
             wss: websocket(true),
             cluster: cluster.map(|(cluster, port)| bound(&cluster.listen, &port.listener)),
             leafnodes: leafnodes.map(|(at, listener)| bound(at, listener)),
-            ..Addresses::new(client, |key| protocols.address(key, "").cloned())
+            client,
         }
     }
 }

@@ -214,7 +214,7 @@ impl Base {
             started,
             name: config.server_name.clone().unwrap_or_else(|| server_id.clone()),
             max_storage: config.jetstream.as_ref().map_or(0, levee_config::JetStream::max_storage_bytes),
-            addresses: listeners.addresses(&config, &protocols),
+            addresses: listeners.addresses(&config),
             own_addresses: listeners.bound().collect(),
             accept_gate: AcceptGate::default(),
             stop: tasks::Stop::new(),

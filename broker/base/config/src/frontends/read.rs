@@ -1,4 +1,4 @@
-//! Parses the block of a frontend, inside `levee {}`.
+//! Parses the block of a frontend.
 
 use std::time::Duration;
 
@@ -26,6 +26,13 @@ impl BlockReader {
     #[must_use]
     pub fn of<B: ReadBlock>() -> Self {
         Self { key: B::KEY, read: read_block::<B> }
+    }
+
+    /// A reader that parses the whole block of `key` with the functions of [`options`], and inserts it. Only the block of a
+    /// protocol that nats-server has too may be at the top level.
+    #[must_use]
+    pub fn new(key: &'static str, read: fn(&mut Config, &Entry) -> Result<(), Vec<Problem>>) -> Self {
+        Self { key, read }
     }
 }
 

@@ -4,7 +4,7 @@ use levee_protocol::ids::AccountName;
 
 use crate::Config;
 use crate::grammar::{Element, Entry, Problem, Value};
-use crate::options::{Read, all_or_problems, credential, each, mismatch, other, storage_size};
+use crate::options::{all_or_problems, credential, each, mismatch, other, positive};
 
 /// The rates of a pair of token buckets.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -82,11 +82,4 @@ fn read_limit(config: &mut Config, element: &Element) -> Result<RateLimit, Vec<P
         return refuse("a rate limit needs messages_per_second, or bytes_per_second without a burst");
     }
     Ok(RateLimit { account, user, rate })
-}
-
-/// A number above zero, with or without a unit.
-pub(super) fn positive(entry: &Entry) -> Read<u64> {
-    storage_size(entry)?
-        .filter(|number| *number > 0)
-        .ok_or_else(|| entry.problem("expected a number above zero"))
 }

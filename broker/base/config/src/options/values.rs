@@ -8,7 +8,8 @@ use super::Read;
 use crate::grammar::{Element, Entry, Problem, Value};
 use crate::parse_duration;
 
-pub(crate) fn mismatch(entry: &Entry, wanted: &str) -> Problem {
+/// The problem of a value that has the wrong type.
+pub fn mismatch(entry: &Entry, wanted: &str) -> Problem {
     let quotes = match entry.value {
         Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date(_) if wanted == "a string" => {
             "; write it in quotes"
@@ -18,7 +19,8 @@ pub(crate) fn mismatch(entry: &Entry, wanted: &str) -> Problem {
     entry.problem(format!("{} must be {wanted}, but it is {}{quotes}", entry.key, entry.value.kind()))
 }
 
-pub(crate) fn text(entry: &Entry) -> Read<String> {
+/// The value as a string.
+pub fn text(entry: &Entry) -> Read<String> {
     match &entry.value {
         Value::Text(text) => Ok(text.clone()),
         _ => Err(mismatch(entry, "a string")),
@@ -26,7 +28,7 @@ pub(crate) fn text(entry: &Entry) -> Read<String> {
 }
 
 /// The strings of a list, each with its element for error positions.
-pub(crate) fn texts(entry: &Entry) -> Read<Vec<(&Element, &str)>> {
+pub fn texts(entry: &Entry) -> Read<Vec<(&Element, &str)>> {
     let Value::List(list) = &entry.value else { return Err(mismatch(entry, "a list")) };
     let texts = list.iter().map(|element| match &element.value {
         Value::Text(text) => Ok((element, text.as_str())),
@@ -36,7 +38,7 @@ pub(crate) fn texts(entry: &Entry) -> Read<Vec<(&Element, &str)>> {
 }
 
 /// A text that may be left empty.
-pub(crate) fn optional<T: From<String>>(entry: &Entry) -> Read<Option<T>> {
+pub fn optional<T: From<String>>(entry: &Entry) -> Read<Option<T>> {
     text(entry).map(unless_empty)
 }
 
@@ -59,7 +61,8 @@ pub(super) fn name(entry: &Entry, what: &str) -> Read<Option<String>> {
     Ok(unless_empty(name))
 }
 
-pub(crate) fn host(entry: &Entry) -> Read<String> {
+/// The value as a host.
+pub fn host(entry: &Entry) -> Read<String> {
     text(entry).map(|text| host_name(&text))
 }
 
@@ -71,14 +74,16 @@ pub(crate) fn host_name(text: &str) -> String {
     }
 }
 
-pub(crate) fn boolean(entry: &Entry) -> Read<bool> {
+/// The value as a boolean.
+pub fn boolean(entry: &Entry) -> Read<bool> {
     match entry.value {
         Value::Bool(value) => Ok(value),
         _ => Err(mismatch(entry, "true or false")),
     }
 }
 
-pub(crate) fn integer(entry: &Entry) -> Read<i64> {
+/// The value as an integer.
+pub fn integer(entry: &Entry) -> Read<i64> {
     match &entry.value {
         Value::Integer(value) => Ok(*value),
         // A size in quotes, such as "8MB".
@@ -89,8 +94,15 @@ pub(crate) fn integer(entry: &Entry) -> Read<i64> {
     }
 }
 
+/// A number above zero, with or without a unit.
+pub fn positive(entry: &Entry) -> Read<u64> {
+    storage_size(entry)?
+        .filter(|number| *number > 0)
+        .ok_or_else(|| entry.problem("expected a number above zero"))
+}
+
 /// A port: -1 asks the system for a free one (0 in [`Listen`]), 0 is none.
-pub(crate) fn port(entry: &Entry) -> Read<Option<u16>> {
+pub fn port(entry: &Entry) -> Read<Option<u16>> {
     port_number(integer(entry)?).map_err(|message| entry.problem(message))
 }
 
@@ -104,7 +116,8 @@ pub(crate) fn port_number(asked: i64) -> Result<Option<u16>, String> {
     }
 }
 
-pub(crate) fn listen(entry: &Entry, default_host: &str) -> Read<(String, Option<u16>)> {
+/// The value as `host:port`, or as a port on the default host.
+pub fn listen(entry: &Entry, default_host: &str) -> Read<(String, Option<u16>)> {
     match &entry.value {
         Value::Integer(_) => Ok((default_host.to_owned(), port(entry)?)),
         Value::Text(text) => host_port(text, default_host).map_err(|message| entry.problem(message)),
@@ -148,7 +161,8 @@ pub(super) fn small(entry: &Entry) -> Read<u32> {
         .ok_or_else(|| entry.problem(format!("{} value is too big", entry.key.to_ascii_lowercase())))
 }
 
-pub(crate) fn duration(warnings: &mut Vec<String>, entry: &Entry, key: &str) -> Read<Duration> {
+/// The value as a duration.
+pub fn duration(warnings: &mut Vec<String>, entry: &Entry, key: &str) -> Read<Duration> {
     match &entry.value {
         Value::Text(text) => {
             parse_duration(text).map_err(|error| entry.problem(format!("error parsing {key}: {error}")))
@@ -167,7 +181,7 @@ pub(crate) fn duration(warnings: &mut Vec<String>, entry: &Entry, key: &str) -> 
 }
 
 /// Parses a duration; 0 selects the default.
-pub(crate) fn duration_or(
+pub fn duration_or(
     default: Duration,
     warnings: &mut Vec<String>,
     entry: &Entry,

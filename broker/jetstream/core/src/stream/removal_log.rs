@@ -19,8 +19,7 @@ use super::messages::Removals;
 use crate::invariants::{Checked, require};
 use crate::rows::{RowKind, StateRow, number_of_key};
 
-/// Begins the key of an entry's row, which continues with its number. The rows are of the kind `State`, because the released
-/// [`RowKind`] cannot grow.
+/// Begins the key of an entry's row, which continues with its number. The rows are of the kind `State`. Both are persisted.
 pub(super) const KEY_PREFIX: &[u8] = b"removal";
 /// The oldest entries are dropped beyond this size. Like the next two constants, it is part of the apply rules.
 const BYTES_MAX: usize = 4096 * ENTRY_BYTES;

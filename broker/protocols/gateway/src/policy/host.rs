@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use http::request::Parts;
 use http::{HeaderMap, header};
 use levee_config::Origin;
-use levee_config::levee::EventGateway;
+
+use crate::block::GatewayBlock;
 
 /// Checks a request without credentials. Fails with the name that is refused.
 pub(crate) fn check_host<'a>(
-    options: &EventGateway,
+    options: &GatewayBlock,
     peer: Option<IpAddr>,
     request: &'a Parts,
 ) -> Result<(), &'a str> {
@@ -62,10 +63,10 @@ mod tests {
     use super::*;
 
     fn is_served(allowed_hosts: &[&str], peer: &str, headers: &[(&str, &str)]) -> bool {
-        let options = EventGateway {
+        let options = GatewayBlock {
             listen: Listen { host: "0.0.0.0".to_owned(), port: 8080 },
             allowed_hosts: allowed_hosts.iter().map(|&name| name.to_owned()).collect(),
-            ..EventGateway::default()
+            ..GatewayBlock::default()
         };
         let request =
             headers.iter().fold(http::Request::builder(), |all, (name, value)| all.header(*name, *value));

@@ -8,7 +8,6 @@ pub(crate) mod request;
 
 use std::sync::Arc;
 
-use levee_config::levee::EventGateway;
 use levee_config::memory::Memory;
 use levee_config::{Authorization, Config};
 use levee_events::Event;
@@ -17,6 +16,7 @@ use levee_runtime::net::descriptors;
 
 use self::anonymous::Anonymous;
 use self::budget::Budget;
+use crate::block::GatewayBlock;
 
 /// A response or a copy up to this size counts as part of its connection or its event.
 pub(crate) const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
@@ -52,7 +52,7 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    pub(crate) fn new(config: &Config, options: &EventGateway, sessions: &Sessions) -> Self {
+    pub(crate) fn new(config: &Config, options: &GatewayBlock, sessions: &Sessions) -> Self {
         let shares = Self {
             anonymous: Anonymous::default(),
             connections: Budget::new("connections"),
@@ -70,7 +70,7 @@ impl Shares {
         shares
     }
 
-    pub(crate) fn configure(&self, config: &Config, options: &EventGateway, sessions: &Sessions) {
+    pub(crate) fn configure(&self, config: &Config, options: &GatewayBlock, sessions: &Sessions) {
         let (is_shared, max_payload) = (has_several_accounts(config), config.max_payload as usize);
         // The largest messages have to fit, also into a share.
         let memory = |mib: usize| (mib * MIB).max(max_payload.saturating_mul(mib / 16));

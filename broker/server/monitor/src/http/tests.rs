@@ -30,7 +30,6 @@ impl MonitoringSource for Fixed {
             https: None,
             certificate_not_after: None,
             websocket: None,
-            mqtt: None,
             websocket_not_after: None,
             cluster: None,
             connect_urls: Vec::new(),

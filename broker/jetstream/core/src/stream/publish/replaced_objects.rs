@@ -19,8 +19,8 @@ use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::view::ReadFailed;
 
-/// Begins the key of a row, which continues with the subject of the new chunks. The rows are of the kind `State`, because the
-/// released [`RowKind`] cannot grow.
+/// Begins the key of a row, which continues with the subject of the new chunks. The rows are of the kind `State`.
+/// Both are persisted.
 pub(crate) const KEY_PREFIX: &[u8] = b"replacement";
 
 /// A version that has replaced another. Fields are pinned: never renumber, add at the end.

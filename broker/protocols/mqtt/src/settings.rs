@@ -2,47 +2,48 @@
 
 use std::time::Duration;
 
-use super::frontends::{FrontendBlock, PortLogin, require_same_text};
-use super::grammar::{Entry, Problem};
-use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, optional};
-use super::reload::check_tls_reload;
-use super::tls::{self, Tls};
-use super::{Authorization, Config, ConfigError, ConnectionTypes, Draft, Listen, websocket};
+use levee_config::frontends::{
+    FrontendBlock, PortLogin, check_tls_reload, port_authorization, require_same_text,
+};
+use levee_config::grammar::{Entry, Problem};
+use levee_config::options::{self, Read, all_or_problems, block_of, boolean, each, integer, optional};
+use levee_config::tls::{self, Tls};
+use levee_config::{Authorization, Config, ConfigError, ConnectionTypes, Listen};
 
 /// Settings of the MQTT listener. They also apply to MQTT clients of the WebSocket port.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Mqtt {
+pub(crate) struct Settings {
     /// The listen address. Default host: `0.0.0.0`. Port 0 selects a free port.
-    pub listen: Listen,
+    pub(crate) listen: Listen,
     /// TLS from the first byte. Default: none.
-    pub tls: Option<Tls>,
+    pub(crate) tls: Option<Tls>,
     /// Authentication that overrides that of the client port. Default: no override.
-    pub authorization: Authorization,
+    pub(crate) authorization: Authorization,
     /// Time allowed for CONNECT when authentication is required. Default: as on the client port.
-    pub auth_timeout: Option<Duration>,
+    pub(crate) auth_timeout: Option<Duration>,
     /// The user for clients without credentials. Default: as on the client port.
-    pub no_auth_user: Option<String>,
+    pub(crate) no_auth_user: Option<String>,
     /// Time until an unacknowledged message is sent again. Default: 30 s.
-    pub ack_wait: Duration,
+    pub(crate) ack_wait: Duration,
     /// Unacknowledged messages per session, and per shared subscription. Default: 1024.
-    pub max_ack_pending: u16,
+    pub(crate) max_ack_pending: u16,
     /// Filters per session. Default: 20,000.
-    pub max_filters: usize,
+    pub(crate) max_filters: usize,
     /// Replicas of the streams when they are created. Default: up to 3, by the size of the cluster.
-    pub stream_replicas: Option<usize>,
+    pub(crate) stream_replicas: Option<usize>,
     /// Time after which the queue of an absent client is dropped. Default: never.
-    pub consumer_inactive_threshold: Option<Duration>,
+    pub(crate) consumer_inactive_threshold: Option<Duration>,
     /// The JetStream domain with the streams, which must be this server's. Default: none.
-    pub js_domain: Option<String>,
+    pub(crate) js_domain: Option<String>,
     /// How long a request to the streams may take. Default: 5 s.
-    pub js_api_timeout: Duration,
+    pub(crate) js_api_timeout: Duration,
     /// Whether a QoS 2 publish closes its connection. Default: no.
-    pub reject_qos2_publish: bool,
+    pub(crate) reject_qos2_publish: bool,
     /// Whether a subscription that asks for QoS 2 gets QoS 1. Default: no.
-    pub downgrade_qos2_subscribe: bool,
+    pub(crate) downgrade_qos2_subscribe: bool,
 }
 
-impl Default for Mqtt {
+impl Default for Settings {
     fn default() -> Self {
         Self {
             listen: Listen { host: "0.0.0.0".to_owned(), port: 0 },
@@ -63,7 +64,7 @@ impl Default for Mqtt {
     }
 }
 
-impl FrontendBlock for Mqtt {
+impl FrontendBlock for Settings {
     const KEY: &'static str = "mqtt";
     const NAME: &'static str = "MQTT";
     const PURPOSE: &'static str = "MQTT clients";
@@ -106,20 +107,19 @@ const REPLICAS_MAX: usize = 5;
 const FILTERS_MAX: usize = 100_000;
 
 /// Reads the block. As on nats-server, there is no port if none is named.
-pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
-    let (mut mqtt, mut port, mut tls_at, default) = (Mqtt::default(), None, None, Mqtt::default());
+pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let (mut mqtt, mut port, default) = (Settings::default(), None, Settings::default());
     all_or_problems(each(block_of(entry, "mqtt")?, |entry, key| {
-        let config = &mut draft.config;
         let done = match key {
             "listen" => options::listen(entry, "0.0.0.0").map(|listen| (mqtt.listen.host, port) = listen),
             "host" | "net" => options::host(entry).map(|host| mqtt.listen.host = host),
             "port" => options::port(entry).map(|asked| port = asked),
             "tls" => {
-                (mqtt.tls, tls_at) = (Some(tls::read(config, entry)?), Some(entry.at.clone()));
+                mqtt.tls = Some(tls::read(config, entry)?);
                 Ok(())
             }
             "authorization" | "authentication" => {
-                (mqtt.authorization, mqtt.auth_timeout) = websocket::authorization(config, "mqtt", entry)?;
+                (mqtt.authorization, mqtt.auth_timeout) = port_authorization(config, "mqtt", entry)?;
                 Ok(())
             }
             "no_auth_user" => optional(entry).map(|user| mqtt.no_auth_user = user),
@@ -149,12 +149,11 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
         done.map_err(|problem| vec![problem])
     }))?;
     let Some(port) = port else {
-        draft.config.notes.push(format!("{}: mqtt names no port, so there is none", entry.at));
+        config.notes.push(format!("{}: mqtt names no port, so there is none", entry.at));
         return Ok(());
     };
     mqtt.listen.port = port;
-    draft.config.mqtt = Some(mqtt);
-    draft.frontend_tls_at.extend(tls_at.map(|at| (Mqtt::KEY, at)));
+    config.frontends.insert(mqtt);
     Ok(())
 }
 
@@ -166,7 +165,7 @@ fn up_to(entry: &Entry, max: usize) -> Read<Option<usize>> {
 }
 
 /// Checks the block against the rest of the configuration.
-fn validate(mqtt: &Mqtt, config: &Config) -> Result<(), String> {
+fn validate(mqtt: &Settings, config: &Config) -> Result<(), String> {
     if config.cluster.is_none() && config.jetstream.is_none() {
         return Err("mqtt requires JetStream to be enabled if running in standalone mode".to_owned());
     }
@@ -193,5 +192,47 @@ fn validate(mqtt: &Mqtt, config: &Config) -> Result<(), String> {
             "no_auth_user: \"{guest}\" not present as user or nkey in authorization block or account configuration"
         )),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_config::frontends::BlockReader;
+    use levee_config::{Flags, Source};
+
+    use super::*;
+
+    struct File(String);
+
+    impl Source for File {
+        fn read(&self, _: &str) -> Result<Vec<u8>, String> {
+            Ok(self.0.clone().into_bytes())
+        }
+
+        fn variable(&self, _: &str) -> Option<String> {
+            None
+        }
+    }
+
+    fn load(text: &str) -> Result<Config, ConfigError> {
+        let flags = Flags::parse(["--config=c.conf".to_owned()]).unwrap();
+        let readers = vec![BlockReader::new(Settings::KEY, read)];
+        Config::load_with(Config::levee_defaults(), &flags, &File(text.to_owned()), readers)
+    }
+
+    #[test]
+    fn a_leaf_with_the_block_runs_jetstream_although_it_has_a_default_domain() {
+        let leaf = "leafnodes { remotes: [{ url: 'nats://hub' }] }, default_js_domain { '$G': '' }";
+
+        let config = load(&format!("{leaf}, server_name: a, mqtt {{ port: 1883 }}")).unwrap();
+
+        assert!(config.jetstream.is_some() && config.frontend::<Settings>().is_some());
+    }
+
+    #[test]
+    fn the_block_belongs_at_the_top_level() {
+        let refusal = load("levee { mqtt { port: 1883 } }").unwrap_err().to_string();
+
+        assert!(refusal.contains("mqtt belongs at the top level"), "{refusal}");
     }
 }

@@ -1,40 +1,44 @@
 //! `levee { event_gateway {} }`: the HTTP port for CloudEvents, and the addresses that its webhooks may have.
 
+mod aws_credentials;
+
+use std::fmt::Debug;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use levee_config::frontends::{FrontendBlock, PortLogin, require_same_text};
+use levee_config::grammar::{Entry, Problem};
+use levee_config::options::{Read, all_or_problems, block_of, each, listen, other, positive, texts};
+use levee_config::tls::{self, Tls};
+use levee_config::{Config, ConfigError, Listen, Origin};
 
-use super::aws_credentials::{self, AwsCredentials};
-use super::rate_limits::positive;
-use crate::frontends::{FrontendBlock, PortLogin, require_same_text};
-use crate::grammar::{Entry, Problem};
-use crate::options::{Read, all_or_problems, block_of, each, listen, other, texts};
-use crate::tls::{self, Tls};
-use crate::{Config, ConfigError, Listen, Origin};
+pub(crate) use self::aws_credentials::AwsCredentials;
 
 const DEFAULT_PORT: u16 = 8080;
 const AWS_CREDENTIALS: &str = "levee.event_gateway.aws_credentials";
 
-/// The event gateway.
+/// The gateway's block of the configuration.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct EventGateway {
+pub struct GatewayBlock {
     /// Default: `127.0.0.1:8080`.
     pub listen: Listen,
     /// Default: plain HTTP.
     pub tls: Option<Tls>,
     /// The web pages of other origins that may use it. Default: none.
-    pub allowed_origins: Vec<Origin>,
+    pub(crate) allowed_origins: Vec<Origin>,
     /// The names under which it serves requests without credentials, besides those that public DNS can not have. Default: none.
-    pub allowed_hosts: Vec<String>,
+    pub(crate) allowed_hosts: Vec<String>,
     /// The only networks that webhooks may be in. Default: any but loopback.
-    pub allow_sinks: Option<Vec<IpNet>>,
+    pub(crate) allow_sinks: Option<Vec<IpNet>>,
     /// The limit on HTTP connections. Default: 8192.
-    pub max_connections: usize,
+    pub(crate) max_connections: usize,
     /// The limit on open event streams and WebSockets. Default: 4096.
-    pub max_open_streams: usize,
+    pub(crate) max_open_streams: usize,
+    /// The renewed AWS credentials that triggers may use. Default: none.
+    pub(crate) aws_credentials: Vec<AwsCredentials>,
 }
 
-impl Default for EventGateway {
+impl Default for GatewayBlock {
     fn default() -> Self {
         Self {
             listen: Listen { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT },
@@ -44,14 +48,14 @@ impl Default for EventGateway {
             allow_sinks: None,
             max_connections: 8192,
             max_open_streams: 4096,
+            aws_credentials: Vec::new(),
         }
     }
 }
 
-impl FrontendBlock for EventGateway {
+impl FrontendBlock for GatewayBlock {
     const KEY: &'static str = "levee.event_gateway";
     const NAME: &'static str = "the event gateway";
-    const LOGS_CHANGES: bool = false;
 
     fn listen(&self) -> &Listen {
         &self.listen
@@ -70,6 +74,15 @@ impl FrontendBlock for EventGateway {
         config.jetstream.as_ref().map(drop).ok_or_else(|| ConfigError::Invalid(message.to_owned()))
     }
 
+    /// All servers that have a gateway must agree, because a trigger runs on its stream's leader.
+    fn shared_lists(&self) -> Vec<(&'static str, Vec<&dyn Debug>)> {
+        vec![("aws_credentials", self.aws_credentials.iter().map(|one| one as &dyn Debug).collect())]
+    }
+
+    fn changes(&self, new: &Self) -> Vec<&'static str> {
+        if self.aws_credentials == new.aws_credentials { Vec::new() } else { vec![AWS_CREDENTIALS] }
+    }
+
     fn check_reload(&self, new: &Self) -> Result<(), ConfigError> {
         // Every field is named, so that adding one forces a decision here.
         let Self {
@@ -80,25 +93,15 @@ impl FrontendBlock for EventGateway {
             allow_sinks: _,
             max_connections,
             max_open_streams,
+            aws_credentials: _,
         } = self;
         require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
         require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)
     }
 }
 
-impl Config {
-    /// The key and the value, if this server has a gateway. All that do must agree, because a trigger runs on its stream's leader.
-    pub(crate) fn shared_aws_credentials(&self) -> Option<(&'static str, &[AwsCredentials])> {
-        self.levee.event_gateway.as_ref().map(|_| (AWS_CREDENTIALS, self.levee.aws_credentials.as_slice()))
-    }
-}
-
-pub(super) fn read(
-    config: &mut Config,
-    entry: &Entry,
-    credentials: &mut Vec<AwsCredentials>,
-) -> Result<EventGateway, Vec<Problem>> {
-    let mut gateway = EventGateway::default();
+pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let mut gateway = GatewayBlock::default();
     let count = |entry: &Entry| positive(entry).map(|count| count.min(u64::from(u32::MAX)) as usize);
     all_or_problems(each(block_of(entry, "levee.event_gateway")?, |entry, key| {
         let done = match key {
@@ -113,7 +116,8 @@ pub(super) fn read(
             "allow_sinks" => list(entry, "an address or a network such as 10.0.0.0/8", network)
                 .map(|networks| gateway.allow_sinks = Some(networks)),
             "aws_credentials" => {
-                return aws_credentials::read(config, entry, AWS_CREDENTIALS).map(|all| *credentials = all);
+                return aws_credentials::read(config, entry, AWS_CREDENTIALS)
+                    .map(|all| gateway.aws_credentials = all);
             }
             "max_connections" => count(entry).map(|max| gateway.max_connections = max),
             "max_open_streams" => count(entry).map(|max| gateway.max_open_streams = max),
@@ -121,7 +125,8 @@ pub(super) fn read(
         };
         done.map_err(|problem| vec![problem])
     }))?;
-    Ok(gateway)
+    config.frontends.insert(gateway);
+    Ok(())
 }
 
 fn list<T>(entry: &Entry, wanted: &str, parse: fn(&str) -> Option<T>) -> Read<Vec<T>> {
@@ -139,4 +144,53 @@ fn host(text: &str) -> Option<String> {
 
 fn network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_config::frontends::BlockReader;
+    use levee_config::{Flags, Source};
+
+    use super::*;
+
+    struct File(String);
+
+    impl Source for File {
+        fn read(&self, _: &str) -> Result<Vec<u8>, String> {
+            Ok(self.0.clone().into_bytes())
+        }
+
+        fn variable(&self, _: &str) -> Option<String> {
+            None
+        }
+    }
+
+    fn load(text: &str) -> Result<Config, ConfigError> {
+        let flags = Flags::parse(["--config=c.conf".to_owned()]).unwrap();
+        let readers = vec![BlockReader::new(GatewayBlock::KEY, read)];
+        Config::load_with(Config::levee_defaults(), &flags, &File(text.to_owned()), readers)
+    }
+
+    #[test]
+    fn a_leaf_with_the_block_runs_jetstream_although_it_has_a_default_domain() {
+        let leaf = "leafnodes { remotes: [{ url: 'nats://hub' }] }, default_js_domain { '$G': '' }";
+
+        let config =
+            load(&format!("{leaf}, levee {{ event_gateway {{ listen: '127.0.0.1:8080' }} }}")).unwrap();
+
+        assert!(config.jetstream.is_some() && config.frontend::<GatewayBlock>().is_some());
+    }
+
+    #[test]
+    fn aws_credentials_are_shared_in_any_order_and_their_change_is_logged() {
+        let with = |names: [&str; 2]| {
+            let list = names.map(|name| format!("{{ name: {name}, file: f, accounts: [A] }}")).join(", ");
+            load(&format!("levee {{ event_gateway {{ aws_credentials: [{list}] }} }}")).unwrap()
+        };
+        let shared = |names| with(names).shared_settings()[AWS_CREDENTIALS];
+
+        assert_eq!(shared(["a", "b"]), shared(["b", "a"]));
+        assert_ne!(shared(["a", "b"]), shared(["a", "c"]));
+        assert_eq!(with(["a", "b"]).changes(&with(["a", "c"])), [AWS_CREDENTIALS]);
+    }
 }

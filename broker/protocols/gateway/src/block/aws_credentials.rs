@@ -4,28 +4,27 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use levee_config::Config;
+use levee_config::grammar::{Element, Entry, Problem, Value};
+use levee_config::options::{all_or_problems, each, mismatch, other, text, texts};
 use levee_protocol::ids::AccountName;
-
-use crate::Config;
-use crate::grammar::{Element, Entry, Problem, Value};
-use crate::options::{all_or_problems, each, mismatch, other, text, texts};
 
 const ALL: &str = "*";
 
-/// One entry of the list.
+/// One entry of the list. Servers compare a hash of its `Debug` form, so its names must not change.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct AwsCredentials {
+pub(crate) struct AwsCredentials {
     /// What triggers call it.
-    pub name: String,
+    pub(crate) name: String,
     /// It has the output of a `credential_process`, and need not exist when the server starts.
-    pub file: PathBuf,
+    pub(crate) file: PathBuf,
     accounts: BTreeSet<String>,
 }
 
 impl AwsCredentials {
     /// Whether the triggers of an account may use it.
     #[must_use]
-    pub fn allows(&self, account: &AccountName) -> bool {
+    pub(crate) fn allows(&self, account: &AccountName) -> bool {
         self.accounts.contains(ALL) || self.accounts.contains(account.as_str())
     }
 }
