@@ -94,7 +94,7 @@ impl From<levee_tier::Error> for Error {
             levee_tier::Error::Corrupt { name, reason } => {
                 Self::damaged(&name, format_args!("is corrupt: {reason}"))
             }
-            levee_tier::Error::Unavailable(_) if error.is_full() => Self::StoreFull(error.to_string()),
+            levee_tier::Error::Full(_) => Self::StoreFull(error.to_string()),
             levee_tier::Error::Unavailable(_) => Self::Store(error.to_string()),
             levee_tier::Error::Refused(_) => Self::StoreRefused(error.to_string()),
         }

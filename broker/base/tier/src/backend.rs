@@ -196,7 +196,7 @@ fn failure(error: &(dyn StdError + 'static)) -> Error {
     if cause(error).is_some_and(directory::is_permanent) {
         Error::Refused(text)
     } else if cause(error).is_some_and(directory::is_full) {
-        Error::full(&text)
+        Error::Full(text)
     } else {
         Error::Unavailable(text)
     }

@@ -6,6 +6,9 @@ pub enum Error {
     /// The store did not respond, or failed in a way that may pass.
     #[error("the object store is unavailable: {0}")]
     Unavailable(String),
+    /// The store is a directory whose file system or quota is full. That may pass too.
+    #[error("the object store is unavailable: its disk is full: {0}")]
+    Full(String),
     /// The store has refused the request, and would refuse it again.
     #[error("the object store has refused a request: {0}")]
     Refused(String),
@@ -27,22 +30,12 @@ impl Error {
         Self::Corrupt { name: name.to_owned(), reason: reason.to_string() }
     }
 
-    pub(crate) fn full(cause: &str) -> Self {
-        Self::Unavailable(format!("{FULL}{cause}"))
-    }
-
-    /// Whether the store is a directory whose file system or quota is full.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        matches!(self, Self::Unavailable(text) if text.starts_with(FULL))
-    }
-
     /// Whether the object is missing or corrupt. Any other failure says nothing about it.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
         match self {
             Self::Missing(_) | Self::Corrupt { .. } => true,
-            Self::Unavailable(_) | Self::Refused(_) => false,
+            Self::Unavailable(_) | Self::Full(_) | Self::Refused(_) => false,
         }
     }
 
@@ -50,15 +43,12 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Unavailable(_) | Self::Refused(_) => "unavailable",
+            Self::Unavailable(_) | Self::Full(_) | Self::Refused(_) => "unavailable",
             Self::Missing(_) => "missing",
             Self::Corrupt { .. } => "corrupt",
         }
     }
 }
-
-/// Begins the text of an error that [`Error::is_full`]. The released enum cannot get a variant for it.
-const FULL: &str = "its disk is full: ";
 
 /// Settings with which no request could succeed.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

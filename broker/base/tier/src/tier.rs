@@ -363,8 +363,10 @@ impl Shared {
         metrics::request_ended(operation, took, result.as_ref().err());
         // Credentials that may not delete are refused all the time, and the store is usable nevertheless.
         let is_transfer = matches!(operation, Operation::Put | Operation::Get);
-        if matches!((&result, is_transfer), (Err(Error::Unavailable(_)), _) | (Err(Error::Refused(_)), true))
-        {
+        if matches!(
+            (&result, is_transfer),
+            (Err(Error::Unavailable(_) | Error::Full(_)), _) | (Err(Error::Refused(_)), true)
+        ) {
             self.failed.notify_one();
         }
         result

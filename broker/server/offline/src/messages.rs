@@ -102,7 +102,8 @@ impl Walk<'_, '_> {
                         self.report(first, last, Some(PathBuf::from(&name)), error.to_string());
                     }
                     self.next = object.last.0 + 1;
-                    outage = matches!(error, levee_tier::Error::Unavailable(_)).then_some(error);
+                    outage = matches!(error, levee_tier::Error::Unavailable(_) | levee_tier::Error::Full(_))
+                        .then_some(error);
                 }
             }
         }

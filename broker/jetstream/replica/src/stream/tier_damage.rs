@@ -46,7 +46,9 @@ impl Damage {
     /// Records the result of a read of the frame that holds `seq`. An outage or a refusal says nothing about the object.
     pub fn record(&self, object: &TierObject, seq: Seq, result: Result<(), &Error>) {
         let range = match result {
-            Err(Error::Unavailable(_) | Error::Refused(_)) => return self.note_failed_read(seq),
+            Err(Error::Unavailable(_) | Error::Full(_) | Error::Refused(_)) => {
+                return self.note_failed_read(seq);
+            }
             Err(Error::Missing(_)) => Some((object.first, object.last)),
             Err(Error::Corrupt { .. }) => frames(object).into_iter().find(|(_, last)| seq <= *last),
             Ok(()) => Some((seq, seq)),

@@ -298,7 +298,7 @@ async fn wait(seq: Seq, begun: Result<Option<Fetch>, FetchFailed>) -> Result<Opt
         return Ok(Some(fetch));
     };
     let failed = match error {
-        Error::Unavailable(_) | Error::Refused(_) => FetchFailed::Unavailable(seq),
+        Error::Unavailable(_) | Error::Full(_) | Error::Refused(_) => FetchFailed::Unavailable(seq),
         Error::Missing(_) => FetchFailed::Missing(seq),
         Error::Corrupt { .. } => FetchFailed::Corrupt(seq),
     };

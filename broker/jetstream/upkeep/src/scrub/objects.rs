@@ -77,7 +77,9 @@ async fn verify(
                 }
                 Err(Error::Missing(_)) => break,
                 Err(Error::Corrupt { .. }) => {}
-                Err(error @ (Error::Unavailable(_) | Error::Refused(_))) => return Err(error),
+                Err(error @ (Error::Unavailable(_) | Error::Full(_) | Error::Refused(_))) => {
+                    return Err(error);
+                }
             }
         }
     }
