@@ -7,7 +7,7 @@ mod report;
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use levee_protocol::api::rebalance::{LeaderLoad, RebalancePlan, RebalanceReport, ReplicaMove};
+use levee_protocol::api::rebalance::{RebalancePlan, ReplicaMove};
 use serde::Serialize;
 
 use self::moves::{Mover, Skipped};
@@ -42,7 +42,6 @@ struct Outcome {
     dry_run: bool,
     #[serde(flatten)]
     plan: RebalancePlan,
-    leaders: Vec<LeaderLoad>,
     moved: Vec<ReplicaMove>,
     skipped: Vec<Skipped>,
 }
@@ -58,9 +57,9 @@ impl Rebalance {
         if !self.dry_run {
             mover.wait_for_earlier_moves().await?;
         }
-        let RebalanceReport { plan, leaders } = placement::report(&client).await?;
+        let plan = placement::plan(&client).await?;
         if !self.json {
-            print!("{}{}", report::plan(&plan), report::leaders(&leaders));
+            print!("{}{}", report::plan(&plan), report::leaders(&plan.leaders));
         }
         if !self.dry_run && !plan.moves.is_empty() {
             progress::confirm("Move these replicas?", self.yes)?;
@@ -78,7 +77,7 @@ impl Rebalance {
         let Mover { moved, skipped, .. } = mover;
         let is_complete = skipped.is_empty();
         if self.json {
-            let outcome = Outcome { dry_run: self.dry_run, plan, leaders, moved, skipped };
+            let outcome = Outcome { dry_run: self.dry_run, plan, moved, skipped };
             println!("{}", serde_json::to_string_pretty(&outcome)?);
         }
         ensure!(is_complete, "some moves were skipped because the cluster changed; run the command again");

@@ -2,16 +2,12 @@
 
 use levee_client::Client;
 use levee_protocol::api::call;
-use levee_protocol::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
+use levee_protocol::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 
 use crate::api_error::explain_unavailable;
 
 pub(crate) async fn plan(client: &Client) -> anyhow::Result<RebalancePlan> {
     client.call(call::rebalance_plan()).await.map_err(explain)
-}
-
-pub(super) async fn report(client: &Client) -> anyhow::Result<RebalanceReport> {
-    client.call(call::rebalance_report()).await.map_err(explain)
 }
 
 pub(crate) async fn status(client: &Client) -> anyhow::Result<RebalanceStatus> {

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_client::Client;
-use levee_protocol::api::site::clients::AccountsPage;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, IMPORT_SITE, Role, StatusRequest};
 use levee_protocol::api::{call, code};
 use levee_protocol::ids::AccountName;
@@ -151,12 +150,12 @@ impl Accounts {
 async fn list(client: &Client) -> Result<(Vec<AccountLinks>, Vec<AccountLinks>)> {
     let (mut accounts, mut others, mut offset) = (Vec::new(), Vec::new(), 0);
     loop {
-        let AccountsPage { list, without_jetstream } = client
-            .call(call::site_accounts_page(&StatusRequest { offset, ..StatusRequest::default() }))
+        let list = client
+            .call(call::site_accounts(&StatusRequest { offset, ..StatusRequest::default() }))
             .await
             .context("list the accounts")?;
         accounts.extend(list.accounts);
-        others.extend(without_jetstream);
+        others.extend(list.without_jetstream);
         offset += ACCOUNTS_PAGE;
         if offset >= list.total {
             return Ok((accounts, others));

@@ -88,16 +88,7 @@ pub struct Contents {
     pub resources: usize,
     /// Whether the cluster serves `REPLACE`. Feature level 4.
     pub can_replace: bool,
-}
-
-/// The response to `CONTENTS`, with the fields that the released [`Contents`] cannot get.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct ExtendedContents {
-    /// The released fields.
-    #[serde(flatten)]
-    pub contents: Contents,
     /// Whether all servers know the gap that a restore leaves. Feature level 7.
-    #[serde(default)]
     pub can_leave_gap: bool,
 }
 
@@ -344,7 +335,7 @@ pub struct Report {
     pub is_complete: bool,
 }
 
-/// A further field of a [`Report`]. Earlier releases ignore it.
+/// Tells the cluster about a verification. It is sent in place of a [`Report`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct VerificationReport {

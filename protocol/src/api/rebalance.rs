@@ -12,16 +12,7 @@ pub struct RebalancePlan {
     pub moves: Vec<ReplicaMove>,
     /// Whether the plan was cut short, so that another one follows these moves.
     pub truncated: bool,
-}
-
-/// The whole response to a request for a plan.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct RebalanceReport {
-    /// The replicas.
-    #[serde(flatten)]
-    pub plan: RebalancePlan,
     /// The leaders, by server name. Releases up to feature level 5 report none.
-    #[serde(default)]
     pub leaders: Vec<LeaderLoad>,
 }
 

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::api::backup::ExtendedContents;
 use levee_protocol::api::site::{InfoRequest, Replication};
 use levee_protocol::api::{AccountInfo, NamesRequest, StreamConfig, call, code};
 use levee_protocol::feed::{Home, Lineage};
@@ -87,8 +86,8 @@ impl Target {
     }
 
     async fn load(&mut self, api: &Api, saved: &[Saved], backed_up: &str) -> Result<(), Error> {
-        let ExtendedContents { contents, can_leave_gap } = api.call(call::backup_extended_contents()).await?;
-        (self.can_replace, self.can_leave_gap) = (contents.can_replace, can_leave_gap);
+        let contents = api.call(call::backup_contents()).await?;
+        (self.can_replace, self.can_leave_gap) = (contents.can_replace, contents.can_leave_gap);
         self.is_backed_up_cluster = contents.cluster == backed_up;
         self.info = keep("", api.call(call::account_info()).await)?.1.ok();
         let offline = self.list(api).await?;

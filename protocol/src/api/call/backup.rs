@@ -4,8 +4,8 @@ use prost::Message as _;
 
 use super::{Call, Target, command, json, typed};
 use crate::api::backup::{
-    Accounts, Contents, ExtendedContents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources,
-    ResourcesRequest, Verification, VerificationReport,
+    Accounts, Contents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources, ResourcesRequest,
+    Verification, VerificationReport,
 };
 use crate::api::endpoints::Endpoint;
 
@@ -18,12 +18,6 @@ pub fn backup_prefix(prefix: &str, account: &str) -> String {
 /// What the account has to back up.
 #[must_use]
 pub fn backup_contents() -> Call<Contents> {
-    typed(Endpoint::BackupContents, &[], Vec::new())
-}
-
-/// Like [`backup_contents`], with what a restore may use.
-#[must_use]
-pub fn backup_extended_contents() -> Call<ExtendedContents> {
     typed(Endpoint::BackupContents, &[], Vec::new())
 }
 

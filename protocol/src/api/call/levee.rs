@@ -3,10 +3,10 @@
 use super::{Call, carried, carried_command, command, json, typed};
 use crate::api::dry_run::{DryRun, DryRunOutcome};
 use crate::api::endpoints::{Endpoint, codec};
-use crate::api::rebalance::{RebalancePlan, RebalanceReport, RebalanceStatus, ReplicaMove};
+use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
-use crate::api::site::clients::{AccountsPage, ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
+use crate::api::site::clients::{ClientsQuery, ClientsStatus, Detail, MoveRequest, Moved};
 use crate::api::site::gap::GapRequest;
 use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::outlook::Outlook;
@@ -42,12 +42,6 @@ pub fn upgrade_finalize() -> Call<UpgradeFinalized> {
 /// The replica moves that would even out the servers.
 #[must_use]
 pub fn rebalance_plan() -> Call<RebalancePlan> {
-    typed(Endpoint::RebalancePlan, &[], Vec::new())
-}
-
-/// Like [`rebalance_plan`], with the spread of the leaders.
-#[must_use]
-pub fn rebalance_report() -> Call<RebalanceReport> {
     typed(Endpoint::RebalancePlan, &[], Vec::new())
 }
 
@@ -180,12 +174,6 @@ pub fn dry_run(request: &DryRun) -> Call<DryRunOutcome> {
 /// A page of the accounts, and the sites that each is linked with.
 #[must_use]
 pub fn site_accounts(request: &StatusRequest) -> Call<AccountList> {
-    typed(Endpoint::SiteAccounts, &[], json(request))
-}
-
-/// The same request, with all of its response.
-#[must_use]
-pub fn site_accounts_page(request: &StatusRequest) -> Call<AccountsPage> {
     typed(Endpoint::SiteAccounts, &[], json(request))
 }
 

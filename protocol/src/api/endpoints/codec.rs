@@ -178,7 +178,7 @@ pub fn decode_reclaim(body: &[u8]) -> Result<(), ApiError> {
     leaves_gap(body).map(drop)
 }
 
-/// The body of a promotion that leaves a gap. The released [`PromoteRequest`] has no field for that.
+/// The body of a promotion that leaves a gap. The key is the one that [`leaves_gap`] also reads in a reclaim.
 pub(crate) fn encode_promotion_with_gap(request: &PromoteRequest) -> Vec<u8> {
     let mut body = json!(request);
     body["leave_gap"] = true.into();

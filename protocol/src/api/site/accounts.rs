@@ -14,6 +14,9 @@ pub struct AccountList {
     pub total: usize,
     /// Up to [`ACCOUNTS_PAGE`] of them.
     pub accounts: Vec<AccountLinks>,
+    /// On the first page: the accounts without JetStream that a link lists. They have only clients to move. Feature level 7.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub without_jetstream: Vec<AccountLinks>,
 }
 
 /// What an account has to do with other sites.

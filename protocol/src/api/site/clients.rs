@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AccountLinks, AccountList};
-
 /// The most sites that a [`Home`] names besides its own.
 pub const OTHERS_MAX: usize = 64;
 /// A client that pings less often stays with a dead server for half a minute or more.
@@ -70,18 +68,6 @@ impl Home {
 #[must_use]
 pub fn is_command(name: &str) -> bool {
     name.starts_with("levee ") && !name.starts_with("levee connect ")
-}
-
-/// The whole response to `ACCOUNTS`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct AccountsPage {
-    /// What every release reports.
-    #[serde(flatten)]
-    pub list: AccountList,
-    /// On the first page: the accounts without JetStream that a link lists. They have only clients to move. Feature level 7.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub without_jetstream: Vec<AccountLinks>,
 }
 
 /// Asks for a [`ClientsStatus`].

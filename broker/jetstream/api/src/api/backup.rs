@@ -11,8 +11,8 @@ use levee_meta::{advisory, resources, unavailable};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::backup::{
-    Accounts, Contents, ExtendedContents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest,
-    ReplaceRequest, Report, Resources, ResourcesRequest, VerificationReport,
+    Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, ReplaceRequest, Report,
+    Resources, ResourcesRequest, VerificationReport,
 };
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoints::{Endpoint, Request};
@@ -113,7 +113,7 @@ async fn contents(cx: &Context<'_>) -> ApiResult {
     let accounts = cx.jetstream.server.accounts();
     let contents = cx.jetstream.nodes.meta().read(|meta| {
         let streams = meta.streams(cx.account).filter(|stream| stream.config.staged_for().is_none());
-        let contents = Contents {
+        Contents {
             account: cx.account.to_string(),
             name_tag: accounts.name_tag(cx.account).to_owned(),
             is_operator: *cx.account == accounts.operator(),
@@ -122,8 +122,8 @@ async fn contents(cx: &Context<'_>) -> ApiResult {
             streams: streams.map(|stream| stream.config.name.clone()).collect(),
             resources: meta.resources_to_back_up(cx.account).count(),
             can_replace: meta.level() >= FeatureLevel::V4,
-        };
-        ExtendedContents { contents, can_leave_gap: meta.level() >= FeatureLevel::V7 }
+            can_leave_gap: meta.level() >= FeatureLevel::V7,
+        }
     });
     Ok(cx.request.endpoint.success(&contents))
 }

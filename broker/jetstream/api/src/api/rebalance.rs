@@ -5,9 +5,9 @@ use levee_meta::advisory;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
-use levee_protocol::api::rebalance::{RebalanceReport, ReplicaMove};
+use levee_protocol::api::rebalance::ReplicaMove;
 use levee_protocol::api::response::Done;
-use levee_upkeep::balance::{leader_loads, replicas};
+use levee_upkeep::balance::replicas;
 
 use crate::api::context::{ApiResult, Context};
 
@@ -16,7 +16,7 @@ pub(super) async fn plan(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::not_empty_request());
     }
     let plan = replicas::plan(&cx.jetstream.server).await?;
-    Ok(cx.request.endpoint.success(&RebalanceReport { plan, leaders: leader_loads(&cx.jetstream.server) }))
+    Ok(cx.request.endpoint.success(&plan))
 }
 
 pub(super) async fn start_move(cx: &Context<'_>) -> ApiResult {

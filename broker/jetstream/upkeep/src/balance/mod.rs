@@ -29,7 +29,6 @@ use levee_replica::stream::StreamHost;
 
 pub use self::driver::run;
 pub use self::pins::{on_pinned, pin};
-pub use self::survey::leader_loads;
 pub use self::transfer::{is_current, successor_by_tags};
 use crate::balance::offer::Incoming;
 use crate::balance::pins::{Drain, Pins};

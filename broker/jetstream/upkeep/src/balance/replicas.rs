@@ -101,7 +101,8 @@ async fn answer_capacity(balancer: Arc<Balancer>, (): ()) -> Proto<Report> {
 pub fn plan(server: &Server) -> BoxFuture<'_, Result<RebalancePlan, ApiError>> {
     Box::pin(async move {
         let measured = measure(server).await?;
-        Ok(run_blocking(|| server.nodes.meta().read(|machine| plan_with(machine, &measured))))
+        let plan = run_blocking(|| server.nodes.meta().read(|machine| plan_with(machine, &measured)));
+        Ok(RebalancePlan { leaders: super::survey::leader_loads(server), ..plan })
     })
 }
 
@@ -129,7 +130,12 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
         })
     };
     let truncated = layout.next_move().is_some();
-    RebalancePlan { servers, moves: moves.iter().filter_map(describe).collect(), truncated }
+    RebalancePlan {
+        servers,
+        moves: moves.iter().filter_map(describe).collect(),
+        truncated,
+        leaders: Vec::new(),
+    }
 }
 
 /// The command that starts a move, which is checked against the cluster as it is now. `None` if the move was started before,

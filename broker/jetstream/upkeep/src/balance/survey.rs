@@ -52,7 +52,7 @@ impl Survey {
 }
 
 /// The leaderships of all servers, judged by the driver's rule, for `levee rebalance`.
-pub fn leader_loads(server: &Server) -> Vec<LeaderLoad> {
+pub(super) fn leader_loads(server: &Server) -> Vec<LeaderLoad> {
     let (survey, online) = (Survey::take(server), server.nodes.reachable());
     let mut loads: Vec<LeaderLoad> = server.nodes.meta().read(|machine| {
         let mut lighter = BTreeSet::<NodeId>::new();

@@ -11,7 +11,6 @@ use levee_meta::remote_request::REQUEST_TIMEOUT;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoints::{Caller, Endpoint, Request};
-use levee_protocol::api::site::clients::AccountsPage;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::AccountName;
@@ -26,13 +25,13 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let known = cx.jetstream.server.accounts();
     let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
     let accounts = page.map(|(account, _)| links_of(cx, &account)).collect();
-    let list = AccountList { total: known.with_streams().count(), accounts };
+    let total = known.with_streams().count();
     let has_only_clients = |account: &&AccountName| {
         offset == 0 && !known.may_have_streams(account) && homes::may_move(&cx.jetstream.server, account)
     };
     let others = known.names().filter(has_only_clients).map(|account| links_of(cx, account));
     let without_jetstream = others.filter(|links| !links.linked.is_empty()).collect();
-    Ok(cx.request.endpoint.success(&AccountsPage { list, without_jetstream }))
+    Ok(cx.request.endpoint.success(&AccountList { total, accounts, without_jetstream }))
 }
 
 fn links_of(cx: &Context<'_>, account: &AccountName) -> AccountLinks {
