@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{
-    Bus, BusOptions, EventType, HookSpec, Trigger, TriggerOptions, check_name, secrets,
-};
+use levee_events::resource::{Bus, EventType, HookSpec, Trigger, TriggerSpec, check_name, secrets};
 use levee_gateway::bus_streams;
 use serde_json::{Map, Value};
 
@@ -266,13 +264,13 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
         Target::Bus(name) => {
             check_name(name)?;
             units::nanoseconds(&spec["max_age"]).map_err(|error| error.within("max_age"))?;
-            let bus = BusOptions::split(spec).map_err(|mut error| {
+            let bus = convert(spec).map_err(|mut error| {
                 if error.detail.starts_with("unknown field") {
                     error.detail += ", `triggers`, `types`, `schedules`";
                 }
                 error
             });
-            Bus::new(name, bus?.0).map(drop)
+            Bus::new(name, bus?).map(drop)
         }
         Target::Type { name, .. } => {
             EventType::check_name(name).and_then(|()| EventType::new(convert(spec)?).map(drop))
@@ -280,7 +278,7 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
         Target::Trigger { bus, name } => {
             [bus, name].into_iter().try_for_each(|name| check_name(name))?;
             let trigger =
-                Trigger::new(TriggerOptions::split(spec)?.0).and_then(|trigger| trigger.check_filter_size());
+                Trigger::new(TriggerSpec::parse(spec)?).and_then(|trigger| trigger.check_filter_size());
             trigger.or_else(|error| {
                 if has_placeholder && error.pointer.starts_with("/signing/") { Ok(()) } else { Err(error) }
             })

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use levee_events::resource::{Bus, BusOptions};
+use levee_events::resource::Bus;
 use levee_jetstream::JetStream;
 use levee_meta::directory::buses::BusesByStream;
 use levee_protocol::ids::AccountName;
@@ -38,11 +38,10 @@ fn by_stream(documents: Vec<(AccountName, String, String)>) -> BusesByStream {
     let mut all = BusesByStream::new();
     for (account, name, body) in documents {
         let Ok(document) = serde_json::from_str::<Document>(&body) else { continue };
-        let Ok((spec, options)) = BusOptions::split(&document.spec) else { continue };
-        let Ok(bus) = Bus::deferred(&name, spec) else { continue };
+        let Ok(bus) = Bus::from_json(&name, &document.spec) else { continue };
         let buses = all.entry(account).or_default().entry(bus.stream.clone()).or_default();
         buses.subjects.extend(crate::bus_events::subjects(&bus));
-        buses.has_bindings |= options.bindings;
+        buses.has_bindings |= bus.spec.bindings;
     }
     all
 }

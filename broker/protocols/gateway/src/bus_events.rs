@@ -21,7 +21,7 @@ pub(crate) fn subjects(bus: &Bus) -> Vec<String> {
 impl LiveBus {
     /// The event that a stored message is, whichever protocol has brought it.
     pub(crate) fn event(&self, message: &Message<'_>, partition: Option<u32>) -> Event {
-        if self.options.bindings {
+        if self.rules.spec.bindings {
             message.to_event_by_bindings(partition, self.rules.wrap_as())
         } else {
             message.to_event_in(partition, self.rules.wrap_as())
@@ -34,7 +34,7 @@ impl LiveBus {
             filter == stored
                 || filter.strip_suffix('>').is_some_and(|start| stored.strip_suffix('_') == Some(start))
         };
-        if self.options.bindings && self.subjects.iter().any(is_default) {
+        if self.rules.spec.bindings && self.subjects.iter().any(is_default) {
             self.rules.template.subject(event).into()
         } else {
             stored.into()
@@ -44,7 +44,7 @@ impl LiveBus {
     /// The stream may have other subjects than those of the bus. Schemas cover a topic's own subject only with `bindings`, because
     /// release 0.5.0 has accepted any record there.
     pub(crate) fn checks_subject(&self, stored: &[u8]) -> bool {
-        let checked = if self.options.bindings { &self.subjects[..] } else { &self.subjects[..1] };
+        let checked = if self.rules.spec.bindings { &self.subjects[..] } else { &self.subjects[..1] };
         checked.iter().any(|filter| subject::matches(filter.as_bytes(), stored))
     }
 

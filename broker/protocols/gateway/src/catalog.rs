@@ -10,9 +10,8 @@ use levee_auth::rate_limits::Buckets;
 use levee_config::levee::Rate;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, BusOptions, HookSpec, Schedule, Trigger, TriggerOptions, TypeSpec};
-use levee_meta::Meta;
-use levee_meta::resources;
+use levee_events::resource::{Bus, HookSpec, Schedule, Trigger, TriggerSpec, TypeSpec};
+use levee_meta::{Meta, resources};
 use levee_protocol::ids::AccountName;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
@@ -87,7 +86,6 @@ pub(crate) type Entries<T> = BTreeMap<String, Arc<Entry<T>>>;
 pub(crate) struct LiveBus {
     pub(crate) name: String,
     pub(crate) rules: Bus,
-    pub(crate) options: BusOptions,
     /// See [`crate::bus_events::subjects`].
     pub(crate) subjects: Vec<String>,
     pub(crate) buckets: Buckets,
@@ -274,16 +272,15 @@ fn compile(
         |text: &Option<String>| text.as_ref().map(|text| Program::transform(workers, account, text));
     Ok(match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [BUSES, name] => {
-            let (spec, options) = BusOptions::split(spec)?;
-            let bus = Bus::deferred(name, spec)?;
+            let bus = Bus::from_json(name, spec)?;
             let program = transform(&bus.spec.transform);
             Compiled::Bus(Arc::new(Entry {
                 program,
-                ..entry(revision, live_bus(account, name, bus, options), document)
+                ..entry(revision, live_bus(account, name, bus), document)
             }))
         }
         [BUSES, _, TRIGGERS, _] => {
-            let trigger = Trigger::deferred(TriggerOptions::split(spec)?.0)?;
+            let trigger = Trigger::deferred(TriggerSpec::parse(spec)?)?;
             let (program, excess) = (transform(&trigger.spec.transform), trigger.check_filter_size().err());
 
             Compiled::Trigger(Arc::new(Entry { program, excess, ..entry(revision, trigger, document) }))
@@ -303,7 +300,7 @@ fn compile(
     })
 }
 
-fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) -> LiveBus {
+fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
     let number = |limit: Option<std::num::NonZeroU32>| limit.map(|limit| u64::from(limit.get()));
     let rate = rules.spec.rate_limit.map(|limit| Rate {
         messages_per_second: number(limit.events_per_second),
@@ -315,7 +312,6 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus, options: BusOptions) 
         name: name.to_owned(),
         subjects: crate::bus_events::subjects(&rules),
         rules,
-        options,
         buckets,
         metrics,
         recorder: Recorder::default(),

@@ -61,7 +61,6 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .split_for_parts();
     LEVEE_VERSION.clone_into(&mut document.info.version);
     let components = document.components.get_or_insert_default();
-    levee_events::resource::TriggerOptions::describe(components);
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));
     components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     DESCRIPTION.get_or_init(|| serde_json::to_vec(&document).expect("the document is plain data").into());

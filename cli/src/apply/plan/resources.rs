@@ -2,7 +2,8 @@
 
 use anyhow::Context as _;
 use levee_events::Invalid;
-use levee_events::resource::{Bus, BusOptions, Trigger, TriggerOptions, secrets};
+use levee_events::json::convert;
+use levee_events::resource::{Bus, BusSpec, Trigger, TriggerSpec, secrets};
 use levee_events::schema::check_compatible;
 use levee_events::sink::Sink;
 use levee_gateway::{KeptParts, bus_streams};
@@ -75,7 +76,7 @@ impl Plan<'_> {
 
     /// Notes if writing a bus creates its stream of attempts again, or undoes an operator's edit of that.
     async fn stream_of_attempts(&mut self, name: &str, spec: &Value) -> Result<(), Invalid> {
-        let Some(limits) = BusOptions::split(spec)?.1.attempts else { return Ok(()) };
+        let Some(limits) = convert::<BusSpec>(spec)?.attempts else { return Ok(()) };
         let wanted = bus_streams::attempts(name, &limits, 1);
         let is_same =
             |found: StreamConfig| (found.max_age, found.max_bytes) == (wanted.max_age, wanted.max_bytes);
@@ -160,12 +161,8 @@ impl Plan<'_> {
                     || !value.to_string().contains(secrets::PLACEHOLDER)
             });
         }
-        let trigger = Trigger::deferred(TriggerOptions::split(&checked)?.0)?;
-        if before
-            .map(TriggerOptions::split)
-            .transpose()?
-            .is_some_and(|(old, _)| old.order != trigger.spec.order)
-        {
+        let trigger = Trigger::deferred(TriggerSpec::parse(&checked)?)?;
+        if before.map(TriggerSpec::parse).transpose()?.is_some_and(|old| old.order != trigger.spec.order) {
             let detail = "the order can not be changed; delete the trigger and create it again";
             return Err(Invalid::at("order", detail).into());
         }

@@ -6,13 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_protocol::ids::StreamName;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::field;
 use crate::delivery::parse_duration;
+use crate::json::convert;
 use crate::template::Template;
 use crate::transform::Transform;
 use crate::{Event, Invalid};
+
+const ATTEMPTS_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+const ATTEMPTS_BYTES: i64 = 64 << 20;
+const ATTEMPTS_BYTES_MIN: i64 = 1 << 20;
 
 /// A bus. Every field is optional.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, ToSchema)]
@@ -36,6 +42,42 @@ pub struct BusSpec {
     pub schema_mode: SchemaMode,
     /// A jq program that is applied to each event before it is stored.
     pub transform: Option<String>,
+    /// Records the attempts of its triggers in the stream `ATTEMPTS_<bus>`.
+    pub attempts: Option<AttemptLimits>,
+    /// Reads the messages of MQTT, Kafka and NATS clients by their protocols' CloudEvents bindings, with their keys and headers.
+    #[serde(default)]
+    pub bindings: bool,
+}
+
+/// The limits of the stream of attempts.
+#[derive(Clone, Debug, Eq, PartialEq, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AttemptLimits {
+    /// By default `7d`.
+    max_age: Option<String>,
+    /// By default 64 MiB, and at least 1 MiB.
+    max_bytes: Option<i64>,
+}
+
+impl AttemptLimits {
+    /// How long an attempt is kept.
+    #[must_use]
+    pub fn max_age(&self) -> Duration {
+        self.max_age.as_deref().and_then(|text| parse_duration(text).ok()).unwrap_or(ATTEMPTS_AGE)
+    }
+
+    /// The size at which the oldest attempts are removed.
+    #[must_use]
+    pub fn max_bytes(&self) -> i64 {
+        self.max_bytes.unwrap_or(ATTEMPTS_BYTES)
+    }
+
+    fn check(&self) -> Result<(), Invalid> {
+        if self.max_bytes() < ATTEMPTS_BYTES_MIN {
+            return Err(Invalid::at("max_bytes", format_args!("expected at least {ATTEMPTS_BYTES_MIN}")));
+        }
+        field("max_age", self.max_age.as_deref(), parse_duration).map(drop)
+    }
 }
 
 /// The attributes of the events that wrap raw requests.
@@ -106,8 +148,14 @@ impl Bus {
         Ok(bus)
     }
 
+    /// Like [`Self::deferred`], for the JSON of a bus.
+    pub fn from_json(name: &str, spec: &Value) -> Result<Self, Invalid> {
+        Self::deferred(name, convert(spec)?)
+    }
+
     /// Validates a bus without compiling its transform.
     pub fn deferred(name: &str, spec: BusSpec) -> Result<Self, Invalid> {
+        field("attempts", spec.attempts.as_ref(), AttemptLimits::check)?;
         field("stream", spec.stream.as_deref(), |stream| StreamName::parse(stream).map_err(Invalid::new))?;
         let own_settings = [("replicas", spec.replicas.is_some()), ("max_age", spec.max_age.is_some())];
         if let Some((setting, _)) = own_settings.iter().find(|(_, is_set)| *is_set && spec.stream.is_some()) {

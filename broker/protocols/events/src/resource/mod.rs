@@ -1,24 +1,20 @@
 //! The resources of the gateway as users write them (`*Spec`), and their validated forms.
 
 mod bus;
-mod bus_options;
 mod event_type;
 mod hook;
 mod schedule;
 pub mod secrets;
 mod trigger;
-mod trigger_options;
 
-pub use self::bus::{Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
-pub use self::bus_options::{AttemptLimits, BusOptions};
+pub use self::bus::{AttemptLimits, Bus, BusSpec, RateLimit, SchemaMode, WrapRaw};
 pub use self::event_type::{EventType, TypeSpec};
 pub use self::hook::HookSpec;
 pub use self::schedule::Schedule;
 pub use self::trigger::{
-    Auth, BasicAuth, ClientCertificate, DeliverySpec, Format, Order, Signing, Start, StartSpec, Trigger,
-    TriggerSpec,
+    Auth, AwsAuth, BasicAuth, ClientCertificate, DeliverySpec, Format, OAuth2, OnOutage, Order, Signing,
+    Start, StartSpec, Trigger, TriggerSpec,
 };
-pub use self::trigger_options::{AwsAuth, OAuth2, OnOutage, TriggerOptions};
 use crate::Invalid;
 
 /// The limit on the JSON of a resource.

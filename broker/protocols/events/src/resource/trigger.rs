@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use levee_protocol::time::Timestamp;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
-use utoipa::ToSchema;
+use utoipa::{PartialSchema as _, ToSchema};
 
 use super::{field, rotating};
 use crate::Invalid;
 use crate::delivery::{BACKOFF_MAX, Backoff, Policy, parse_duration};
 use crate::filter::Filter;
+use crate::json::convert;
 use crate::signature::Key;
 use crate::sink::Sink;
 use crate::transform::Transform;
@@ -52,6 +53,15 @@ pub struct TriggerSpec {
     pub signing: Option<Signing>,
 }
 
+impl TriggerSpec {
+    /// Reads the document of a trigger.
+    pub fn parse(document: &Value) -> Result<Self, Invalid> {
+        let spec: Self = convert(document)?;
+        spec.auth.iter().try_for_each(Auth::check)?;
+        Ok(spec)
+    }
+}
+
 /// Attributes and their exact values. An empty value matches any.
 #[derive(Clone, PartialEq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -77,6 +87,20 @@ pub struct DeliverySpec {
     pub retry_after_max: Option<String>,
     /// Where failed events go. By default the bus's dead-letter stream.
     pub dead_letter_sink: Option<String>,
+    /// What happens while the sink refuses all events. Feature level 6.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schema(schema_with = OnOutage::schema)]
+    pub on_outage: Option<OnOutage>,
+}
+
+/// What happens to events while the sink refuses all of them. By default `deadLetter`.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum OnOutage {
+    /// They use up their retries.
+    DeadLetter,
+    /// They wait, and the trigger probes the sink. Only an event that is itself to blame becomes a dead letter.
+    Hold,
 }
 
 /// The HTTP mode of deliveries.
@@ -158,6 +182,85 @@ pub struct Auth {
     pub client_certificate: Option<ClientCertificate>,
     /// The authorities that the sink's certificate is verified with, in PEM. By default those of the system.
     pub ca: Option<String>,
+    /// A token from an OAuth2 server. Feature level 6.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schema(schema_with = OAuth2::schema)]
+    pub oauth2: Option<OAuth2>,
+    /// A signature for AWS. Feature level 6.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schema(schema_with = AwsAuth::schema)]
+    pub aws: Option<AwsAuth>,
+}
+
+impl Auth {
+    fn check(&self) -> Result<(), Invalid> {
+        self.aws.iter().try_for_each(AwsAuth::check).map_err(|error| error.within("auth"))?;
+        let has_fixed = self.bearer.is_some()
+            || self.basic.is_some()
+            || self.headers.keys().any(|name| name.eq_ignore_ascii_case("authorization"));
+        if u8::from(has_fixed) + u8::from(self.oauth2.is_some()) + u8::from(self.aws.is_some()) > 1 {
+            return Err(Invalid::at("auth", "only one setting can give a request its Authorization header"));
+        }
+        Ok(())
+    }
+}
+
+/// A `null` is refused: it would pass as unset, although an earlier release can not read the document.
+fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(value).map(Some)
+}
+
+/// OAuth2's client credentials grant.
+#[derive(Clone, PartialEq, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OAuth2 {
+    /// The token endpoint. It needs an address that a sink may have.
+    pub token_url: String,
+    /// The client.
+    pub client_id: String,
+    /// Its secret.
+    #[schema(write_only)]
+    pub client_secret: String,
+    /// The scopes, separated by spaces.
+    pub scope: Option<String>,
+    /// The audience, which some providers require.
+    pub audience: Option<String>,
+    /// Sends the id and the secret in the form, instead of by Basic authentication.
+    #[serde(default)]
+    pub credentials_in_body: bool,
+    /// The authorities of the token endpoint, in PEM. By default those of the system.
+    pub ca: Option<String>,
+}
+
+/// AWS Signature Version 4, with either keys or `credentials`. The server's own role is never used.
+#[derive(Clone, PartialEq, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AwsAuth {
+    /// Such as `lambda` or `kinesis`.
+    pub service: String,
+    /// Such as `eu-west-1`.
+    pub region: String,
+    /// The id of the access key.
+    pub access_key_id: Option<String>,
+    /// Its secret.
+    #[schema(write_only)]
+    pub secret_access_key: Option<String>,
+    /// The token of temporary credentials.
+    #[schema(write_only)]
+    pub session_token: Option<String>,
+    /// The name of an entry in the server's `event_gateway.aws_credentials`, whose keys are renewed. It needs feature level 7.
+    pub credentials: Option<String>,
+}
+
+impl AwsAuth {
+    fn check(&self) -> Result<(), Invalid> {
+        match (&self.credentials, &self.access_key_id, &self.secret_access_key, &self.session_token) {
+            (None, Some(_), Some(_), _) | (Some(_), None, None, None) => Ok(()),
+            _ => {
+                Err(Invalid::at("aws", "expected either access_key_id and secret_access_key, or credentials"))
+            }
+        }
+    }
 }
 
 /// HTTP Basic authentication.

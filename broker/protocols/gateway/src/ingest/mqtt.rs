@@ -69,7 +69,7 @@ impl Sink for Intake {
         }
         if self.rules.is_current() {
             let buses = self.buses();
-            if !buses.iter().any(|bus| bus.value.options.bindings) {
+            if !buses.iter().any(|bus| bus.value.rules.spec.bindings) {
                 self.note_unconfirmed(&buses, from, &batch);
                 return self.sink.accept(from, batch);
             }
@@ -149,7 +149,7 @@ impl Intake {
         let (subject, header, payload) =
             (batch.subject(item), batch.header(item), batch.chunk.slice_ref(batch.payload(item)));
         let is_bound =
-            |bus: &&Entry<LiveBus>| bus.value.options.bindings && bus.value.checks_subject(subject);
+            |bus: &&Entry<LiveBus>| bus.value.rules.spec.bindings && bus.value.checks_subject(subject);
         let bound: Vec<&Entry<LiveBus>> = buses.iter().map(Arc::as_ref).filter(is_bound).collect();
         if bound.is_empty() || !header.starts_with(HEADER_START) {
             return Ok(Some((header.to_vec(), payload)));

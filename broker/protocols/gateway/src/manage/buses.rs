@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::resource::{Bus, BusOptions, BusSpec, Order, check_name};
+use levee_events::resource::{Bus, BusSpec, Order, check_name};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{StreamConfig, call};
 
@@ -19,16 +19,6 @@ use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::trigger::consumer;
 use crate::{bus_streams, owned_streams, schedule, trace};
-
-/// A bus. Every field is optional.
-#[derive(serde::Deserialize, utoipa::ToSchema)]
-#[expect(dead_code, reason = "it only describes the JSON")]
-struct BusWithOptions {
-    #[serde(flatten)]
-    spec: BusSpec,
-    #[serde(flatten)]
-    options: BusOptions,
-}
 
 /// List the buses that the user may see, by name.
 #[utoipa::path(get, path = "/v1/buses", tag = "buses", operation_id = "list_buses", responses(
@@ -50,7 +40,7 @@ pub(crate) async fn list(
 
 /// Read a bus.
 #[utoipa::path(get, path = "/v1/buses/{bus}", tag = "buses", operation_id = "get_bus", params(("bus" = String, Path)), responses(
-    (status = 200, description = "The bus, with an ETag", body = BusWithOptions),
+    (status = 200, description = "The bus, with an ETag", body = BusSpec),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(crate) async fn get(
@@ -65,7 +55,7 @@ pub(crate) async fn get(
 }
 
 /// Create or replace a bus.
-#[utoipa::path(put, path = "/v1/buses/{bus}", tag = "buses", operation_id = "put_bus", request_body = BusWithOptions,
+#[utoipa::path(put, path = "/v1/buses/{bus}", tag = "buses", operation_id = "put_bus", request_body = BusSpec,
     params(("bus" = String, Path), ("If-Match" = Option<String>, Header), KeptParts), responses(
     (status = 201, description = "Created", body = BusSpec),
     (status = 200, description = "Replaced", body = BusSpec),
@@ -87,8 +77,7 @@ pub(crate) async fn put(
     if let Some(node) = existing {
         spec = kept.merge(&spec, &node.bus.document.spec, were_separate);
     }
-    let (settings, options) = BusOptions::split(&spec)?;
-    let bus = Bus::deferred(&name, settings)?;
+    let bus = Bus::from_json(&name, &spec)?;
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
     let operation = if creates_stream { Endpoint::StreamCreate } else { Endpoint::StreamUpdate };
     client.require_api(operation, &[&bus.stream])?;
@@ -96,14 +85,15 @@ pub(crate) async fn put(
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
     change.check_writable(&bus.stream).await?;
-    if options != BusOptions::default() && existing.is_none_or(|node| node.bus.value.options != options) {
+    let differs = |old: &BusSpec| old.attempts != bus.spec.attempts || old.bindings != bus.spec.bindings;
+    if differs(&BusSpec::default()) && existing.is_none_or(|node| differs(&node.bus.value.rules.spec)) {
         level::require_in_all_sites(&gateway, client.account(), "this setting of a bus").await?;
     }
     if let Some(node) = existing {
         bus_streams::check_change(&node.bus.value.rules, &bus, node.triggers.len())
             .map_err(Problem::conflict)?;
         let has_ordered = node.triggers.values().any(|trigger| trigger.value.spec.order == Order::Key);
-        if has_ordered && options.bindings != node.bus.value.options.bindings {
+        if has_ordered && bus.spec.bindings != node.bus.value.rules.spec.bindings {
             let detail = "this changes the keys of events, so first delete the triggers that order by key";
             return Err(Problem::conflict(Invalid::at("bindings", detail)));
         }
@@ -120,7 +110,7 @@ pub(crate) async fn put(
             provide_stream(&gateway, &client, (&name, &bus), existing, config).await?;
         }
     }
-    if let Some(limits) = &options.attempts {
+    if let Some(limits) = &bus.spec.attempts {
         trace::provide_stream(&own, &name, &bus.stream, limits).await?;
     }
     Change { has_separate_attempts: kept.has_separate_attempts(were_separate), ..change }.write(spec).await

@@ -146,8 +146,8 @@ impl Bridge {
     async fn respond(&self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
         if method == Method::GET.as_str() && path == CHECK_SINKS {
-            let (trigger, options) = triggers::parse(&self.gateway, client, &body).await?;
-            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &options, &|_| true).err();
+            let trigger = triggers::parse(&self.gateway, client, &body).await?;
+            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).err();
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
         }
         if method == Method::GET.as_str() && path == CHECK_LETTER {

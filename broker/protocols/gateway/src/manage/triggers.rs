@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::resource::{Trigger, TriggerOptions, TriggerSpec, check_name, secrets};
+use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
 use levee_protocol::feature_level::FeatureLevel;
 use serde_json::{Value, json};
@@ -108,12 +108,10 @@ pub(crate) async fn put(
         consumer::provide(&gateway, &own, &node.bus.value, &name, &kept.value, &author).await?;
         return Ok(same);
     }
-    let (trigger, options) = parse(&gateway, &client, &spec).await?;
+    let trigger = parse(&gateway, &client, &spec).await?;
     trigger.check_filter_size()?;
     check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
-    check_sinks(&gateway, &client, &trigger, &options, &|bus| {
-        catalog.find_bus(client.account(), bus).is_some()
-    })?;
+    check_sinks(&gateway, &client, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
     if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
         return Err(Invalid::at(
             "sink",
@@ -173,22 +171,21 @@ pub(crate) fn require(client: &Client, node: &BusNode, name: &str) -> Result<(),
     client.require_consumer(&bus.rules.stream, &consumer::name(bus, name), Some(&bus.rules.template.filter()))
 }
 
-/// Validates a trigger that is to be written. A server of an earlier release would ignore one that has options.
-pub(super) async fn parse(
-    gateway: &Gateway,
-    client: &Client,
-    document: &Value,
-) -> Result<(Trigger, TriggerOptions), Problem> {
-    let (spec, options) = TriggerOptions::split(document)?;
-    if options.aws.as_ref().is_some_and(|aws| aws.credentials.is_some()) {
+/// Validates a trigger that is to be written. A server of an earlier release would ignore one that has later settings.
+pub(super) async fn parse(gateway: &Gateway, client: &Client, document: &Value) -> Result<Trigger, Problem> {
+    let spec = TriggerSpec::parse(document)?;
+    let auth = spec.auth.as_ref();
+    if auth.and_then(|auth| auth.aws.as_ref()).is_some_and(|aws| aws.credentials.is_some()) {
         let feature = "a trigger with aws.credentials";
         super::level::require_level_in_all_sites(gateway, client.account(), feature, FeatureLevel::V7)
             .await?;
-    } else if options != TriggerOptions::default() {
+    } else if spec.delivery.on_outage.is_some()
+        || auth.is_some_and(|auth| auth.oauth2.is_some() || auth.aws.is_some())
+    {
         let feature = "a trigger with onOutage, oauth2 or aws";
         super::level::require_in_all_sites(gateway, client.account(), feature).await?;
     }
-    Ok((Trigger::deferred(spec)?, options))
+    Ok(Trigger::deferred(spec)?)
 }
 
 /// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.
@@ -196,7 +193,6 @@ pub(super) fn check_sinks(
     gateway: &Gateway,
     client: &Client,
     trigger: &Trigger,
-    options: &TriggerOptions,
     bus_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), Invalid> {
     let settings = gateway.settings();
@@ -213,6 +209,5 @@ pub(super) fn check_sinks(
         .iter()
         .try_for_each(check)
         .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
-    webhook::check_auth(&trigger.spec, options, &settings, client.account())
-        .map_err(|error| error.within("auth"))
+    webhook::check_auth(&trigger.spec, &settings, client.account()).map_err(|error| error.within("auth"))
 }

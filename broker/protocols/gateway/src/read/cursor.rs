@@ -283,7 +283,7 @@ impl Selection {
         let bus = self.bus.as_ref().map(|node| &node.bus.value);
         let is_wrapped = || entry.event(stream).kind() == stored::WRAPPED_TYPE;
         let rewrapped = bus
-            .filter(|bus| bus.options.bindings || (bus.rules.wrap_as().is_some() && is_wrapped()))
+            .filter(|bus| bus.rules.spec.bindings || (bus.rules.wrap_as().is_some() && is_wrapped()))
             .map(|bus| bus.event(&entry.message(stream), None));
         let event = rewrapped.as_ref().unwrap_or_else(|| entry.event(stream));
         if let Some(cesql) = &self.cesql

@@ -125,7 +125,7 @@ async fn store(
     if !owned_streams::has_attempts(gateway, client.account(), bus) {
         let catalog = gateway.catalog.snapshot();
         let current = &catalog.bus(client.account(), bus)?.bus.value;
-        let Some(limits) = &current.options.attempts else { return Ok(()) };
+        let Some(limits) = &current.rules.spec.attempts else { return Ok(()) };
         provide_stream(client, bus, &current.rules.stream, limits).await?;
     }
     let batch = messages.clone();

@@ -112,7 +112,7 @@ pub(crate) async fn get(
     for position in positions.into_iter().rev().take(EVENTS_MAX) {
         events.push(describe(&search, node, position, &lines).await?);
     }
-    let recording = node.bus.value.options.attempts.is_some();
+    let recording = node.bus.value.rules.spec.attempts.is_some();
     Ok(Json(Trace { events, recording, truncated: !(has_all_attempts && has_all_events) }))
 }
 

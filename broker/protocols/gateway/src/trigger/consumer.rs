@@ -70,7 +70,7 @@ pub(crate) async fn provide(
                 metadata: is_keyed.then(|| (KEY.0.to_owned(), KEY.1.to_owned())).into_iter().collect(),
                 ..ConsumerConfig::default()
             };
-            if is_keyed && bus.options.bindings {
+            if is_keyed && bus.rules.spec.bindings {
                 config.metadata.insert(event_key::CONSUMER_MARK.to_owned(), "true".to_owned());
                 // A topic's partitions follow its records' keys, and it refuses a consumer that names another header.
                 if subjects[0].split('.').take(2).eq(["kafka", stream.as_str()]) {
@@ -99,7 +99,7 @@ pub(crate) async fn provide(
         }
     };
     // A trigger of an earlier release gets no other events unless its bus asks for them.
-    if existing.is_none() || bus.options.bindings || !config.filter_subjects.is_empty() {
+    if existing.is_none() || bus.rules.spec.bindings || !config.filter_subjects.is_empty() {
         (config.filter_subject, config.filter_subjects) = match subjects {
             [only] => (only.clone(), Vec::new()),
             several => (String::new(), several.to_vec()),

@@ -55,7 +55,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_events::dispatch::Rules;
-use levee_events::resource::{OnOutage, Trigger, TriggerOptions};
+use levee_events::resource::{OnOutage, Trigger};
 use levee_events::sink::Sink;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::topic::partition_name;
@@ -181,21 +181,20 @@ impl Route {
         settings: &Arc<Settings>,
     ) -> Arc<Self> {
         let (rules, stream) = (&trigger.value, &bus.value.rules.stream);
-        let (_, options) = TriggerOptions::split(&trigger.document.spec).expect("the catalog has read it");
-        let owner = Owner { key, trigger, settings, is_recorded: bus.value.options.attempts.is_some() };
+        let owner = Owner { key, trigger, settings, is_recorded: bus.value.rules.spec.attempts.is_some() };
         let webhook = |sink: &Sink, auth| match sink {
             Sink::Url(url) => Some(Webhook::new(gateway, &owner, url, auth)),
             Sink::Bus(_) | Sink::Subject(_) => None,
         };
         Arc::new(Self {
             account: key.0.clone(),
-            holds: options.on_outage == Some(OnOutage::Hold),
+            holds: rules.spec.delivery.on_outage == Some(OnOutage::Hold),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
-            webhook: webhook(&rules.sink, rules.spec.auth.as_ref().map(|auth| (auth, &options))),
+            webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
             dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
             transformed: gateway.shares.transformed.of_trigger(&key.0),
             bus: Arc::clone(bus),

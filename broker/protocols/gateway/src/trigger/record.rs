@@ -21,7 +21,7 @@ pub(super) struct Record<'a> {
 
 impl<'a> Record<'a> {
     pub(super) fn begin(gateway: &'a Arc<Gateway>, route: &'a Route) -> Self {
-        let began = route.bus.value.options.attempts.is_some().then(|| gateway.sessions.now());
+        let began = route.bus.value.rules.spec.attempts.is_some().then(|| gateway.sessions.now());
         Self { gateway, route, began }
     }
 

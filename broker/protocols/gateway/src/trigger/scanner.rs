@@ -211,7 +211,7 @@ impl Evaluation for Pass {
             // The bus gives such a message another type, so the dispatcher has to decide.
             let rewraps = trigger.route.bus.value.rules.wrap_as().is_some();
             // With `bindings`, any event may have other attributes than the one that the page shares.
-            let applies_filter = trigger.applies_filter && !trigger.route.bus.value.options.bindings;
+            let applies_filter = trigger.applies_filter && !trigger.route.bus.value.rules.spec.bindings;
             let is_certain = |kind: &str| !applies_filter || (rewraps && kind == WRAPPED_TYPE);
             // The dispatcher also decides about its own dead letters, and counts those that no longer match.
             let is_own =

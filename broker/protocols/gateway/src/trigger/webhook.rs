@@ -19,7 +19,7 @@ use levee_events::codec::{self, Decoded, binary};
 use levee_events::dispatch::Cause;
 use levee_events::event::CONTENT_TYPE;
 use levee_events::mask::Secrets;
-use levee_events::resource::{Auth, Format, OAuth2, Trigger, TriggerOptions, TriggerSpec};
+use levee_events::resource::{Auth, Format, OAuth2, Trigger, TriggerSpec};
 use levee_events::sink::{AddressPolicy, Sink};
 use levee_events::{Event, Invalid, delivery, signature};
 use levee_frontend::nats::Sessions;
@@ -91,15 +91,14 @@ pub(crate) fn check_url(url: &str, policy: &AddressPolicy) -> Result<(), Invalid
 
 pub(crate) fn check_auth(
     spec: &TriggerSpec,
-    options: &TriggerOptions,
     settings: &Settings,
     account: &AccountName,
 ) -> Result<(), Invalid> {
     let Some(auth) = &spec.auth else { return Ok(()) };
-    if let Some(aws) = &options.aws {
+    if let Some(aws) = &auth.aws {
         Signer::new(aws, &parse_url(&spec.sink)?, settings, account).map_err(|error| error.within("aws"))?;
     }
-    if let Some(oauth2) = &options.oauth2 {
+    if let Some(oauth2) = &auth.oauth2 {
         let checked = match Sink::parse(&oauth2.token_url) {
             Ok(Sink::Url(url)) => check_url(&url, &settings.sinks),
             _ => Err(Invalid::new("expected an http:// or https:// URL")),
@@ -198,13 +197,8 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
 
 impl Webhook {
     /// Only the trigger's sink gets its `auth`.
-    pub(super) fn new(
-        gateway: &Gateway,
-        owner: &Owner<'_>,
-        url: &str,
-        auth: Option<(&Auth, &TriggerOptions)>,
-    ) -> Self {
-        let (auth, options) = auth.map(|(auth, options)| (auth.clone(), options.clone())).unwrap_or_default();
+    pub(super) fn new(gateway: &Gateway, owner: &Owner<'_>, url: &str, auth: Option<&Auth>) -> Self {
+        let auth = auth.cloned().unwrap_or_default();
         let (shares, account) = (&gateway.shares, &owner.key.0);
         let pool = |uri: Uri, auth: &Auth| {
             let connector =
@@ -224,10 +218,11 @@ impl Webhook {
         Self(parse_url(url).and_then(|uri| {
             Ok(Target {
                 headers: fixed_headers(&auth)?,
-                tokens: options.oauth2.map(tokens).transpose()?,
-                signer: options
+                tokens: auth.oauth2.clone().map(tokens).transpose()?,
+                signer: auth
                     .aws
-                    .map(|aws| Signer::new(&aws, &uri, owner.settings, account))
+                    .as_ref()
+                    .map(|aws| Signer::new(aws, &uri, owner.settings, account))
                     .transpose()?,
                 secrets: Secrets::of(&json!({"sink": url, "auth": spec["auth"], "signing": spec["signing"]})),
                 is_recorded: owner.is_recorded,
