@@ -75,6 +75,6 @@ impl Monitor {
     /// Where the program reports the problems of its files.
     #[must_use]
     pub fn configuration_problems(&self) -> Arc<ConfigurationProblems> {
-        Arc::clone(&self.scraper.configuration)
+        Arc::clone(&self.configuration)
     }
 }

@@ -8,7 +8,7 @@ pub mod http;
 pub mod http_port;
 pub mod offline_streams;
 pub mod otlp;
-mod problems;
+pub mod problems;
 pub mod prometheus;
 pub mod system;
 
@@ -86,8 +86,12 @@ pub struct Monitor {
     pub peers: Arc<Peers>,
     /// Streams, if it stores any.
     pub jetstream: Option<Arc<JetStream>>,
-    /// What one scrape of `/metrics`, or one list of problems, keeps for the next.
+    /// What one scrape of `/metrics` keeps for the next.
     pub scraper: prometheus::Scraper,
+    /// What one list of problems keeps for the next.
+    pub problem_tracker: problems::Tracker,
+    /// The problems of the configuration files, which the program reports.
+    pub configuration: Arc<configuration::ConfigurationProblems>,
 }
 
 impl Monitor {
@@ -552,6 +556,8 @@ mod tests {
             peers: Arc::clone(peers),
             jetstream: None,
             scraper: prometheus::Scraper::default(),
+            problem_tracker: problems::Tracker::default(),
+            configuration: Arc::default(),
         }
     }
 

@@ -37,7 +37,7 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 86_400);
 
 /// What the list keeps between requests.
 #[derive(Default)]
-pub(super) struct Tracker {
+pub struct Tracker {
     /// When each current problem was first noticed, by its kind and what it affects.
     since: Mutex<BTreeMap<(String, Affected), Timestamp>>,
     /// The latest result of [`Trends`].
@@ -69,7 +69,7 @@ impl Watch {
             (self.surveyed, self.surveyed_at) = (monitor.scraper.survey(monitor), now);
         }
         let of_trends = self.trends.update(&Readings::take(monitor), &self.surveyed, now);
-        *monitor.scraper.problems.of_trends.lock() = of_trends;
+        *monitor.problem_tracker.of_trends.lock() = of_trends;
         self.log.write(&monitor.problemz().problems, now);
     }
 }
@@ -79,7 +79,7 @@ impl Monitor {
     #[must_use]
     pub fn problemz(&self) -> Problemz {
         // Held while looking, so that an older result cannot replace a newer one.
-        let mut since = self.scraper.problems.since.lock();
+        let mut since = self.problem_tracker.since.lock();
         let now = self.clock.now();
         let mut problems = self.find_problems(now);
         problemz::normalize(&mut problems);
@@ -99,7 +99,7 @@ impl Monitor {
 
     /// Includes the problems of the frontends from now on, and looks for problems until it is dropped.
     pub fn watch_problems(self: Arc<Self>, frontends: Weak<[Box<dyn Frontend>]>) -> impl Future<Output = ()> {
-        self.scraper.problems.frontends.get_or_init(|| frontends);
+        self.problem_tracker.frontends.get_or_init(|| frontends);
         async move {
             let watch = Arc::new(Mutex::new(Watch::new(&self.name, clock::monotonic())));
             let mut interval = LOOK_INTERVAL_MIN;
@@ -117,7 +117,7 @@ impl Monitor {
 
     /// `None` while the server starts or stops.
     pub(super) fn frontends(&self) -> Option<Arc<[Box<dyn Frontend>]>> {
-        self.scraper.problems.frontends.get()?.upgrade()
+        self.problem_tracker.frontends.get()?.upgrade()
     }
 
     fn find_problems(&self, now: Timestamp) -> Vec<Problem> {
@@ -142,7 +142,7 @@ impl Monitor {
         found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));
         let by_default = active.config.jetstream_by_default();
         found.extend(by_default.map(|cause| kinds::JETSTREAM_BY_DEFAULT.of(server(), cause)));
-        found.append(&mut self.scraper.configuration.list(&self.name, &active.config));
+        found.append(&mut self.configuration.list(&self.name, &active.config));
         let permission = active.config.unexpanded_permissions().pop_first();
         found.extend(permission.map(|cause| kinds::SETTING_INEFFECTIVE.of(server(), cause)));
         for ((account, stream), count) in self.sessions.router().count_misdirected() {
@@ -184,7 +184,7 @@ impl Monitor {
                 problem
             }));
         }
-        found.extend_from_slice(&self.scraper.problems.of_trends.lock());
+        found.extend_from_slice(&self.problem_tracker.of_trends.lock());
         found
     }
 }

@@ -48,8 +48,6 @@ pub use self::recorder::{commit_latencies, install, render as render_recorded, r
 use self::samples::Samples;
 use self::text::Exposition;
 use super::Monitor;
-use super::configuration::ConfigurationProblems;
-use super::problems::Tracker;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -59,9 +57,6 @@ pub struct Scraper {
     turn: Mutex<()>,
     backlog_ages: Arc<Mutex<BacklogAges>>,
     is_scraped: AtomicBool,
-    /// It is here because programs that embed a server construct a [`Monitor`] by its fields.
-    pub(super) problems: Tracker,
-    pub(super) configuration: Arc<ConfigurationProblems>,
 }
 
 impl Scraper {

@@ -403,6 +403,8 @@ impl Base {
             peers: Arc::clone(peers),
             jetstream: streams.jetstream.clone(),
             scraper: prometheus::Scraper::default(),
+            problem_tracker: levee_monitor::problems::Tracker::default(),
+            configuration: Arc::default(),
         }))
     }
 

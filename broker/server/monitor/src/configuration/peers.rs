@@ -77,7 +77,7 @@ impl Comparison {
             self.summarize(&config).await;
             self.request_summaries().await;
             let problems = self.problems(&config);
-            self.monitor.scraper.configuration.0.lock().of_peers = problems;
+            self.monitor.configuration.0.lock().of_peers = problems;
         }
     }
 
