@@ -53,7 +53,8 @@ pub use repair::{
 pub use snapshot::{ExportStep, ImportTally, SnapshotReader, SnapshotSize, SnapshotWriter};
 pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;
-pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
+pub(crate) use version::FORMAT_INITIAL;
+pub use version::FORMAT_NEWEST;
 pub use write::batch::Batch;
 pub use write::caller::WriteClaim;
 pub use write::job::Done;

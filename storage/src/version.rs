@@ -29,7 +29,7 @@ use crate::write::job::Work;
 
 /// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises
 /// it, so a node can be rolled back until then.
-pub const FORMAT_INITIAL: u32 = 2;
+pub(crate) const FORMAT_INITIAL: u32 = 2;
 /// The newest format version that this release opens.
 pub const FORMAT_NEWEST: u32 = 8;
 /// The first format version in which small blocks are moved to the value log.

@@ -53,7 +53,7 @@ use crate::status::Statuses;
 use crate::supervisor::Supervisor;
 
 /// Runs the connectors until `stop` completes, and then lets each finish its batch and release its lease.
-pub async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub(crate) async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     run_with_inbox(config, nats, None, stop).await
 }
 

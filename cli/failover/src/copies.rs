@@ -32,7 +32,7 @@ pub(crate) const NAME_CLASH: &str = "this site has a different stream of that na
 
 /// Whether `one` stays writable when it meets `other`, a copy of the same stream.
 #[must_use]
-pub fn outranks(one: &Replication, other: &Replication) -> bool {
+pub(crate) fn outranks(one: &Replication, other: &Replication) -> bool {
     one.lineage.as_ref().zip(other.lineage.as_ref()).is_some_and(|(one, other)| one.outranks(other))
 }
 

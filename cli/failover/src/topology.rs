@@ -201,7 +201,7 @@ impl Topology {
 
     /// The edges that republish messages for which no publisher waits: copies, dead letters, and sourced or scheduled
     /// messages. Zero-loss mode does not cover these copies.
-    pub fn unawaited_copies(&self) -> impl Iterator<Item = &Edge> {
+    pub(crate) fn unawaited_copies(&self) -> impl Iterator<Item = &Edge> {
         let carrying = self.graph.edges().filter(|edge| edge.carries_messages());
         let fed: BTreeSet<&str> = carrying.map(|edge| edge.to.as_str()).collect();
         let stores_by_itself = |name: &str| {
@@ -228,7 +228,7 @@ impl Topology {
 impl Cut<'_> {
     /// Whether it can lose messages. A Kafka group that is separated from its topic only stops, with an error.
     #[must_use]
-    pub fn is_lossy(&self) -> bool {
+    pub(crate) fn is_lossy(&self) -> bool {
         self.edge.kind != EdgeKind::Offsets
     }
 }

@@ -55,7 +55,7 @@ impl SiteView {
 
     /// Whether a change of one partition's role changes those of the others.
     #[must_use]
-    pub fn shares_roles(&self) -> bool {
+    pub(crate) fn shares_roles(&self) -> bool {
         self.status.feature_level >= Some(FeatureLevel::V4)
     }
 
@@ -82,7 +82,7 @@ impl SiteView {
 
     /// Whether this is a partition other than the first. It is promoted with that, and its own request only confirms it.
     #[must_use]
-    pub fn is_later_partition(&self, name: &str) -> bool {
+    pub(crate) fn is_later_partition(&self, name: &str) -> bool {
         let first = self.partition_of(name).and_then(|whole| self.partitions(whole).next());
         self.shares_roles() && first.is_some_and(|first| first.stream != name)
     }

@@ -22,7 +22,7 @@ const RESERVED: [&str; 5] = ["Nats-", "Levee-", "Kafka-", RENAMED, "ce-"];
 const RENAMED: &str = "Source-";
 
 /// Appends a header name, percent-encoded, and behind `Source-` if it is empty or reserved.
-pub fn write_name(name: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_name(name: &[u8], out: &mut Vec<u8>) {
     if is_reserved(name) {
         out.extend_from_slice(RENAMED.as_bytes());
     }
@@ -30,13 +30,13 @@ pub fn write_name(name: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Reverses [`write_name`]. A name like `Source-Ip`, whose rest is not reserved, keeps its prefix.
-pub fn read_name<'a>(name: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
+pub(crate) fn read_name<'a>(name: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
     let name = name.strip_prefix(RENAMED.as_bytes()).filter(|rest| is_reserved(rest)).unwrap_or(name);
     read_percent_encoded(name, scratch)
 }
 
 /// Appends a header value: unchanged if it is one trimmed line of text, else in Base64. `None` is null.
-pub fn write_value(value: Option<&[u8]>, out: &mut Vec<u8>) {
+pub(crate) fn write_value(value: Option<&[u8]>, out: &mut Vec<u8>) {
     match value {
         None => out.extend_from_slice(NULL.as_bytes()),
         Some(value) if as_line(value).is_some() => out.extend_from_slice(value),
@@ -50,7 +50,7 @@ pub fn write_value(value: Option<&[u8]>, out: &mut Vec<u8>) {
 }
 
 /// Reverses [`write_value`]. A value with invalid Base64 is returned unchanged.
-pub fn read_value<'a>(value: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+pub(crate) fn read_value<'a>(value: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     (value != NULL.as_bytes()).then(|| if decode_binary(value, scratch) { &scratch[..] } else { value })
 }
 

@@ -21,7 +21,7 @@ pub const TIMESTAMP: &str = "Kafka-Timestamp";
 pub const KEY: &str = "Kafka-Key";
 /// The message header that is `true` if a record's value is null. It has no effect on a message with a
 /// payload.
-pub const TOMBSTONE: &str = "Kafka-Tombstone";
+pub(crate) const TOMBSTONE: &str = "Kafka-Tombstone";
 /// The record header with a message's subject.
 pub const SUBJECT: &str = "Nats-Subject";
 

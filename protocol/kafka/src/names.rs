@@ -1,6 +1,6 @@
 //! Topic names as stream names, and record keys as subject tokens.
 
-pub use levee_protocol::topic::write_key_token;
+pub(crate) use levee_protocol::topic::write_key_token;
 
 /// Kafka's limit on a topic's name.
 pub const TOPIC_BYTES_MAX: usize = 249;

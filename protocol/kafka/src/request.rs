@@ -20,7 +20,7 @@ use crate::reader::Reader;
 
 /// The limit on array elements and tagged fields in one request, summed over all levels. One or two bytes on
 /// the wire can take hundreds in memory, so the frame's size alone is too weak a bound.
-pub const ELEMENTS_MAX: usize = 100_000;
+pub(crate) const ELEMENTS_MAX: usize = 100_000;
 
 /// A decoded request. The strings and bytes of its body share the frame's buffer.
 #[derive(Clone, Debug, PartialEq)]

@@ -25,9 +25,9 @@ pub const MAX_WAITING_DEFAULT: i64 = 512;
 pub const INACTIVE_THRESHOLD_DEFAULT: Nanos = Nanos::from_secs(5);
 /// The heartbeat interval of consumers that are acked by flow-control replies. Readers treat a longer silence
 /// as the end of the consumer.
-pub const FLOW_CONTROL_HEARTBEAT: Nanos = Nanos::from_secs(1);
+pub(crate) const FLOW_CONTROL_HEARTBEAT: Nanos = Nanos::from_secs(1);
 /// How long a pinned client stays pinned unless configured.
-pub const PRIORITY_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(120);
+pub(crate) const PRIORITY_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(120);
 
 const MAX_ACK_PENDING_UNSET: &str = "max_ack_pending must be set if it's configured in stream limits";
 

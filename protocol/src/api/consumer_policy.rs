@@ -16,7 +16,7 @@ pub const DEAD_LETTER: &str = consumer_extension::DEAD_LETTER;
 /// The key of a stream's default for it.
 pub const DEFAULT_DEAD_LETTER: &str = "levee.consumer.dead_letter";
 /// The key of a consumer's delivery limit.
-pub const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
+pub(crate) const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
 /// The start of the name of a trigger's consumer.
 pub const TRIGGER_PREFIX: &str = "trigger:";
 /// The key under which a trigger records how many of its retries do not count against `max_ack_pending`.

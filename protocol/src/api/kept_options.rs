@@ -23,7 +23,7 @@ pub fn options_of(metadata: &Metadata) -> Metadata {
 
 /// Whether a request keeps the options that it omits. One that removes the key does so too, so that its retry has the same result.
 #[must_use]
-pub fn is_merged(requested: &Metadata, stored: &Metadata) -> bool {
+pub(crate) fn is_merged(requested: &Metadata, stored: &Metadata) -> bool {
     keeps(stored) || keeps(requested) || requested.get(KEEP_KEY).is_some_and(String::is_empty)
 }
 

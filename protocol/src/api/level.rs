@@ -14,21 +14,21 @@ use crate::time::Timestamp;
 pub const API_LEVEL: u32 = 5;
 
 /// The version of NATS whose behavior this server has; clients gate features on it.
-pub const NATS_VERSION: &str = "2.15.1";
+pub(crate) const NATS_VERSION: &str = "2.15.1";
 
 /// The header by which an API request or a message of a batch asks for a level.
 pub const REQUIRED_HEADER: &str = "Nats-Required-Api-Level";
 
 /// Stored: the level that the configuration needs.
-pub const REQUIRED_LEVEL_KEY: &str = "_nats.req.level";
+pub(crate) const REQUIRED_LEVEL_KEY: &str = "_nats.req.level";
 /// Shown: the version of the responding server.
-pub const VERSION_KEY: &str = "_nats.ver";
+pub(crate) const VERSION_KEY: &str = "_nats.ver";
 /// Shown: the level of the responding server.
-pub const LEVEL_KEY: &str = "_nats.level";
+pub(crate) const LEVEL_KEY: &str = "_nats.level";
 
 /// The level a stream's configuration needs.
 #[must_use]
-pub fn stream_level(config: &StreamConfig) -> u32 {
+pub(crate) fn stream_level(config: &StreamConfig) -> u32 {
     let rows = [
         (1, config.allow_msg_ttl || !config.subject_delete_marker_ttl.is_zero()),
         (2, config.allow_msg_counter || config.allow_atomic || config.allow_msg_schedules),
@@ -40,7 +40,7 @@ pub fn stream_level(config: &StreamConfig) -> u32 {
 
 /// The level a consumer's configuration needs.
 #[must_use]
-pub fn consumer_level(config: &ConsumerConfig) -> u32 {
+pub(crate) fn consumer_level(config: &ConsumerConfig) -> u32 {
     let rows = [
         // The command line sends the empty time.
         (1, config.pause_until.is_some_and(|until| until != Timestamp::ZERO)),
@@ -56,14 +56,14 @@ fn highest(rows: &[(u32, bool)]) -> u32 {
 }
 
 /// Converts request metadata to the stored form: drops the response-only keys and sets the required level.
-pub fn store(metadata: &mut BTreeMap<String, String>, level: u32) {
+pub(crate) fn store(metadata: &mut BTreeMap<String, String>, level: u32) {
     metadata.remove(VERSION_KEY);
     metadata.remove(LEVEL_KEY);
     metadata.insert(REQUIRED_LEVEL_KEY.to_owned(), level.to_string());
 }
 
 /// Adds the response-only keys, for responses about a single stream or consumer.
-pub fn show(metadata: &mut BTreeMap<String, String>) {
+pub(crate) fn show(metadata: &mut BTreeMap<String, String>) {
     metadata.insert(VERSION_KEY.to_owned(), NATS_VERSION.to_owned());
     metadata.insert(LEVEL_KEY.to_owned(), API_LEVEL.to_string());
 }

@@ -17,16 +17,16 @@ use crate::subject::{self, InvalidTransform, Transform};
 use crate::time::Nanos;
 
 /// Maximum number of bytes of a description.
-pub const DESCRIPTION_BYTES_MAX: usize = 4096;
+pub(crate) const DESCRIPTION_BYTES_MAX: usize = 4096;
 /// Maximum number of bytes of all keys and values of metadata.
-pub const METADATA_BYTES_MAX: usize = 128 * 1024;
+pub(crate) const METADATA_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of replicas.
 pub const REPLICAS_MAX: i32 = 5;
 /// How long message ids are remembered unless configured.
 pub const DUPLICATE_WINDOW_DEFAULT: Nanos = Nanos::from_secs(120);
 
 /// Consumers of a stream that does not bound them itself, unless configured.
-pub const CONSUMERS_MAX_DEFAULT: i64 = 1000;
+pub(crate) const CONSUMERS_MAX_DEFAULT: i64 = 1000;
 
 const SHORTEST: Nanos = Nanos::from_millis(100);
 

@@ -2,12 +2,12 @@
 
 pub mod codec;
 pub mod meta;
-pub mod origin;
+pub(crate) mod origin;
 pub mod progress;
 pub mod site;
 #[cfg(test)]
 mod stored_names;
-pub mod stream;
+pub(crate) mod stream;
 pub mod tier;
 
 pub use codec::{Encoded, Undecodable};

@@ -15,7 +15,7 @@ pub struct Progress {
 impl Progress {
     /// Whether it uses dead letters, keys or persisted ack waits, which earlier releases do not know.
     #[must_use]
-    pub fn is_extended(&self) -> bool {
+    pub(crate) fn is_extended(&self) -> bool {
         self.consumers.iter().any(|consumer| {
             !consumer.dead.is_empty()
                 || !consumer.passed.is_empty()

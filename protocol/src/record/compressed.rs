@@ -29,7 +29,7 @@ const FRAME_BYTES: usize = 64 << 10;
 
 /// Whether an encoded block is compressed.
 #[must_use]
-pub fn is_compressed(block: &[u8]) -> bool {
+pub(crate) fn is_compressed(block: &[u8]) -> bool {
     block.first() == Some(&VERSION)
 }
 
@@ -73,7 +73,7 @@ fn saves_enough(compressed_bytes: usize, plain_bytes: usize) -> bool {
 }
 
 /// The plain block inside a compressed one. Compares no checksum.
-pub fn decompress(block: &Bytes) -> Result<Bytes, DamagedBlock> {
+pub(crate) fn decompress(block: &Bytes) -> Result<Bytes, DamagedBlock> {
     let body = &block[..block.len().saturating_sub(CHECKSUM_BYTES)];
     let read = &mut |from: usize, len: usize| match body.get(from..from + len) {
         Some(part) => Ok(Some(block.slice_ref(part))),

@@ -104,7 +104,7 @@ impl Filter {
     /// The prefix of every matching subject: the text before the first wildcard. Narrows the search in an
     /// ordered index.
     #[must_use]
-    pub fn literal_prefix(&self) -> &str {
+    pub(crate) fn literal_prefix(&self) -> &str {
         &self.text[..literal_prefix(self.as_bytes()).len()]
     }
 
@@ -238,7 +238,7 @@ pub fn find_collision(filters: &[String]) -> Option<(usize, usize)> {
 
 /// Whether one of the filters is a subset of another, or is repeated. Filters that only overlap partly do not count.
 #[must_use]
-pub fn has_subset(filters: &[String]) -> bool {
+pub(crate) fn has_subset(filters: &[String]) -> bool {
     let mut known = Trie::new();
     filters.iter().enumerate().for_each(|(position, filter)| known.insert(filter.as_bytes(), position));
     filters.iter().enumerate().any(|(position, inner)| {

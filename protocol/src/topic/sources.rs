@@ -12,7 +12,7 @@ const EXPANDED_KEY: &str = "_levee.partitioned_sources";
 impl StreamSource {
     /// Whether it can stand for the same source on each partition.
     #[must_use]
-    pub fn can_span(&self) -> bool {
+    pub(crate) fn can_span(&self) -> bool {
         self.external.is_none() && self.consumer.is_none() && self.opt_start_seq == 0
     }
 }

@@ -43,7 +43,7 @@ pub fn message(out: &mut impl BufMut, message: &Message<'_>) {
 
 /// Appends only the control line of a message. Header block, payload and CRLF have to follow.
 #[inline]
-pub fn message_head(out: &mut impl BufMut, message: &Message<'_>) {
+pub(crate) fn message_head(out: &mut impl BufMut, message: &Message<'_>) {
     out.put_slice(if message.header.is_empty() { b"MSG ".as_slice() } else { b"HMSG ".as_slice() });
     out.put_slice(message.subject);
     out.put_u8(b' ');

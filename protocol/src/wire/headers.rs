@@ -86,7 +86,7 @@ pub fn is_delete_marker(block: &[u8]) -> bool {
 /// The block as it is stored in a stream: without a status, and empty if nothing else is left. A block
 /// without status is not copied.
 #[must_use]
-pub fn without_status(block: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn without_status(block: &[u8]) -> Cow<'_, [u8]> {
     let Some(line_end) = memchr(b'\r', block) else { return Cow::Borrowed(block) };
     if line_end <= VERSION.len() || !block.starts_with(VERSION) {
         return Cow::Borrowed(block);

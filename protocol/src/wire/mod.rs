@@ -60,7 +60,7 @@ impl Span {
     /// The same bytes after `consumed` bytes were dropped from the front of the buffer. An empty span has no
     /// place and stays empty.
     #[must_use]
-    pub fn rebased(self, consumed: usize) -> Self {
+    pub(crate) fn rebased(self, consumed: usize) -> Self {
         if self.is_empty() {
             return Self::default();
         }

@@ -109,7 +109,7 @@ impl LocalNetwork {
     }
 
     /// Sets how many frames per million break their connection instead of arriving.
-    pub fn set_resets(&self, per_million: u32) {
+    pub(crate) fn set_resets(&self, per_million: u32) {
         self.state.lock().resets_per_million = per_million;
     }
 

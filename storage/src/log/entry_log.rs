@@ -73,7 +73,7 @@ impl EntryLog {
 
     /// Like `append`, for a thread that must not block. If the queue is full, `aside` is called with a
     /// closure that blocks until there is capacity.
-    pub fn append_with_blocking(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
+    pub(crate) fn append_with_blocking(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
         self.append_early(entries, None, done, aside);
     }
 

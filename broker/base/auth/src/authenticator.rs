@@ -217,7 +217,7 @@ impl Authenticator {
     /// The current identity of a user that authenticated earlier, for work that goes on in its name. `None` if it was removed,
     /// or is not a user of the configuration.
     #[must_use]
-    pub fn identity_of(&self, user: &str) -> Option<Identity> {
+    pub(crate) fn identity_of(&self, user: &str) -> Option<Identity> {
         let config = self.config();
         if !config.is_required() || config.token.is_some() {
             return Some(Identity::unrestricted(AccountName::global(), user));

@@ -8,10 +8,10 @@ use levee_protocol::time::Nanos;
 /// A text that is no duration.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("time: invalid duration {0:?}; write one such as 90s, 12h or 2d")]
-pub struct InvalidDuration(String);
+pub(crate) struct InvalidDuration(String);
 
 /// Reads a duration. Negative ones are refused: nothing here takes one.
-pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
     let span = duration_text::parse_with_days(text).filter(|_| !text.starts_with('-'));
     span.map(Nanos::to_std).ok_or_else(|| InvalidDuration(text.to_owned()))
 }

@@ -23,7 +23,7 @@ mod digest;
 mod draft;
 mod duration;
 mod encryption;
-pub mod flags;
+mod flags;
 pub mod frontends;
 pub mod grammar;
 mod hazards;
@@ -54,14 +54,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use levee_protocol::api::{ServerLimits, Strictness};
-pub use levee_protocol::encryption::{Cipher, Encryption};
+pub(crate) use levee_protocol::encryption::Cipher;
+pub use levee_protocol::encryption::Encryption;
 use levee_protocol::ids::AccountName;
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;
 pub use self::default_jetstream::JetStreamChoice;
 use self::draft::{Draft, DraftCluster};
-pub use self::duration::{InvalidDuration, format_duration, parse_duration};
+pub use self::duration::format_duration;
+pub(crate) use self::duration::{InvalidDuration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
 use self::frontends::{BlockReader, FrontendBlocks};
 pub use self::grammar::{Problem, Source};
@@ -601,7 +603,7 @@ impl Config {
 
     /// Whether there are no accounts besides the global and system accounts.
     #[must_use]
-    pub fn has_global_account_only(&self) -> bool {
+    pub(crate) fn has_global_account_only(&self) -> bool {
         let system = self.system_account();
         self.operator.is_none() && self.accounts.iter().all(|account| account.name == system)
     }

@@ -35,7 +35,7 @@ impl Memory {
     /// The default size of the store's caches. Beyond the 184 MiB that a busy server needs, they grow more slowly, because
     /// tables and memory streams need the page cache.
     #[must_use]
-    pub fn caches(self) -> usize {
+    pub(crate) fn caches(self) -> usize {
         (self.0 / 6).min(184 * MIB).max(self.0 / 16).max(16 * MIB)
     }
 

@@ -11,7 +11,7 @@ static SEED: AtomicU64 = AtomicU64::new(0);
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Seeds every `Rng` of this process, for reproducible runs.
-pub fn seed(seed: u64) {
+pub(crate) fn seed(seed: u64) {
     SEED.store(seed | 1, Ordering::Relaxed);
 }
 

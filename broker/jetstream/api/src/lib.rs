@@ -13,7 +13,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod api;
-pub mod api_stats;
+mod api_stats;
 mod assembly;
 pub mod health;
 pub mod homes;

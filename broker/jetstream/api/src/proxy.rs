@@ -113,7 +113,7 @@ impl Proxy {
     }
 
     /// The publishes of this node's clients.
-    pub fn forwarder(&self) -> &Arc<Forwarder> {
+    pub(crate) fn forwarder(&self) -> &Arc<Forwarder> {
         &self.forwarder
     }
 

@@ -154,7 +154,7 @@ impl Sink for AckSink {
 }
 
 /// Hands acks to the consumers they belong to, here or at the node that leads their stream.
-pub fn take_acks(host: &StreamHost, account: &AccountName, batch: &Inbound, arrival: Arrival) {
+pub(crate) fn take_acks(host: &StreamHost, account: &AccountName, batch: &Inbound, arrival: Arrival) {
     dispatch_acks(host, account, batch, arrival);
 }
 

@@ -32,4 +32,4 @@ pub mod testing;
 pub mod threshold;
 
 // A release exported it from here.
-pub use levee_protocol::permission;
+pub(crate) use levee_protocol::permission;

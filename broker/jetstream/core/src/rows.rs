@@ -144,7 +144,7 @@ impl StateRow {
     /// Deletes all previously written subject rows. Deleting millions individually would stall all other
     /// writes. Must precede the subject rows of the same checkpoint.
     #[must_use]
-    pub fn delete_subjects() -> Self {
+    pub(crate) fn delete_subjects() -> Self {
         // No subject is empty.
         Self::delete(RowKind::Subject, &[])
     }

@@ -105,7 +105,7 @@ pub fn meta_rescue(server: &Server, rescued: &Rescued) {
 }
 
 /// Reports that this node is out of storage.
-pub fn out_of_storage(server: &Server) {
+pub(crate) fn out_of_storage(server: &Server) {
     let identity = server.nodes.identity();
     let advisory = Advisory::ServerOutOfStorage {
         server: identity.name.clone(),

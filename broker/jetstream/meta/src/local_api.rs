@@ -80,7 +80,7 @@ struct Failure {
 }
 
 /// The subject of an endpoint for a stream, or of one that names none.
-pub fn subject(endpoint: Endpoint, stream: &str) -> String {
+pub(crate) fn subject(endpoint: Endpoint, stream: &str) -> String {
     let target = if stream.is_empty() { endpoint.target(&[]) } else { endpoint.target(&[stream]) };
     target.subject()
 }

@@ -4,7 +4,7 @@
 
 pub mod consumer;
 pub mod log;
-pub mod spans;
+mod spans;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

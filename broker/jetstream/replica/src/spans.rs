@@ -22,22 +22,22 @@ pub fn now() -> Option<Timestamp> {
 }
 
 /// A block that is proposed while tracing is on.
-pub struct TracedBlock {
+pub(crate) struct TracedBlock {
     /// The stream's account.
-    pub account: AccountName,
+    pub(crate) account: AccountName,
     /// The stream's name.
-    pub stream: String,
+    pub(crate) stream: String,
     /// The messages.
-    pub block: Block,
+    pub(crate) block: Block,
     /// When the leader received each batch of the block, and the batch's number of records.
-    pub arrivals: Vec<(Timestamp, usize)>,
+    pub(crate) arrivals: Vec<(Timestamp, usize)>,
     /// When the block was proposed.
-    pub proposed: Timestamp,
+    pub(crate) proposed: Timestamp,
 }
 
 impl TracedBlock {
     /// Records a publish span and a commit span for each sampled message.
-    pub fn finish(self, outcome: &Result<(u64, levee_raft::Reply), ProposeError>) {
+    pub(crate) fn finish(self, outcome: &Result<(u64, levee_raft::Reply), ProposeError>) {
         let (Some(tracer), Some(end)) = (Tracer::installed(), now()) else { return };
         let (replies, failure) = match outcome.as_ref().map(|(_, reply)| reply.downcast_ref()) {
             Ok(Some(Reply::Publish(replies))) => (&replies[..], None),
@@ -124,7 +124,13 @@ fn skipped_in_run(of_run: &PublishReply, offset: u32) -> PublishReply {
 
 /// Records the span of a delivery that began at `start`, if its message is sampled.
 #[cold]
-pub fn delivered(start: Timestamp, account: &AccountName, stream: &str, consumer: &str, delivery: &Delivery) {
+pub(crate) fn delivered(
+    start: Timestamp,
+    account: &AccountName,
+    stream: &str,
+    consumer: &str,
+    delivery: &Delivery,
+) {
     let (Some(tracer), record) = (Tracer::installed(), &delivery.record) else { return };
     let Some(Trace::Propagated { trace, publisher: parent } | Trace::Derived { trace, publish: parent }) =
         tracer.sample(&record.header, stream, Some((record.seq, record.timestamp)))

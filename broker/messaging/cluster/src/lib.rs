@@ -78,7 +78,8 @@ use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::feature_level::{FeatureLevel, LevelRange};
 use levee_protocol::ids::NodeId;
 use levee_router::outbound::{Pressure, TrafficCount};
-pub use levee_router::peer_queue::{Link, PeerGone};
+pub(crate) use levee_router::peer_queue::Link;
+pub use levee_router::peer_queue::PeerGone;
 use levee_router::{Router, peer_frames};
 use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
@@ -97,7 +98,8 @@ use self::refusal::{PeerRefusal, Refusals};
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 use self::timeouts::Timeouts;
-pub use self::tls::{RouteTls, client_config_by_name, client_config_for_hub, verifier_by_name};
+pub(crate) use self::tls::client_config_by_name;
+pub use self::tls::{RouteTls, client_config_for_hub, verifier_by_name};
 
 /// The identity that a node advertises to its peers.
 #[derive(Clone, Debug)]

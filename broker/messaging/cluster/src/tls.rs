@@ -37,7 +37,8 @@ pub(super) use self::cause::TlsError;
 pub(super) use self::policy::PeerCertificate;
 use self::policy::Policy;
 use self::verifier::Expected;
-pub use self::verifier::{client_config_by_name, client_config_for_hub, verifier_by_name};
+pub(crate) use self::verifier::client_config_by_name;
+pub use self::verifier::{client_config_for_hub, verifier_by_name};
 use crate::refusal::CertificateRefusal;
 
 /// rustls reads 4 KiB at a time, which would be a system call each.

@@ -4,7 +4,7 @@
 pub mod admission;
 pub mod callout;
 pub mod client;
-pub mod encrypted;
+mod encrypted;
 mod gossip;
 pub mod leaf;
 pub mod listener;
@@ -13,7 +13,7 @@ pub mod nats_ports;
 mod server_link;
 pub mod settings;
 pub mod super_cluster;
-pub mod websocket;
+mod websocket;
 
 use std::sync::Arc;
 use std::time::Duration;

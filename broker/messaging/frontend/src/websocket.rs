@@ -107,7 +107,7 @@ impl Upgrades {
 
     /// Replaces the authentication settings for new clients. It does not reauthorize existing ones; see
     /// [`Sessions::change`].
-    pub fn set_listener_config(&self, listener: ListenerConfig) {
+    pub(crate) fn set_listener_config(&self, listener: ListenerConfig) {
         self.listener_config.store(Arc::new(listener));
     }
 

@@ -117,7 +117,7 @@ impl CloseReason {
     /// Whether pending output is discarded, because the client is gone or does not read. A client that closed
     /// the connection may have half-closed it and still be reading.
     #[must_use]
-    pub fn is_abrupt(self) -> bool {
+    pub(crate) fn is_abrupt(self) -> bool {
         matches!(
             self,
             Self::SlowConsumerPendingBytes

@@ -429,7 +429,7 @@ impl Outbound {
     }
 
     /// How many bytes may wait.
-    pub fn pending_limit(&self) -> usize {
+    pub(crate) fn pending_limit(&self) -> usize {
         self.max_pending.saturating_add(self.largest_message.load(Ordering::Relaxed))
     }
 

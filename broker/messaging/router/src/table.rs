@@ -237,7 +237,7 @@ impl AccountTable {
 
     /// Whether this queue group has a member, here or on a connected peer, that would get a message on `subject`.
     #[must_use]
-    pub fn has_queue_interest(&self, subject: &[u8], group: &[u8]) -> bool {
+    pub(crate) fn has_queue_interest(&self, subject: &[u8], group: &[u8]) -> bool {
         let has = |table: &Self, subject: &[u8]| table.has_any(subject, |_, queue| queue == group);
         has(self, subject) || self.any_crossing(subject, &has)
     }

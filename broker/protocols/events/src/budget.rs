@@ -28,7 +28,7 @@ impl Budget {
     }
 
     /// Takes units. After one failure, every call fails.
-    pub fn spend(&self, units: usize) -> Result<(), Exhausted> {
+    pub(crate) fn spend(&self, units: usize) -> Result<(), Exhausted> {
         self.0.set(self.0.get().and_then(|left| left.checked_sub(units)));
         self.0.get().map(drop).ok_or(Exhausted)
     }

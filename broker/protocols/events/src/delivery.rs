@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use crate::Invalid;
 
 /// The limit on a backoff, and on a sink's `Retry-After` unless `retryAfterMax` is larger.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The limit on a `Retry-After` without `retryAfterMax`, so that a wrong date does not park an event for years.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 

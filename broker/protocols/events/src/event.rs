@@ -8,9 +8,9 @@ use levee_protocol::time::Timestamp;
 use crate::Invalid;
 
 /// The limit on the attributes of an event.
-pub const ATTRIBUTES_MAX: usize = 64;
+pub(crate) const ATTRIBUTES_MAX: usize = 64;
 /// The limit on their names and values together.
-pub const ATTRIBUTE_BYTES_MAX: usize = 16 << 10;
+pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 16 << 10;
 /// The attribute with the media type of the data.
 pub const CONTENT_TYPE: &str = "datacontenttype";
 

@@ -61,7 +61,7 @@ impl Dialect {
     }
 
     /// Checks that a secret suits this dialect.
-    pub fn check_secret(self, secret: &str) -> Result<(), Invalid> {
+    pub(crate) fn check_secret(self, secret: &str) -> Result<(), Invalid> {
         match self {
             Self::Standard | Self::Svix => Key::standard(secret).map(drop),
             _ if secret.is_empty() => Err(Invalid::new("a secret can not be empty")),

@@ -7,16 +7,16 @@ use serde_path_to_error::Segment;
 use crate::Invalid;
 
 /// The limit on nested arrays and objects.
-pub const DEPTH_MAX: usize = 64;
+pub(crate) const DEPTH_MAX: usize = 64;
 
 /// The text without a leading byte order mark.
 #[must_use]
-pub fn without_bom(text: &[u8]) -> &[u8] {
+pub(crate) fn without_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(text)
 }
 
 /// Refuses a text that is nested deeper than [`DEPTH_MAX`], before a recursive parser sees it.
-pub fn check_depth(text: &[u8]) -> Result<(), Invalid> {
+pub(crate) fn check_depth(text: &[u8]) -> Result<(), Invalid> {
     // Most documents have too few brackets to matter, and this count is vectorized.
     if text.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= DEPTH_MAX {
         return Ok(());

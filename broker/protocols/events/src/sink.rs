@@ -47,7 +47,7 @@ impl Sink {
 
     /// The start of a response, without the parameters of a URL's query. Error pages often repeat the URL, with other separators.
     #[must_use]
-    pub fn redact(&self, response: &[u8], bytes_max: usize) -> Vec<u8> {
+    pub(crate) fn redact(&self, response: &[u8], bytes_max: usize) -> Vec<u8> {
         let url = if let Self::Url(url) = self { url.as_str() } else { "" };
         let parameters = url.split_once('?').unwrap_or_default().1.split(['&', '#']);
         let values = parameters.clone().filter_map(|pair| Some(pair.split_once('=')?.1));

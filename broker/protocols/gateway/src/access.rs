@@ -289,7 +289,7 @@ impl Client {
     }
 
     /// Like [`Self::api`] without a body, for a stream or consumer that may not exist.
-    pub async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
+    pub(crate) async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
         match self.api(endpoint, &Value::Null).await {
             Err(problem) if problem.is(StatusCode::NOT_FOUND) => Ok(None),
             other => other.map(Some),

@@ -120,7 +120,7 @@ impl<T> Coordinator<T> {
     }
 
     /// Drops the coordinator and returns the tokens that `take_effects` has not returned.
-    pub fn into_tokens(self) -> Vec<T> {
+    pub(crate) fn into_tokens(self) -> Vec<T> {
         self.tokens.into_values().collect()
     }
 

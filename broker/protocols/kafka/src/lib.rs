@@ -34,4 +34,4 @@ mod topics;
 mod user;
 
 pub use self::frontend::Kafka;
-pub use self::settings::Settings;
+pub(crate) use self::settings::Settings;

@@ -19,9 +19,9 @@ const TRANSACTION_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=
 
 /// The settings of the Kafka port.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The port's address.
-    pub listen: Listen,
+    pub(crate) listen: Listen,
     pub(crate) first: Listener,
     /// `listeners`, with their addresses.
     pub(crate) named: BTreeMap<String, (Listen, Listener)>,

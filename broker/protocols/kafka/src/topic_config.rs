@@ -20,7 +20,7 @@ pub(crate) const MESSAGE_BYTES_DEFAULT: usize = 1_048_588;
 const BATCH_OVERHEAD_BYTES: usize = MESSAGE_BYTES_DEFAULT - (1 << 20);
 
 /// Checks one config. The error names it.
-pub fn check(name: &str, value: &str) -> Result<(), String> {
+pub(crate) fn check(name: &str, value: &str) -> Result<(), String> {
     if describe(name)?.0.accepts(value.trim()) {
         Ok(())
     } else {

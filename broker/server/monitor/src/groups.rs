@@ -42,7 +42,7 @@ pub struct GroupFacts {
 impl GroupFacts {
     /// Entries that are committed and not yet applied here.
     #[must_use]
-    pub fn unapplied(&self) -> u64 {
+    pub(crate) fn unapplied(&self) -> u64 {
         entries_between(self.status.applied, self.status.committed)
     }
 }

@@ -54,7 +54,8 @@ use levee_runtime::tasks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-pub use self::connz::{connection_document, connection_report};
+pub(crate) use self::connz::connection_document;
+pub use self::connz::connection_report;
 pub(crate) use self::healthz::problem;
 pub use self::leafz::{LeafFacts, leaf_report};
 use self::parameters::InvalidParameter;
@@ -420,7 +421,7 @@ impl Monitoring {
 
     /// Like [`Self::new`], with the routes of the web console.
     #[must_use]
-    pub fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
+    pub(crate) fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
         Self::with_protocols(source, console, Box::new(|_| serde_json::Map::new()))
     }
 
@@ -462,7 +463,7 @@ const PATHS: &[(&str, &str)] = &[
 ];
 
 /// All monitoring routes below `base_path`, for the caller to serve.
-pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
+pub(crate) fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
     let console = monitoring.console.clone();
     let routes = Router::new()
         .route("/", get(index))

@@ -31,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 type Stream = Either<CappedStream, Box<TlsStream<CappedStream>>>;
 
 /// A port for HTTP, over TLS or not.
-pub struct HttpPort<S> {
+pub(crate) struct HttpPort<S> {
     address: SocketAddr,
     ready: Receiver<(S, SocketAddr)>,
     _tasks: tasks::Scope,
@@ -39,14 +39,14 @@ pub struct HttpPort<S> {
 
 impl HttpPort<CappedStream> {
     /// Accepts connections until dropped.
-    pub fn plain(listener: TcpListener) -> io::Result<Self> {
+    pub(crate) fn plain(listener: TcpListener) -> io::Result<Self> {
         Self::new(listener, |stream| std::future::ready(Ok(stream)))
     }
 }
 
 impl HttpPort<TlsStream<CappedStream>> {
     /// Like [`HttpPort::plain`], with TLS. Each handshake uses the current certificates.
-    pub fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
+    pub(crate) fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
         Self::new(listener, move |stream| {
             TlsAcceptor::from(Arc::clone(&keyring.current().monitoring)).accept(stream)
         })

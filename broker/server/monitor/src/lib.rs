@@ -3,10 +3,10 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod configuration;
-pub mod groups;
+mod groups;
 pub mod http;
 pub mod http_port;
-pub mod offline_streams;
+mod offline_streams;
 pub mod otlp;
 pub mod problems;
 pub mod prometheus;

@@ -117,7 +117,7 @@ pub fn stream_step_down(stream: &str, request: &StepDownRequest) -> Call<()> {
 
 /// Removes a peer from a stream.
 #[must_use]
-pub fn stream_peer_remove(stream: &str, request: &PeerRequest) -> Call<()> {
+pub(crate) fn stream_peer_remove(stream: &str, request: &PeerRequest) -> Call<()> {
     command(Endpoint::StreamPeerRemove.target(&[stream]), json(request))
 }
 
@@ -172,7 +172,7 @@ pub fn consumer_delete(stream: &str, consumer: &str) -> Call<()> {
 
 /// A page of the names of a stream's consumers.
 #[must_use]
-pub fn consumer_names(stream: &str, request: &NamesRequest) -> Call<ConsumerNames> {
+pub(crate) fn consumer_names(stream: &str, request: &NamesRequest) -> Call<ConsumerNames> {
     typed(Endpoint::ConsumerNames, &[stream], json(request))
 }
 
@@ -227,7 +227,7 @@ pub fn meta_step_down(request: &StepDownRequest) -> Call<()> {
 
 /// Continues without the servers that are lost for good.
 #[must_use]
-pub fn meta_rescue(request: &RescueRequest) -> Call<Rescued> {
+pub(crate) fn meta_rescue(request: &RescueRequest) -> Call<Rescued> {
     typed(Endpoint::MetaRescue, &[], json(request))
 }
 

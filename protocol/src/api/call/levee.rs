@@ -248,13 +248,13 @@ pub fn site_fence(stream: &str, request: &FenceRequest) -> Call<Replication> {
 
 /// Lets a fenced origin accept writes again.
 #[must_use]
-pub fn site_reclaim(stream: &str) -> Call<Replication> {
+pub(crate) fn site_reclaim(stream: &str) -> Call<Replication> {
     typed(Endpoint::SiteReclaim, &[stream], Vec::new())
 }
 
 /// Tells a standby which server leads its origin.
 #[must_use]
-pub fn site_leader(stream: &str, request: &LeaderNotice) -> Call<()> {
+pub(crate) fn site_leader(stream: &str, request: &LeaderNotice) -> Call<()> {
     command(Endpoint::SiteLeader.target(&[stream]), json(request))
 }
 
@@ -290,7 +290,7 @@ pub fn site_sync(stream: &str, request: &SyncRequest) -> Call<()> {
 
 /// Aligns a standby's configuration with its origin's.
 #[must_use]
-pub fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
+pub(crate) fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
     command(Endpoint::SiteRefresh.target(&[stream]), json(request))
 }
 

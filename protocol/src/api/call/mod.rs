@@ -138,7 +138,7 @@ impl<R> fmt::Debug for Call<R> {
 
 /// A request with any body, whose response is plain JSON.
 #[must_use]
-pub fn untyped(target: Target, body: Vec<u8>) -> Call<Value> {
+pub(crate) fn untyped(target: Target, body: Vec<u8>) -> Call<Value> {
     Call { target, body, decode: decode::value }
 }
 

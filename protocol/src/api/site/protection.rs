@@ -109,7 +109,7 @@ pub struct PruneRequest {
 
 /// Has the meta leader record the state of a stream under its name.
 #[derive(Clone, Copy, Debug)]
-pub struct NameRecordRequest;
+pub(crate) struct NameRecordRequest;
 
 /// Has the meta leader record what a standby has learned about its origin.
 #[derive(Clone, Copy, Debug)]

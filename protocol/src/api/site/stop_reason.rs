@@ -16,7 +16,7 @@ pub const REJOIN: &str = "levee site rejoin";
 
 /// A reason that no retry removes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum StopReason {
+pub(crate) enum StopReason {
     /// The stream that the standby has copied no longer exists.
     OriginLost(OriginLoss),
     /// Both streams accept writes.
@@ -28,7 +28,7 @@ pub enum StopReason {
 impl StopReason {
     /// Reads the description of an origin's refusal, or the error of a [`Lag`](super::Lag).
     #[must_use]
-    pub fn parse(error: &str) -> Option<Self> {
+    pub(crate) fn parse(error: &str) -> Option<Self> {
         if error == DELETED {
             Some(Self::OriginLost(OriginLoss::Deleted))
         } else if error.starts_with(RIVAL) {
@@ -42,7 +42,7 @@ impl StopReason {
 
     /// Whether a rejoin is the remedy.
     #[must_use]
-    pub const fn needs_rejoin(self) -> bool {
+    pub(crate) const fn needs_rejoin(self) -> bool {
         match self {
             Self::OriginLost(OriginLoss::Recreated) | Self::Rival | Self::Diverged => true,
             Self::OriginLost(OriginLoss::Deleted) => false,

@@ -13,7 +13,7 @@ pub const TERMS_MAX: usize = 256;
 
 /// Standbys and backups get the terms as the position of a source with this key, which earlier releases ignore. No stream's name
 /// contains a dot.
-pub const POSITION_KEY: &str = ".terms";
+pub(crate) const POSITION_KEY: &str = ".terms";
 
 /// The consumer metadata, or the field of a reset, in which a reader asks for a page of terms. Levee does not store it.
 ///

@@ -170,15 +170,15 @@ impl<T> Token<T> {
 /// The claims of an operator.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(default)]
-pub struct OperatorClaims {
+pub(crate) struct OperatorClaims {
     /// Further keys that may issue accounts.
-    pub signing_keys: Vec<String>,
+    pub(crate) signing_keys: Vec<String>,
     /// The key of the system account.
-    pub system_account: String,
+    pub(crate) system_account: String,
     /// Whether only signing keys may issue accounts and users.
-    pub strict_signing_key_usage: bool,
+    pub(crate) strict_signing_key_usage: bool,
     /// The oldest nats-server version that may use this operator.
-    pub assert_server_version: String,
+    pub(crate) assert_server_version: String,
 }
 
 impl Claims for OperatorClaims {
@@ -235,7 +235,7 @@ pub fn has_nats_header(text: &str) -> bool {
 
 /// The token in a file, which may surround it with `-----BEGIN` and `END` lines as a credentials file does.
 #[must_use]
-pub fn undecorated(file: &str) -> &str {
+pub(crate) fn undecorated(file: &str) -> &str {
     file.lines().map(str::trim).find(|line| line.starts_with("eyJ")).unwrap_or_else(|| file.trim())
 }
 

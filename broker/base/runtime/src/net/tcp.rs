@@ -181,7 +181,7 @@ pub async fn connect(target: impl tokio::net::ToSocketAddrs, timeout: Duration) 
 }
 
 /// Resolves `host:port`, omitting this machine's addresses.
-pub async fn resolve_non_local(name: &str) -> Vec<SocketAddr> {
+pub(crate) async fn resolve_non_local(name: &str) -> Vec<SocketAddr> {
     let found = tokio::net::lookup_host(name).await.into_iter().flatten();
     found.filter(|at| !is_local(at.ip())).collect()
 }

@@ -85,7 +85,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub(crate) use self::peer_call::register_rpcs;
-pub use self::request_limiter::RequestLimiter;
+pub(crate) use self::request_limiter::RequestLimiter;
 use crate::JetStream;
 use crate::api::context::{ApiResult, Context};
 use crate::api::peer_call::call;
@@ -107,7 +107,7 @@ const HOPS_MAX: u8 = 2;
 /// Whether this subject has a responder. Clients see "no responders", as on nats-server, for an unknown
 /// endpoint, a direct get on a stream that does not allow it, and a pull or direct get in an account without
 /// JetStream.
-pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
+pub(crate) fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
     let Some(request) = parse(jetstream, subject) else { return false };
     let may_have_streams = jetstream.server.accounts().may_have_streams(account);
     match request.endpoint {
@@ -129,7 +129,7 @@ pub(crate) fn parse<'a>(jetstream: &JetStream, subject: &'a [u8]) -> Option<Requ
 
 /// Accepts the API messages of one chunk read from a client. Requests run as they get permits. The future
 /// resolves when the client may continue; `None` means at once.
-pub fn accept(
+pub(crate) fn accept(
     jetstream: &Arc<JetStream>,
     calls: &RequestLimiter,
     from: &Arc<levee_router::ClientInfo>,
@@ -616,7 +616,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
 
 /// Routes pull requests and direct gets to their stream's leader. `asked` is the group for which a peer
 /// forwarded them here, or `None` if they come from this node's clients.
-pub fn stream_requests(
+pub(crate) fn stream_requests(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
     batch: &Inbound,

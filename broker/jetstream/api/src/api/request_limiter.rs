@@ -17,7 +17,7 @@ const SLOTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Limits the API requests of this node's clients. Clones share the limits.
 #[derive(Clone)]
-pub struct RequestLimiter {
+pub(crate) struct RequestLimiter {
     /// One permit per pending request.
     slots: Arc<Semaphore>,
     /// One permit per request in execution.
@@ -42,7 +42,7 @@ impl RequestLimiter {
 
     /// Backpressure: resolves when a client that sent requests may continue. `None` means at once.
     #[must_use]
-    pub fn backpressure(&self) -> Option<BoxFuture<'static, ()>> {
+    pub(crate) fn backpressure(&self) -> Option<BoxFuture<'static, ()>> {
         if !self.is_congested() && self.permits.available_permits() > 0 {
             return None;
         }

@@ -34,7 +34,7 @@ pub type ApiResult = Result<Vec<u8>, ApiError>;
 impl Context<'_> {
     /// The account's JetStream limits.
     #[must_use]
-    pub fn account_limits(&self) -> AccountLimits {
+    pub(crate) fn account_limits(&self) -> AccountLimits {
         self.jetstream.server.accounts().limits(self.account).unwrap_or_default()
     }
 
@@ -91,7 +91,7 @@ impl Context<'_> {
 
     /// Whether the meta state has the requested stream. One that is being restored does not count.
     #[must_use]
-    pub fn stream_exists(&self) -> bool {
+    pub(crate) fn stream_exists(&self) -> bool {
         StreamName::parse(self.request.stream).is_ok_and(|name| {
             self.jetstream
                 .nodes
@@ -112,21 +112,21 @@ pub(crate) fn describe(account: &AccountName, request: &Request<'_>) -> String {
 /// retry would report that there is nothing to remove.
 #[must_use]
 #[track_caller]
-pub fn removal_failed(error: &ProposeError) -> ApiError {
+pub(crate) fn removal_failed(error: &ProposeError) -> ApiError {
     non_idempotent_failure(error, "it may have been removed")
 }
 
 /// The error for a failed request that is not idempotent. `outcome` says what may have happened.
 #[must_use]
 #[track_caller]
-pub fn non_idempotent_failure(error: &ProposeError, outcome: &str) -> ApiError {
+pub(crate) fn non_idempotent_failure(error: &ProposeError, outcome: &str) -> ApiError {
     let retried = unavailable::failed("an API request", error);
     if error.may_be_committed() { non_retryable(outcome) } else { retried }
 }
 
 /// An "unavailable" error that the dispatcher does not retry.
 #[must_use]
-pub fn non_retryable(outcome: &str) -> ApiError {
+pub(crate) fn non_retryable(outcome: &str) -> ApiError {
     let mut answer = ApiError::not_available();
     answer.description.push_str("; ");
     answer.description.push_str(outcome);

@@ -105,7 +105,7 @@ struct Waiting {
 
 /// One message to a transfer.
 #[derive(Clone, Debug, Default)]
-pub struct Message {
+pub(crate) struct Message {
     pub(crate) reply: Bytes,
     pub(crate) payload: Bytes,
 }

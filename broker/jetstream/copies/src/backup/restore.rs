@@ -142,7 +142,7 @@ impl Body for Response {
 /// Has a new stream's leader listen for its archive, and returns the subject. An earlier restore that has
 /// received nothing is superseded: its client either missed the response or gets "no responders". `None` if
 /// the stream has no leader in time.
-pub async fn begin(
+pub(crate) async fn begin(
     server: &Server,
     group: GroupId,
     client: &advisory::ClientInfo,
@@ -234,7 +234,7 @@ async fn end_here(server: &Server, group: GroupId, complete: bool) -> Option<boo
 
 /// Deletes a restoring stream whose leader has no restore task, because the node that ran it is or was down.
 /// Polls until the stream is no longer restoring.
-pub async fn delete_if_abandoned(backups: Arc<Backups>, group: GroupId) {
+pub(crate) async fn delete_if_abandoned(backups: Arc<Backups>, group: GroupId) {
     loop {
         tokio::time::sleep(BEGIN_TIMEOUT).await;
         let is_restoring = backups

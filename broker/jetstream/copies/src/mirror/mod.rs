@@ -54,7 +54,7 @@ pub fn register_duty(duties: &DutyRegistry) {
 
 /// The readers of a stream's origins. They live while this node leads the stream.
 #[derive(Default)]
-pub struct Receivers {
+pub(crate) struct Receivers {
     running: Mutex<Vec<Running>>,
     /// Stopped by a fence, and still registered with origins that a switchover does not take along.
     fenced: Mutex<Vec<Arc<Receiver>>>,
@@ -147,14 +147,14 @@ impl Receivers {
 
     /// Deregisters from all origins because the stream is deleted, so that they stop retaining messages for
     /// it.
-    pub fn leave(&self) {
+    pub(crate) fn leave(&self) {
         for running in std::mem::take(&mut *self.running.lock()) {
             Arc::clone(&running.receiver).leave(Vec::new());
         }
     }
 
     /// Stops all receivers after a leader change. The new leader resumes reading.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.running.lock().clear();
     }
 
@@ -168,7 +168,7 @@ impl Receivers {
     }
 
     /// Fills in the status of each origin.
-    pub fn describe(&self, info: &mut StreamInfo) {
+    pub(crate) fn describe(&self, info: &mut StreamInfo) {
         let receivers = self.receivers();
         let describe = |source: &StreamSource| {
             let reading = receivers.iter().find(|receiver| receiver.reads(source));

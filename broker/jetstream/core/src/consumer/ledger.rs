@@ -15,11 +15,11 @@ use crate::consumer::settle::{AckState, Run, Sent, push_run};
 
 /// The messages that a progress report settled.
 #[derive(Debug, Default)]
-pub struct Settled {
+pub(crate) struct Settled {
     /// Messages that were delivered to this consumer, regardless of its current filters.
-    pub delivered: Vec<Run>,
+    pub(crate) delivered: Vec<Run>,
     /// Ranges that may include other messages. Only those that match the filters belong to this consumer.
-    pub spanned: Vec<Run>,
+    pub(crate) spanned: Vec<Run>,
 }
 
 /// The replicated state of one consumer.
@@ -91,7 +91,7 @@ impl Ledger {
     /// removed. Progress of an earlier incarnation is ignored. `first_live` is the stream's first sequence.
     ///
     /// Loading a checkpoint applies stored reports again, so their effect on the ledger is part of the store's format.
-    pub fn apply_progress(
+    pub(crate) fn apply_progress(
         &mut self,
         progress: &ConsumerProgress,
         now: Timestamp,
@@ -244,7 +244,7 @@ impl Ledger {
 
     /// The lowest sequence for which [`Ledger::needs`] can be true.
     #[must_use]
-    pub fn first_needed(&self) -> Seq {
+    pub(crate) fn first_needed(&self) -> Seq {
         let marks = &self.ack_state;
         let unacked = marks.unacked.keys().next().copied();
         let exhausted = marks.exhausted.keys().next().copied();
@@ -255,7 +255,7 @@ impl Ledger {
 
     /// The sequence from which [`Ledger::needs`] is always true, if that is known without checking subjects.
     #[must_use]
-    pub fn needs_all_from(&self) -> Option<Seq> {
+    pub(crate) fn needs_all_from(&self) -> Option<Seq> {
         self.needs_matches_from().filter(|_| self.filters.is_empty())
     }
 

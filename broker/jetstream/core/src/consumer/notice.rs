@@ -71,7 +71,7 @@ impl Notice {
 
     /// A pull request was sent to a push consumer.
     #[must_use]
-    pub fn push_based(to: Bytes) -> Self {
+    pub(crate) fn push_based(to: Bytes) -> Self {
         Self::status(to, 409, "Consumer is push based")
     }
 

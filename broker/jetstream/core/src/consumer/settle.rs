@@ -19,11 +19,11 @@ pub(crate) const EXHAUSTED_MAX: usize = 4096;
 
 /// Consecutive stream sequences, both ends inclusive.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Run {
+pub(crate) struct Run {
     /// First sequence.
-    pub first: Seq,
+    pub(crate) first: Seq,
     /// Last sequence.
-    pub last: Seq,
+    pub(crate) last: Seq,
 }
 
 /// Appends a sequence to ascending runs, extending the last run if possible.
@@ -45,35 +45,35 @@ pub struct Position {
 
 /// One delivery attempt of one message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Sent {
+pub(crate) struct Sent {
     /// The stream sequence of the message.
-    pub seq: Seq,
+    pub(crate) seq: Seq,
     /// The consumer sequence of the delivery.
-    pub consumer_seq: u64,
+    pub(crate) consumer_seq: u64,
     /// 1 for the first time this message is sent.
-    pub attempt: u32,
+    pub(crate) attempt: u32,
     /// The time of the delivery.
-    pub at: Timestamp,
+    pub(crate) at: Timestamp,
 }
 
 /// A message that was delivered and is not settled.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Unacked {
+pub(crate) struct Unacked {
     /// The consumer sequence of the first delivery. Redeliveries do not change it.
-    pub consumer_seq: u64,
+    pub(crate) consumer_seq: u64,
     /// The delivery count.
-    pub attempt: u32,
+    pub(crate) attempt: u32,
     /// The start of the ack wait.
-    pub at: Timestamp,
+    pub(crate) at: Timestamp,
 }
 
 /// The reason why an unacked message becomes a dead letter.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct DeadLetterReason {
+pub(crate) struct DeadLetterReason {
     /// The cause.
-    pub cause: DeathCause,
+    pub(crate) cause: DeathCause,
     /// The reason given by the client that terminated the message, or empty.
-    pub detail: String,
+    pub(crate) detail: String,
 }
 
 /// What keeps the ids of a consumer's dead letters the same in every site, although log indexes differ between them.

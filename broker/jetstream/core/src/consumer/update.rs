@@ -39,7 +39,7 @@ pub struct CreateRequest<'a> {
 
 /// The outcome of a create or update request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Creation {
+pub(crate) enum Creation {
     /// A new consumer, to be stored under its name.
     Created(Box<Ledger>),
     /// A new configuration for the existing consumer, to be applied with [`Ledger::update`].
@@ -51,7 +51,7 @@ pub enum Creation {
 }
 
 /// Decides on a request, given all consumers of the stream.
-pub fn create_or_update(
+pub(crate) fn create_or_update(
     request: CreateRequest<'_>,
     consumers: &BTreeMap<ConsumerName, Ledger>,
     stream: &StreamMachine,

@@ -33,7 +33,7 @@ mod moves;
 mod nodes;
 mod offline;
 mod partitions;
-pub mod placement;
+pub(crate) mod placement;
 pub mod protected;
 pub mod protection;
 pub(crate) mod recovery;

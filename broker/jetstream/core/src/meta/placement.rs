@@ -84,7 +84,7 @@ pub fn choose(count: usize, candidates: &Candidates, load: &Load) -> Option<Vec<
 /// Resizes a replica set, keeping as much of it as possible, in order. When it shrinks, nodes that are not
 /// alive are dropped first, then last resorts, and the leader last. `None` when there are not enough nodes.
 #[must_use]
-pub fn resize(
+pub(crate) fn resize(
     (current, leader): (&[NodeId], Option<NodeId>),
     count: usize,
     candidates: &Candidates,

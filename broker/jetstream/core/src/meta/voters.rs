@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use levee_protocol::ids::NodeId;
 
 /// The most voters. Five tolerate two failures; more would only slow commits and widen the quorum.
-pub const VOTERS_MAX: usize = 5;
+pub(crate) const VOTERS_MAX: usize = 5;
 
 /// A member of the meta group, as its leader sees it.
 #[derive(Clone, Debug)]

@@ -46,7 +46,7 @@ pub fn consumer_name(stream: &str, key: &str) -> String {
 
 /// The name of a remote reader's consumer, derived from its home site and its local consumer name.
 #[must_use]
-pub fn remote_consumer_name(site: &str, name: &str, mirrors: bool) -> String {
+pub(crate) fn remote_consumer_name(site: &str, name: &str, mirrors: bool) -> String {
     let kind = if mirrors { "MIRROR" } else { "SRC" };
     format!("JS_{kind}_{}", short_hash(&format!("{site} {name}")))
 }

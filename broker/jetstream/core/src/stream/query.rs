@@ -224,7 +224,7 @@ impl StreamMachine {
 
     /// The index positions of the candidate subjects, for callers that examine them in chunks.
     #[must_use]
-    pub fn subject_positions(&self, filter: &Filter) -> Vec<u32> {
+    pub(crate) fn subject_positions(&self, filter: &Filter) -> Vec<u32> {
         self.messages.subjects.branches.candidates(filter).collect()
     }
 

@@ -15,7 +15,7 @@ impl StreamMachine {
 
     /// Describes the stream for a reader that has `base`.
     #[must_use]
-    pub fn backup_cut(&self, base: Option<&Base>, view: &dyn MessageView) -> BackupCut {
+    pub(crate) fn backup_cut(&self, base: Option<&Base>, view: &dyn MessageView) -> BackupCut {
         let continued = self.site().continuation(base, view).unwrap_or(None);
         self.site().draft_after(continued, &self.carried()).finish()
     }

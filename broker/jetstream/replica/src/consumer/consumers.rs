@@ -92,7 +92,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Starts the task that proposes the consumers' progress in `raft_term`.
-    pub fn start_proposing(self: &Arc<Self>, replica: Arc<H::Replica>, raft_term: u64) {
+    pub(crate) fn start_proposing(self: &Arc<Self>, replica: Arc<H::Replica>, raft_term: u64) {
         let guard = RebuildGuard(Arc::downgrade(self));
         let progress = progress::run(Arc::clone(&self.progress), raft_term, replica, Arc::clone(&self.cx));
         self.tasks.spawn("consumer progress", async move {
@@ -104,7 +104,7 @@ impl<H: Host> Consumers<H> {
 
     /// Starts the drivers that are not running. During a restore they wait until meta confirms the stream,
     /// because it may still be rolled back.
-    pub fn start_drivers(self: &Arc<Self>, replica: &H::Replica) {
+    pub(crate) fn start_drivers(self: &Arc<Self>, replica: &H::Replica) {
         let consumers: Vec<ConsumerName> = replica.read(|machine, _| {
             let names = machine.consumers().map(|(name, _)| name.clone());
             if machine.is_restoring() { Vec::new() } else { names.collect() }
@@ -200,7 +200,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Records an entry's removals. Call it before they become visible.
-    pub fn note_removals(&self, events: &[Event]) {
+    pub(crate) fn note_removals(&self, events: &[Event]) {
         for event in events {
             if let Event::Removed { first, last } = event {
                 self.listeners.removed(*first, *last);
@@ -218,7 +218,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Handles the events of one batch of applied entries.
-    pub fn on_events(self: &Arc<Self>, events: &[Event]) {
+    pub(crate) fn on_events(self: &Arc<Self>, events: &[Event]) {
         for event in events {
             match event {
                 Event::ConsumerCreated { name } => {
@@ -323,7 +323,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Ends all drivers and notifies their clients. Progress is still proposed.
-    pub fn end_drivers(&self, why: Ended) {
+    pub(crate) fn end_drivers(&self, why: Ended) {
         // A stopping node may get here before it has noticed that its transfer succeeded.
         let why = if why == Ended::Stopped && self.is_handing_over() { Ended::LeadershipLost } else { why };
         self.have_ended.store(true, Ordering::SeqCst);
@@ -348,7 +348,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Aborts all tasks, even if references to the consumers remain.
-    pub fn stop_tasks(&self) {
+    pub(crate) fn stop_tasks(&self) {
         self.tasks.stop();
     }
 

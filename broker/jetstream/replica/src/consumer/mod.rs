@@ -14,7 +14,7 @@ pub mod follower;
 pub mod host;
 mod listeners;
 pub(crate) mod pins;
-pub mod progress;
+pub(crate) mod progress;
 pub mod pulls;
 mod removals;
 pub mod sourcing;
@@ -22,7 +22,7 @@ mod startup_buffer;
 pub mod subjects;
 mod timers;
 
-pub use levee_meta::permits::ScanPermits;
+pub(crate) use levee_meta::permits::ScanPermits;
 
 pub use self::consumers::Consumers;
 pub(crate) use self::consumers::Handover;

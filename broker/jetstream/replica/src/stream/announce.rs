@@ -51,7 +51,7 @@ pub(super) fn new_consumer(server: &Server, replica: &Replica, name: &ConsumerNa
 }
 
 /// Reports a stream's new leader, or its loss of quorum.
-pub fn stream_leadership(server: &Server, replica: &Replica, leads: bool) {
+pub(crate) fn stream_leadership(server: &Server, replica: &Replica, leads: bool) {
     let assignment = replica.assignment();
     advisory::publish_to_account_and_system(
         server,
@@ -70,7 +70,7 @@ pub fn stream_leadership(server: &Server, replica: &Replica, leads: bool) {
 }
 
 /// Reports a consumer's new leader, or its loss of quorum.
-pub fn consumer_leadership(server: &Server, replica: &Replica, consumer: &str, leads: bool) {
+pub(crate) fn consumer_leadership(server: &Server, replica: &Replica, consumer: &str, leads: bool) {
     let assignment = replica.assignment();
     advisory::publish_to_account_and_system(
         server,

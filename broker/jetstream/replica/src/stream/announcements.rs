@@ -12,7 +12,7 @@ use crate::stream::{Replica, StreamHost};
 
 impl StreamHost {
     /// Handles a leadership change of a local replica.
-    pub fn on_leadership_change(&self, group: GroupId, leadership: &Leadership) {
+    pub(crate) fn on_leadership_change(&self, group: GroupId, leadership: &Leadership) {
         match leadership.leader {
             Some(leader) if leadership.leading => {
                 self.server.directory().leads(group, leadership.raft_term, leader);

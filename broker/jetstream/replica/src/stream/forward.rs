@@ -8,8 +8,8 @@
 //!
 //! A last item with only a payload is a trailer from the sending node. No client's message lacks a subject.
 
-pub mod pending;
-pub mod receipt;
+pub(crate) mod pending;
+pub(crate) mod receipt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_protocol::ids::{AccountName, GroupId};

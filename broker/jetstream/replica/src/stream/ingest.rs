@@ -55,7 +55,7 @@ pub(crate) use self::direct::DirectWrite;
 use self::in_flight::InFlight;
 use self::refused_chunks::RefusedChunks;
 use self::republishing::Republishing;
-pub use self::zero_loss::CONFIRM_TIMEOUT;
+pub(crate) use self::zero_loss::CONFIRM_TIMEOUT;
 use self::zero_loss::Unconfirmed;
 use crate::stream::forward::receipt::Fate;
 use crate::stream::ingest::compose::{Acks, Composed, Composer};
@@ -670,11 +670,11 @@ fn is_fast_in(chunk: &Bytes) -> impl Fn(&InboundItem) -> bool + '_ {
 
 /// The stream-specific fields of a PubAck.
 #[derive(Clone)]
-pub struct PubAckStream {
+pub(crate) struct PubAckStream {
     /// The stream's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The JetStream domain, or empty.
-    pub domain: String,
+    pub(crate) domain: String,
 }
 
 impl PubAckStream {

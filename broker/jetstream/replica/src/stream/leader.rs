@@ -280,7 +280,7 @@ impl Leader {
     }
 
     /// Handles the events of one batch of applied entries.
-    pub fn on_events(&self, events: &[Event]) {
+    pub(crate) fn on_events(&self, events: &[Event]) {
         if events.iter().any(|event| matches!(event, Event::Configured)) {
             self.configure_duties();
             self.warn_of_stranded_consumers();
@@ -398,7 +398,7 @@ impl Leader {
     }
 
     /// Ends leadership at shutdown, with no known successor, and notifies waiting clients.
-    pub fn node_stops(&self) {
+    pub(crate) fn node_stops(&self) {
         self.end(Ended::Stopped);
     }
 

@@ -5,7 +5,7 @@
 //! checks.
 
 pub mod adoption;
-pub mod announce;
+pub(crate) mod announce;
 mod announcements;
 mod cold_reads;
 mod compression;

@@ -29,7 +29,7 @@ pub fn reject_acks(router: &Arc<Router>, account: &AccountName, batch: &Inbound,
 
 /// Rejects a pull request for an unknown stream or consumer, unless the account also imports its subject. The exporter
 /// then responds.
-pub fn reject_pull(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {
+pub(crate) fn reject_pull(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {
     if !to.is_empty() && !router.account(account).imports_service(subject) {
         no_responders(&mut router.batch(), account, to, subject);
     }

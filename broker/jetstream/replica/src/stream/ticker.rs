@@ -29,7 +29,7 @@ const AHEAD_MIN: Nanos = Nanos::from_secs(1);
 
 /// Proposes a `Tick` whenever one is due, followed by scheduled messages and delete markers. Runs until
 /// dropped. `changed` signals that the next tick may be due sooner.
-pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
+pub(crate) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
     let mut route = host.server.router().batch();
     let mut rng = Rng::new();
     let mut has_more = false;

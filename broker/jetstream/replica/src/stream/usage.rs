@@ -24,7 +24,7 @@ pub fn admit(host: &StreamHost, stream: &StreamAssignment, bytes: usize) -> Resu
 }
 
 /// Like [`admit`], for batches of publishes.
-pub fn admit_messages<'a>(
+pub(crate) fn admit_messages<'a>(
     host: &StreamHost,
     stream: &StreamAssignment,
     batches: impl IntoIterator<Item = &'a Inbound>,
@@ -95,7 +95,10 @@ pub fn by_account(host: &StreamHost) -> BTreeMap<AccountName, AccountUsage> {
 }
 
 /// Replaces the account limits and samples usage immediately.
-pub fn change_accounts(host: &StreamHost, accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>) {
+pub(crate) fn change_accounts(
+    host: &StreamHost,
+    accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>,
+) {
     host.quota().change_accounts(accounts, host.nodes.meta(), host.replicas());
 }
 

@@ -62,7 +62,7 @@ impl Service {
 
     /// The largest frame on a channel of this service.
     #[must_use]
-    pub const fn frame_bytes_max(self) -> usize {
+    pub(crate) const fn frame_bytes_max(self) -> usize {
         match self {
             Self::Api => 16 << 20,
             Self::Feed => (64 + 2) << 20,

@@ -69,7 +69,7 @@ fn build(
 }
 
 /// The configuration for a connection to a server whose certificate must have the dialed name, as on links between sites.
-pub fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String> {
+pub(crate) fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String> {
     client_config(
         keys,
         Some(Expected { route_hosts: Vec::new(), known_keys: Vec::new(), is_configured: true }),

@@ -1,7 +1,7 @@
 //! Hot path: what a connection of any protocol holds once it is admitted to an account.
 
 mod http_reader;
-pub mod quota;
+pub(crate) mod quota;
 
 use std::sync::Arc;
 
@@ -161,7 +161,7 @@ impl Admission {
 
 /// A connection as routing and monitoring see it: its own description, with its user's account and permissions.
 #[must_use]
-pub fn client_info(identity: &Identity, described: ClientInfo) -> ClientInfo {
+pub(crate) fn client_info(identity: &Identity, described: ClientInfo) -> ClientInfo {
     ClientInfo {
         account: identity.account.clone(),
         user: identity.user.clone(),

@@ -101,12 +101,12 @@ impl ConnectionQuota {
     }
 
     /// Records another node's connection counts.
-    pub fn take_report(&self, from: NodeId, connected: Connected) {
+    pub(crate) fn take_report(&self, from: NodeId, connected: Connected) {
         self.elsewhere.lock().insert(from, connected);
     }
 
     /// Drops the counts of nodes that are gone.
-    pub fn retain_nodes(&self, is_there: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain_nodes(&self, is_there: impl Fn(NodeId) -> bool) {
         self.elsewhere.lock().retain(|node, _| is_there(*node));
     }
 }

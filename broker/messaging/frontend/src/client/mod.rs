@@ -334,7 +334,7 @@ impl<S> Client<S> {
     }
 
     /// Stages a message for those who subscribe now.
-    pub fn publish_reserved(&mut self, message: MessageRef<'_>, Reservation { roll }: Reservation) {
+    pub(crate) fn publish_reserved(&mut self, message: MessageRef<'_>, Reservation { roll }: Reservation) {
         self.refresh_routes();
         self.count(message);
         self.publisher.stage.replace_roll(roll);

@@ -27,11 +27,11 @@ pub struct ListenerConfig {
 
 /// The WebSocket port as INFO advertises it.
 #[derive(Clone, Debug)]
-pub struct WebSocketPort {
+pub(crate) struct WebSocketPort {
     /// Where it listens.
-    pub listen: Listen,
+    pub(crate) listen: Listen,
     /// Whether it uses TLS.
-    pub is_encrypted: bool,
+    pub(crate) is_encrypted: bool,
 }
 
 impl ListenerConfig {
@@ -43,7 +43,7 @@ impl ListenerConfig {
 
     /// Turns these into the settings of a WebSocket port.
     #[must_use]
-    pub fn by_websocket(self, port: WebSocketPort) -> Self {
+    pub(crate) fn by_websocket(self, port: WebSocketPort) -> Self {
         Self { websocket: Some(port), ..self }
     }
 

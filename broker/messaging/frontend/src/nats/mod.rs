@@ -23,8 +23,8 @@
 mod authenticate;
 #[cfg(test)]
 mod cluster_tests;
-pub mod handle;
-pub mod listener_config;
+pub(crate) mod handle;
+pub(crate) mod listener_config;
 mod message_trace;
 mod moved;
 mod observer;
@@ -34,7 +34,7 @@ mod other_account;
 mod permission_tests;
 mod pings;
 mod reauthorize;
-pub mod registry;
+pub(crate) mod registry;
 pub(crate) mod reload_signal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -62,12 +62,13 @@ use levee_runtime::net::tcp::ReadHalf;
 use tokio::time::Sleep;
 
 pub use self::handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
-pub use self::listener_config::{ListenerConfig, WebSocketPort};
+pub use self::listener_config::ListenerConfig;
+pub(crate) use self::listener_config::WebSocketPort;
 pub use self::observer::{ClientControlError, ConnectionObserver};
 pub(crate) use self::ops::{tail, without_domain};
 pub use self::registry::{Sessions, Totals};
 use crate::admission::Admission;
-pub use crate::admission::quota;
+pub(crate) use crate::admission::quota;
 
 /// The task's half of a session.
 pub(crate) struct Session {

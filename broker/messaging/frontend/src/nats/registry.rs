@@ -355,7 +355,7 @@ impl Sessions {
     }
 
     /// Sets the client URLs of this node and the others, and notifies clients if they changed.
-    pub fn set_connect_urls(&self, own: Vec<String>, others: Vec<String>) {
+    pub(crate) fn set_connect_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_urls.write().clone_from(&others);
         let is_notified = |client: &SessionHandle| client.websocket().is_none();
         self.change_urls(|info| &mut info.connect_urls, [own, others].concat(), is_notified);
@@ -386,7 +386,7 @@ impl Sessions {
     }
 
     /// Changes the INFO template and notifies connected clients.
-    pub fn change_info(&self, change: impl FnOnce(&mut ServerInfo)) {
+    pub(crate) fn change_info(&self, change: impl FnOnce(&mut ServerInfo)) {
         change(&mut self.info.write());
         self.broadcast_info(|_| true);
     }

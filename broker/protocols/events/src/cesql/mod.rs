@@ -13,9 +13,9 @@ use crate::budget::{Budget, Exhausted};
 use crate::glob::Glob;
 
 /// The limit on the text of an expression.
-pub const LENGTH_MAX: usize = 4096;
+pub(crate) const LENGTH_MAX: usize = 4096;
 /// The limit on nested parentheses, calls and operators that are not chained.
-pub const DEPTH_MAX: usize = 32;
+pub(crate) const DEPTH_MAX: usize = 32;
 
 /// A parsed expression.
 #[derive(Clone, Debug)]

@@ -76,7 +76,7 @@ pub fn media_type(content_type: &str) -> &str {
 
 /// Whether a `Content-Type` declares JSON.
 #[must_use]
-pub fn is_json(content_type: &str) -> bool {
+pub(crate) fn is_json(content_type: &str) -> bool {
     let media = media_type(content_type);
     ends_with(media, "/json") || ends_with(media, "+json")
 }

@@ -16,7 +16,7 @@ use crate::json::{check_depth, not_json, without_bom};
 use crate::{Event, Invalid};
 
 /// The limit on the events of a batch.
-pub const BATCH_EVENTS_MAX: usize = 1000;
+pub(crate) const BATCH_EVENTS_MAX: usize = 1000;
 
 /// Decodes one event. Its data shares the buffer.
 pub fn decode(body: &Bytes) -> Result<Event, Invalid> {
@@ -27,7 +27,7 @@ pub fn decode(body: &Bytes) -> Result<Event, Invalid> {
 }
 
 /// Decodes a batch. The error names the first invalid event.
-pub fn decode_batch(body: &Bytes) -> Result<Vec<Event>, DecodeError> {
+pub(crate) fn decode_batch(body: &Bytes) -> Result<Vec<Event>, DecodeError> {
     let mut parser = serde_json::Deserializer::from_slice(without_bom(body));
     let events = parser.deserialize_seq(Batch(body)).map_err(not_json)?;
     parser.end().map_err(not_json)?;

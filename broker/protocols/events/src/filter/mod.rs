@@ -12,12 +12,12 @@ use crate::cesql::Expression;
 use crate::{Event, Invalid, event, json};
 
 /// The limit on the filters of a trigger, nested ones and each attribute included.
-pub const FILTERS_MAX: usize = 256;
+pub(crate) const FILTERS_MAX: usize = 256;
 /// The limit on nested `all`, `any` and `not`.
-pub const DEPTH_MAX: usize = 16;
+pub(crate) const DEPTH_MAX: usize = 16;
 /// The limit on the size of a trigger's filters. Each filter, field, value and operator counts one, and so does each
 /// character of a wildcard and each byte of CESQL.
-pub const SIZE_MAX: usize = 16_384;
+pub(crate) const SIZE_MAX: usize = 16_384;
 /// The cost of parsing one byte of JSON.
 const PARSE_UNITS: usize = 8;
 
@@ -104,7 +104,7 @@ impl Filter {
 
     /// False if no event of this type can pass. It rules out many events at the cost of one.
     #[must_use]
-    pub fn may_match_type(&self, kind: &str) -> bool {
+    pub(crate) fn may_match_type(&self, kind: &str) -> bool {
         self.evaluate_type(kind, &Budget::new(usize::MAX)) != Ok(false)
     }
 }

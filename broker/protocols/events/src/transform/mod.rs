@@ -19,7 +19,7 @@ use crate::codec::structured;
 use crate::{Event, Invalid};
 
 /// The limit on the text of a program.
-pub const PROGRAM_BYTES_MAX: usize = 4096;
+pub(crate) const PROGRAM_BYTES_MAX: usize = 4096;
 /// The parser and the compiler recurse for each level of a program, which only its length bounds.
 const COMPILER_STACK_BYTES: usize = 256 << 20;
 /// Filters that reach outside the event: the environment, the log and the process.

@@ -134,7 +134,7 @@ fn until(connection: &ConnectionFacts, now: Timestamp) -> Timestamp {
 
 /// The JSON of [`connection_report`].
 #[must_use]
-pub fn connection_document(connection: &ConnectionFacts, now: Timestamp) -> Map<String, Value> {
+pub(crate) fn connection_document(connection: &ConnectionFacts, now: Timestamp) -> Map<String, Value> {
     let Value::Object(fields) = json!(connection_report(connection, now)) else {
         unreachable!("a struct is written as an object")
     };

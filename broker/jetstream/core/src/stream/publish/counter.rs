@@ -31,7 +31,7 @@ type Totals = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Aggregated counters by subject, as they will be once all messages aggregated so far are stored.
 #[derive(Debug, Default)]
-pub struct AggregatedSums(BTreeMap<Box<[u8]>, Aggregate>);
+pub(crate) struct AggregatedSums(BTreeMap<Box<[u8]>, Aggregate>);
 
 #[derive(Clone, Debug, Default)]
 struct Aggregate {
@@ -82,7 +82,7 @@ impl StreamMachine {
 impl StreamMachine {
     /// Converts a message of another counter for storage in this one. It records the origin's new total and
     /// derives the increment from it, so nothing is counted twice, however often an origin is reread.
-    pub fn aggregate_counter(
+    pub(crate) fn aggregate_counter(
         &self,
         sums: &mut AggregatedSums,
         (origin, origin_subject): (&str, &[u8]),

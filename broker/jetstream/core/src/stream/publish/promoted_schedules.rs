@@ -16,7 +16,7 @@ use crate::stream::state::Settings;
 impl StreamMachine {
     /// How far the schedules have fired, for this stream's standbys. `None` if it allows none.
     #[must_use]
-    pub fn schedule_mark(&self) -> Option<ScheduleMark> {
+    pub(crate) fn schedule_mark(&self) -> Option<ScheduleMark> {
         if self.site().role() == Role::Standby {
             return self.schedules.origin_mark;
         }
@@ -25,7 +25,7 @@ impl StreamMachine {
     }
 
     /// Records the origin's mark. One that is ahead of this standby's messages would hide occurrences whose messages are lost.
-    pub fn follow_schedule_mark(&mut self, mark: ScheduleMark) {
+    pub(crate) fn follow_schedule_mark(&mut self, mark: ScheduleMark) {
         let known_seq = self.schedules.origin_mark.map_or(0, |known| known.as_of_seq);
         if self.level >= FeatureLevel::V3 && (known_seq..=self.messages.last).contains(&mark.as_of_seq) {
             self.schedules.set_origin_mark(Some(mark));

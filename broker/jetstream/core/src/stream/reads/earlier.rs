@@ -36,7 +36,7 @@ impl StreamMachine {
     /// Starts a search for the newest message at or below `up_to` of each subject that matches one of
     /// `filters`. `None` if more than `subjects_max` subjects may have one.
     #[must_use]
-    pub fn last_up_to(&self, filters: &[Filter], up_to: Seq, subjects_max: usize) -> Option<LastUpTo> {
+    pub(crate) fn last_up_to(&self, filters: &[Filter], up_to: Seq, subjects_max: usize) -> Option<LastUpTo> {
         let mut matching = self.messages.subjects.matching(filters);
         let purged_through = |entry: &SubjectEntry| self.messages.purged_through(entry.subject());
         matching.retain(|entry| entry.first <= up_to.0 && purged_through(entry) < entry.last.min(up_to.0));

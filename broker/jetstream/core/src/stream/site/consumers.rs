@@ -102,7 +102,7 @@ impl<'a> Site<'a> {
     /// The consumers that would not continue unchanged if this stream, or a standby of it, were promoted with this
     /// configuration. Reads the whole state of each consumer.
     #[must_use]
-    pub fn consumer_conflicts(self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
+    pub(crate) fn consumer_conflicts(self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
         let conflict = |name: &ConsumerName, effect, reason| ConsumerConflict {
             consumer: name.to_string(),
             effect,

@@ -69,7 +69,7 @@ impl Manifest {
 
     /// The stored bytes of the live messages in the tier.
     #[must_use]
-    pub fn message_bytes(&self) -> u64 {
+    pub(crate) fn message_bytes(&self) -> u64 {
         self.state.message_bytes
     }
 

@@ -91,7 +91,7 @@ impl Pulls {
     }
 
     /// Holds acks for one consumer until its stream has a leader that stays. Of a `+NXT`, only the ack is held.
-    pub fn hold_acks(self: &Arc<Self>, account: &AccountName, group: GroupId, batch: &Inbound) {
+    pub(crate) fn hold_acks(self: &Arc<Self>, account: &AccountName, group: GroupId, batch: &Inbound) {
         // Copied, because the buffer that they arrived in may be much larger.
         let mut chunk = Vec::new();
         let copy = |item: &InboundItem| {

@@ -69,7 +69,7 @@ impl ReplySubjects {
     }
 
     /// Records a request that no leader has.
-    pub fn track(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
+    pub(crate) fn track(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
         if reply.is_empty() {
             return;
         }

@@ -33,7 +33,7 @@ const PARKED_MAX: Size = Size { bytes: FULL.bytes / 4, messages: FULL.messages /
 
 /// A stream's unanswered batches.
 #[derive(Default)]
-pub struct Pending {
+pub(crate) struct Pending {
     /// Not sent yet, in order.
     held: VecDeque<Batch>,
     /// In flight to `destination`, by token.
@@ -71,17 +71,17 @@ pub struct Batch {
 
 /// A leader, and the connection to it. If either changes, batches in flight have gone to a former destination.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Destination {
+pub(crate) struct Destination {
     /// The leader.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The term in which it leads.
-    pub raft_term: u64,
+    pub(crate) raft_term: u64,
     /// `None` for this node.
-    pub connection: Option<Connection>,
+    pub(crate) connection: Option<Connection>,
 }
 
 /// The result of an attempt to send a batch.
-pub enum Sent {
+pub(crate) enum Sent {
     /// A receipt will come.
     Tracked,
     /// None will come, and none is needed.
@@ -91,7 +91,7 @@ pub enum Sent {
 }
 
 /// The effects of [`Pending::advance`].
-pub trait Effects {
+pub(crate) trait Effects {
     /// A token that is higher than all before it.
     fn token(&mut self) -> u64;
     /// Sends a batch to the current leader.
@@ -125,7 +125,7 @@ impl Pending {
     }
 
     /// Adds a batch behind all others. Returns it if too much is held already.
-    pub fn push(&mut self, batch: Batch) -> Result<(), Batch> {
+    pub(crate) fn push(&mut self, batch: Batch) -> Result<(), Batch> {
         if self.held_size.reaches(HELD_MAX) {
             return Err(batch);
         }
@@ -136,7 +136,7 @@ impl Pending {
     }
 
     /// Applies a receipt. Ignores an abandoned token.
-    pub fn settle(&mut self, token: u64, fate: Fate) {
+    pub(crate) fn settle(&mut self, token: u64, fate: Fate) {
         let Some(batch) = self.sent.remove(&token) else { return };
         if fate == Fate::Answered {
             self.discount(&batch);
@@ -147,20 +147,20 @@ impl Pending {
     }
 
     /// Stops waiting for receipts: the outcome of everything in flight is unknown.
-    pub fn abandon_sent(&mut self) {
+    pub(crate) fn abandon_sent(&mut self) {
         let sent = std::mem::take(&mut self.sent);
         self.returned.extend(sent.into_iter().map(|(token, batch)| (token, (batch, Fate::Unknown))));
     }
 
     /// Ends the hold time, because no leader will come. Receipts that are due are still awaited.
-    pub fn give_up(&mut self, now: Instant) {
+    pub(crate) fn give_up(&mut self, now: Instant) {
         if self.sent.is_empty() && self.is_holding() {
             self.stall = Stall::Expired(now);
         }
     }
 
     /// Sends what can be sent to `leader`, and fails what has waited too long.
-    pub fn advance(&mut self, now: Instant, leader: Option<Destination>, effects: &mut impl Effects) {
+    pub(crate) fn advance(&mut self, now: Instant, leader: Option<Destination>, effects: &mut impl Effects) {
         match self.stall {
             Stall::Since(since) if now >= since + HOLD_MAX => self.stall = Stall::Expired(now),
             Stall::Expired(failed_at) if now >= failed_at + HOLD_MAX => self.stall = Stall::None,
@@ -198,7 +198,7 @@ impl Pending {
     }
 
     /// Fails batches whose receipt is overdue. Later batches may be stored by now, so they are not resent.
-    pub fn expire_sent(&mut self, now: Instant, effects: &mut impl Effects) {
+    pub(crate) fn expire_sent(&mut self, now: Instant, effects: &mut impl Effects) {
         if self.unparked_at.is_some_and(|at| now < at + RECEIPT_TIMEOUT) {
             return;
         }
@@ -313,33 +313,33 @@ impl Pending {
     }
 
     /// Where batches are in flight to, if any are.
-    pub fn in_flight_to(&self) -> Option<Destination> {
+    pub(crate) fn in_flight_to(&self) -> Option<Destination> {
         self.destination.filter(|_| !self.sent.is_empty())
     }
 
     /// Whether batches wait to be sent, or sent again.
-    pub fn is_holding(&self) -> bool {
+    pub(crate) fn is_holding(&self) -> bool {
         !self.held.is_empty() || !self.returned.is_empty()
     }
 
     /// Whether batches are held or parked.
-    pub fn has_unsent(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         self.is_holding() || !self.parked.is_empty()
     }
 
     /// Whether every batch is answered or parked.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.sent.is_empty() && !self.is_holding()
     }
 
     /// Whether there is no state worth keeping.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.is_empty() && self.parked.is_empty() && !matches!(self.stall, Stall::Expired(_))
     }
 
     /// Whether a publisher has to wait. The node itself waits only for held batches: streams that republish into each
     /// other would deadlock on what is in flight between them.
-    pub fn is_full(&self, by_node: bool) -> bool {
+    pub(crate) fn is_full(&self, by_node: bool) -> bool {
         if by_node {
             self.held_size.reaches(FULL)
         } else {

@@ -40,7 +40,7 @@ pub enum Fate {
 
 /// The source of a queued batch, which decides where its [`Fate`] is reported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// A forwarder that keeps the batch until it has the receipt.
     Tracked {
         /// The sender.
@@ -66,7 +66,7 @@ impl Ticket {
     }
 
     /// Splits the ticket off such a frame.
-    pub fn split_from(frame: &mut Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn split_from(frame: &mut Bytes) -> Result<Self, Malformed> {
         if frame.len() < TICKET_BYTES {
             return Err(Malformed);
         }

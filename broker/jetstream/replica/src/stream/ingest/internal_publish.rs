@@ -35,7 +35,7 @@ const DUPLICATE: &[u8] = b"duplicate";
 /// Why a message is not known to be stored.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotStored(String);
+pub(crate) struct NotStored(String);
 
 impl NotStored {
     /// The error for a node that is shutting down.
@@ -49,7 +49,7 @@ impl NotStored {
 }
 
 /// Stores a message in the stream that captures its subject.
-pub async fn publish(
+pub(crate) async fn publish(
     server: &Server,
     account: &AccountName,
     message: MessageRef<'_>,

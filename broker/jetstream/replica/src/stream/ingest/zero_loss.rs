@@ -15,7 +15,7 @@ use crate::stream::ingest::compose::acked_seq;
 use crate::stream::ingest::{Answering, BlockSource, Ingest, Outcome, Refused};
 
 /// After this long a publisher gets an error, before its own timeout of five seconds.
-pub const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A block that is committed here and waits for the standby.
 pub(super) struct Unconfirmed {
