@@ -21,7 +21,7 @@
 //! | [`graph`] | which streams feed which |
 //! | [`topic`] | partitions, and what else makes a stream a Kafka topic |
 //! | [`transaction`] | the transactions of producers, as one stream sees them |
-//! | [`reader`] | internal: the byte reader of all binary decoders |
+//! | [`reader`] | the byte reader of all binary decoders |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -2,7 +2,7 @@
 //!
 //! It behaves like real connections: frames arrive in order, or the connection breaks and every in-flight
 //! call fails. A partition drops frames silently: calls hang until it heals or the caller gives up. Delays
-//! and resets are drawn from a seed.
+//! are drawn from a seed.
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -28,7 +28,6 @@ struct State {
     blocked: HashSet<(NodeId, NodeId)>,
     connections: HashMap<ConnectionKey, Arc<Connection>>,
     delay: Option<(Duration, Duration)>,
-    resets_per_million: u32,
     rng_state: u64,
 }
 
@@ -108,11 +107,6 @@ impl LocalNetwork {
         self.state.lock().delay = (max > Duration::ZERO).then_some((min, max.max(min)));
     }
 
-    /// Sets how many frames per million break their connection instead of arriving.
-    pub(crate) fn set_resets(&self, per_million: u32) {
-        self.state.lock().resets_per_million = per_million;
-    }
-
     /// Breaks the connections between two nodes. They connect again at once.
     pub fn reset(&self, one: NodeId, other: NodeId) {
         let pair = [one, other];
@@ -190,10 +184,6 @@ impl State {
         let span = u64::try_from((max - min).as_micros()).unwrap_or(u64::MAX).max(1);
         Some(min + Duration::from_micros(self.draw() % span))
     }
-
-    fn draw_reset(&mut self) -> bool {
-        self.resets_per_million > 0 && self.draw() % 1_000_000 < u64::from(self.resets_per_million)
-    }
 }
 
 /// One node's end of a [`LocalNetwork`].
@@ -224,10 +214,6 @@ impl Transport for LocalTransport {
             return refused(TransportError::Disconnected);
         }
         let connection = self.network.connection(&mut state, way);
-        if state.draw_reset() {
-            connection.breaks.send_modify(|breaks| *breaks += 1);
-            return refused(TransportError::Disconnected);
-        }
         let blocked = state.blocked.contains(&(way.from, way.to));
         let delay = state.draw_delay();
         drop(state);

@@ -214,21 +214,6 @@ impl Authenticator {
         hashed.await.ok()?
     }
 
-    /// The current identity of a user that authenticated earlier, for work that goes on in its name. `None` if it was removed,
-    /// or is not a user of the configuration.
-    #[must_use]
-    pub(crate) fn identity_of(&self, user: &str) -> Option<Identity> {
-        let config = self.config();
-        if !config.is_required() || config.token.is_some() {
-            return Some(Identity::unrestricted(AccountName::global(), user));
-        }
-        self.users
-            .user(user)
-            .or_else(|| self.users.nkey_user(user))
-            .map(User::identity)
-            .or_else(|| config.anonymous().filter(|guest| guest.user == user))
-    }
-
     /// The password of a configured user, for a login that proves it without sending it. `None` if it is a hash.
     #[must_use]
     pub fn password_of(&self, name: &str) -> Option<&str> {

@@ -11,8 +11,6 @@ use crate::resource::check_name;
 use crate::resource::secrets::PLACEHOLDER;
 
 const LENGTH_MAX: usize = 2048;
-/// A shorter value without its name is more likely a word of the response than a secret.
-const SECRET_BYTES_MIN: usize = 6;
 
 /// Where a trigger sends events.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -43,33 +41,6 @@ impl Sink {
             Some(("subject", _)) => Err(Invalid::new("expected a subject without wildcards")),
             _ => Err(Invalid::new("a sink is an http:// or https:// URL, bus:<name> or subject:<subject>")),
         }
-    }
-
-    /// The start of a response, without the parameters of a URL's query. Error pages often repeat the URL, with other separators.
-    #[must_use]
-    pub(crate) fn redact(&self, response: &[u8], bytes_max: usize) -> Vec<u8> {
-        let url = if let Self::Url(url) = self { url.as_str() } else { "" };
-        let parameters = url.split_once('?').unwrap_or_default().1.split(['&', '#']);
-        let values = parameters.clone().filter_map(|pair| Some(pair.split_once('=')?.1));
-        let secrets: Vec<&str> = parameters
-            .filter(|pair| pair.contains('=') || pair.len() >= SECRET_BYTES_MIN)
-            .chain(values.filter(|value| value.len() >= SECRET_BYTES_MIN))
-            .collect();
-        let (mut redacted, mut rest) = (Vec::new(), response);
-        while let Some((&first, others)) = rest.split_first().filter(|_| redacted.len() < bytes_max) {
-            match secrets.iter().find_map(|secret| rest.strip_prefix(secret.as_bytes())) {
-                Some(after) => {
-                    redacted.extend_from_slice(PLACEHOLDER.as_bytes());
-                    rest = after;
-                }
-                None => {
-                    redacted.push(first);
-                    rest = others;
-                }
-            }
-        }
-        redacted.truncate(bytes_max);
-        redacted
     }
 }
 

@@ -287,14 +287,6 @@ impl Client {
         call::check(&response.payload).map_err(Error::from)?;
         serde_json::from_slice(&response.payload).map_err(Problem::unavailable)
     }
-
-    /// Like [`Self::api`] without a body, for a stream or consumer that may not exist.
-    pub(crate) async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
-        match self.api(endpoint, &Value::Null).await {
-            Err(problem) if problem.is(StatusCode::NOT_FOUND) => Ok(None),
-            other => other.map(Some),
-        }
-    }
 }
 
 /// A user as the router sees it. Its requests have many addresses, so it shows none.

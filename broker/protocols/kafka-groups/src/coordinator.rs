@@ -119,11 +119,6 @@ impl<T> Coordinator<T> {
         Effects { writes, responses }
     }
 
-    /// Drops the coordinator and returns the tokens that `take_effects` has not returned.
-    pub(crate) fn into_tokens(self) -> Vec<T> {
-        self.tokens.into_values().collect()
-    }
-
     /// Reports every group, for metrics.
     pub fn summaries(&self) -> Vec<GroupSummary> {
         self.registry.groups().map(Group::summary).collect()

@@ -54,7 +54,6 @@ use levee_runtime::tasks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-pub(crate) use self::connz::connection_document;
 pub use self::connz::connection_report;
 pub(crate) use self::healthz::problem;
 pub use self::leafz::{LeafFacts, leaf_report};

@@ -115,12 +115,6 @@ pub fn stream_step_down(stream: &str, request: &StepDownRequest) -> Call<()> {
     command(Endpoint::StreamStepDown.target(&[stream]), json(request))
 }
 
-/// Removes a peer from a stream.
-#[must_use]
-pub(crate) fn stream_peer_remove(stream: &str, request: &PeerRequest) -> Call<()> {
-    command(Endpoint::StreamPeerRemove.target(&[stream]), json(request))
-}
-
 /// Reads one message from the stream's leader.
 #[must_use]
 pub fn message_get(stream: &str, request: &GetRequest) -> Call<StoredMessage> {

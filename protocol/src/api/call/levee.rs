@@ -246,18 +246,6 @@ pub fn site_fence(stream: &str, request: &FenceRequest) -> Call<Replication> {
     typed(Endpoint::SiteFence, &[stream], json(request))
 }
 
-/// Lets a fenced origin accept writes again.
-#[must_use]
-pub(crate) fn site_reclaim(stream: &str) -> Call<Replication> {
-    typed(Endpoint::SiteReclaim, &[stream], Vec::new())
-}
-
-/// Tells a standby which server leads its origin.
-#[must_use]
-pub(crate) fn site_leader(stream: &str, request: &LeaderNotice) -> Call<()> {
-    command(Endpoint::SiteLeader.target(&[stream]), json(request))
-}
-
 /// Makes a standby the origin.
 #[must_use]
 pub fn site_promote(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
@@ -286,12 +274,6 @@ pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {
 #[must_use]
 pub fn site_sync(stream: &str, request: &SyncRequest) -> Call<()> {
     command(Endpoint::SiteSync.target(&[stream]), json(request))
-}
-
-/// Aligns a standby's configuration with its origin's.
-#[must_use]
-pub(crate) fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
-    command(Endpoint::SiteRefresh.target(&[stream]), json(request))
 }
 
 /// Updates meta's record of a stream's name.

@@ -180,12 +180,6 @@ pub async fn connect(target: impl tokio::net::ToSocketAddrs, timeout: Duration) 
     Err(failure)
 }
 
-/// Resolves `host:port`, omitting this machine's addresses.
-pub(crate) async fn resolve_non_local(name: &str) -> Vec<SocketAddr> {
-    let found = tokio::net::lookup_host(name).await.into_iter().flatten();
-    found.filter(|at| !is_local(at.ip())).collect()
-}
-
 /// The addresses by which other machines most likely reach this one: those it would use to reach the
 /// internet, of each family; loopback if there is none. Nothing is sent.
 #[must_use]

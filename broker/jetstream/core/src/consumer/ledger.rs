@@ -172,7 +172,7 @@ impl Ledger {
         done
     }
 
-    /// Applies a configuration that [`create_or_update`](super::create_or_update) has accepted.
+    /// Applies a configuration that [`decide`](super::update::decide) has accepted.
     pub fn update(&mut self, config: ConsumerConfig) {
         self.filters = parse_filters(&config);
         self.config = config;

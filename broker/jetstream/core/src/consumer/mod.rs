@@ -91,4 +91,4 @@ pub(crate) use settle::Run;
 pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction, TakenPull, leader_timeout};
 pub use tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 pub use update::CreateRequest;
-pub(crate) use update::{Creation, create_or_update};
+pub(crate) use update::Creation;

@@ -51,18 +51,6 @@ pub(crate) enum Creation {
 }
 
 /// Decides on a request, given all consumers of the stream.
-pub(crate) fn create_or_update(
-    request: CreateRequest<'_>,
-    consumers: &BTreeMap<ConsumerName, Ledger>,
-    stream: &StreamMachine,
-    view: &dyn MessageView,
-) -> Result<Creation, ReadFailed> {
-    let mut set = Consumers::default();
-    consumers.iter().for_each(|(name, ledger)| set.insert(name.clone(), ledger.clone()));
-    decide(request, &set, stream, view)
-}
-
-/// Like [`create_or_update`], for consumers that are counted and indexed already.
 pub(crate) fn decide(
     request: CreateRequest<'_>,
     consumers: &Consumers,

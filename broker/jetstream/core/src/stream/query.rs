@@ -222,12 +222,6 @@ impl StreamMachine {
         self.messages.subjects.candidates(std::slice::from_ref(filter))
     }
 
-    /// The index positions of the candidate subjects, for callers that examine them in chunks.
-    #[must_use]
-    pub(crate) fn subject_positions(&self, filter: &Filter) -> Vec<u32> {
-        self.messages.subjects.branches.candidates(filter).collect()
-    }
-
     /// The subject now at `position` and its message count. The position of a removed subject may have been
     /// reused.
     #[must_use]

@@ -323,27 +323,6 @@ impl<S> Client<S> {
         true
     }
 
-    /// Checks a message like [`Self::publish`], and leaves the rest to [`Self::publish_reserved`].
-    pub fn reserve(&mut self, message: MessageRef<'_>) -> Option<Reservation> {
-        self.refresh_routes();
-        if self.authorize(message.subject, message.reply).is_none() {
-            self.count(message);
-            return None;
-        }
-        Some(Reservation { roll: self.publisher.stage.replace_roll(None) })
-    }
-
-    /// Stages a message for those who subscribe now.
-    pub(crate) fn publish_reserved(&mut self, message: MessageRef<'_>, Reservation { roll }: Reservation) {
-        self.refresh_routes();
-        self.count(message);
-        self.publisher.stage.replace_roll(roll);
-        if let Some(route) = self.publisher.route_again(message.subject) {
-            self.set_destination(route, message.subject);
-            self.stage(route, message);
-        }
-    }
-
     /// Staged messages refer to their routes, so these change only between flushes.
     #[inline]
     fn refresh_routes(&mut self) {

@@ -132,15 +132,6 @@ fn until(connection: &ConnectionFacts, now: Timestamp) -> Timestamp {
     connection.stop.map_or(now, |(at, _)| at)
 }
 
-/// The JSON of [`connection_report`].
-#[must_use]
-pub(crate) fn connection_document(connection: &ConnectionFacts, now: Timestamp) -> Map<String, Value> {
-    let Value::Object(fields) = json!(connection_report(connection, now)) else {
-        unreachable!("a struct is written as an object")
-    };
-    fields
-}
-
 /// A connection as `/connz?auth=true` shows it.
 #[must_use]
 pub fn connection_report(connection: &ConnectionFacts, now: Timestamp) -> Connection {
