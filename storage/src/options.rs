@@ -88,7 +88,7 @@ const TAIL_BYTES_MAX: usize = 128 << 20;
 impl Options {
     /// The sum of the caches and memtables.
     #[must_use]
-    pub fn cache_bytes(&self) -> usize {
+    pub(crate) fn cache_bytes(&self) -> usize {
         self.clone().caches().into_iter().map(|bytes| *bytes).sum::<usize>() + self.write_buffer_bytes
     }
 

@@ -217,7 +217,7 @@ impl Topology {
     /// The [depth](graph::depths) of each of these streams. Only republishing needs an order: sources, triggers and dead
     /// letters wait for their other end.
     #[must_use]
-    pub fn depths<'a>(&self, streams: &BTreeSet<&'a str>) -> BTreeMap<&'a str, usize> {
+    pub(crate) fn depths<'a>(&self, streams: &BTreeSet<&'a str>) -> BTreeMap<&'a str, usize> {
         let among =
             self.graph.republishing().filter(|(from, to)| streams.contains(from) && streams.contains(to));
         let depths = graph::depths(among);

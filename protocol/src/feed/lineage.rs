@@ -120,7 +120,7 @@ impl Lineage {
     /// The sequence after which a copy has diverged, if it may have committed a transaction that was still open at a fork which
     /// it has not seen. A commit takes no sequence, so no position shows this. `committed_at` is the copy's last commit.
     #[must_use]
-    pub fn before_missed_commits(&self, copy: &Self, last_seq: u64, committed_at: i64) -> Option<u64> {
+    pub(crate) fn before_missed_commits(&self, copy: &Self, last_seq: u64, committed_at: i64) -> Option<u64> {
         let unseen = self.promotions[self.shared_with(copy)..].iter();
         let missed = unseen
             .filter(|fork| (1..=last_seq).contains(&fork.open_from) && fork.committed_at < committed_at);

@@ -105,7 +105,7 @@ impl Transform {
     /// A filter that matches whatever the subjects that match `filter` become, and possibly more. `None` if the source matches
     /// none of them.
     #[must_use]
-    pub fn image(&self, filter: &str) -> Option<String> {
+    pub(crate) fn image(&self, filter: &str) -> Option<String> {
         if !super::collides(self.source.as_bytes(), filter.as_bytes()) {
             return None;
         }

@@ -90,7 +90,7 @@ impl Compaction {
 
 /// Appends a key as one subject token: percent-encoded, or `~` and its SHA-256 if it is empty or longer than 64 bytes.
 /// Subjects are stored and compared, so this encoding must never change.
-pub fn write_key_token(key: &[u8], out: &mut Vec<u8>) {
+fn write_key_token(key: &[u8], out: &mut Vec<u8>) {
     let hex = |byte: u8, digits: &[u8; 16]| [byte >> 4, byte & 0xf].map(|digit| digits[usize::from(digit)]);
     if !(1..=LITERAL_KEY_BYTES_MAX).contains(&key.len()) {
         out.push(b'~');

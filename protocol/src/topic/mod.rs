@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-pub use self::compaction::{Compaction, write_key_token};
+pub use self::compaction::Compaction;
 pub use self::name::{PartitionName, assemble};
 pub use self::partitions::{
     BORN_KEY, KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check,

@@ -616,7 +616,7 @@ impl Config {
     }
 
     /// Checks that the options are consistent.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
         match &self.operator {
             Some(operator) => operator::parse::validate(self, operator)?,

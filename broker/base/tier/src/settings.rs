@@ -34,7 +34,7 @@ impl Settings {
     }
 
     /// Writes, reads, lists and deletes a small object. The error names the step that failed.
-    pub async fn probe(&self) -> Result<(), String> {
+    pub(crate) async fn probe(&self) -> Result<(), String> {
         self.examine().await?.map_or(Ok(()), Err)
     }
 

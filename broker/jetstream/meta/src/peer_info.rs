@@ -34,7 +34,7 @@ pub fn others(server: &Server, group: &Group) -> Vec<PeerInfo> {
 
 /// The nodes of a group, without this one. Only its leader knows.
 #[must_use]
-pub fn followers(nodes: &Nodes, group: &Group) -> Vec<PeerInfo> {
+pub(crate) fn followers(nodes: &Nodes, group: &Group) -> Vec<PeerInfo> {
     let status = group.status();
     let mut voters = group.stable_voters();
     if group.id() == GroupId::META {

@@ -62,7 +62,7 @@ impl ClientTlsAcceptor {
     }
 
     /// Serves a connection that was just accepted.
-    pub fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
+    pub(crate) fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         tasks::spawn("TLS handshake", Arc::clone(self).admit(Arc::clone(sessions), stream, remote));
     }
 

@@ -125,7 +125,7 @@ impl Upgrades {
 
     /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
     /// count against the connection limit.
-    pub fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
+    pub(crate) fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
         if others >= self.handshakes_max && !sessions.has_capacity_beside(others - self.handshakes_max) {
             ConnectionLimit::Server.count_refusal();

@@ -244,7 +244,7 @@ impl AccountTable {
 
     /// Whether `subject` has a subscriber without wildcards, here or on a connected peer.
     #[must_use]
-    pub fn has_literal_interest(&self, subject: &[u8]) -> bool {
+    pub(crate) fn has_literal_interest(&self, subject: &[u8]) -> bool {
         let has = |table: &Self, subject: &[u8]| table.has_any(subject, |filter, _| filter == subject);
         has(self, subject) || self.any_crossing(subject, &has)
     }

@@ -26,7 +26,7 @@ impl Key {
     }
 
     /// A key of Standard Webhooks: Base64, usually after `whsec_`.
-    pub fn standard(secret: &str) -> Result<Self, Invalid> {
+    pub(crate) fn standard(secret: &str) -> Result<Self, Invalid> {
         let bytes =
             crate::codec::decode_base64(secret.strip_prefix("whsec_").unwrap_or(secret)).unwrap_or_default();
         if bytes.is_empty() {

@@ -92,7 +92,7 @@ impl TcpListener {
     /// Lets this port use half of the reserved descriptors, so that it stays reachable when clients have
     /// taken all others.
     #[must_use]
-    pub fn with_priority(self) -> Self {
+    pub(crate) fn with_priority(self) -> Self {
         Self { descriptors_end: open_files_max() - reserved_descriptors() / 2, ..self }
     }
 

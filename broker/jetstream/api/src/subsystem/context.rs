@@ -62,13 +62,13 @@ impl Context<'_> {
     }
 
     /// The consumer name in the request. An invalid name is reported as not found.
-    pub fn consumer(&self) -> Result<ConsumerName, ApiError> {
+    pub(crate) fn consumer(&self) -> Result<ConsumerName, ApiError> {
         ConsumerName::parse(self.request.consumer).map_err(|_| ApiError::consumer_not_found())
     }
 
     /// The requested stream, if this node leads it. The dispatcher routed the request to the leader; if
     /// leadership has moved since, the caller retries.
-    pub fn local_leader(&self) -> Result<LeaderHandle, ApiError> {
+    pub(crate) fn local_leader(&self) -> Result<LeaderHandle, ApiError> {
         let group = self
             .jetstream
             .server

@@ -203,7 +203,7 @@ impl Ledger {
 
     /// The end of the pause, if the consumer is paused at `now`.
     #[must_use]
-    pub fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.config.pause_until.filter(|until| *until > now)
     }
 

@@ -35,7 +35,7 @@ pub enum Closed {
 impl Notice {
     /// A status line without further headers.
     #[must_use]
-    pub fn status(to: Bytes, code: u16, text: &str) -> Self {
+    pub(crate) fn status(to: Bytes, code: u16, text: &str) -> Self {
         let header = format!("NATS/1.0 {code} {text}\r\n\r\n").into_bytes();
         Self { header, ..Self::silent(to, PullEnd::Finished) }
     }

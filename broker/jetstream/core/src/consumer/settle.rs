@@ -166,7 +166,7 @@ impl AckState {
 
     /// The number of redelivered messages that are unacked, or exhausted and above the ack floor.
     #[must_use]
-    pub fn num_redelivered(&self) -> u64 {
+    pub(crate) fn num_redelivered(&self) -> u64 {
         let given_up = self.exhausted.range(self.floor.stream.next()..);
         self.redelivered + given_up.filter(|(_, attempts)| **attempts > 1).count() as u64
     }

@@ -74,7 +74,7 @@ impl Directory {
     }
 
     /// Whether a stream is a standby.
-    pub fn is_standby(&self, account: &AccountName, stream: &str) -> bool {
+    pub(crate) fn is_standby(&self, account: &AccountName, stream: &str) -> bool {
         self.group(account, stream).is_some_and(|group| self.is_standby_group(group))
     }
 

@@ -120,7 +120,7 @@ impl<H: Host> Consumers<H> {
     }
 
     /// Consumer progress on its way to the log.
-    pub fn progress(&self) -> &Arc<Collector> {
+    pub(crate) fn progress(&self) -> &Arc<Collector> {
         &self.progress
     }
 
@@ -193,7 +193,7 @@ impl<H: Host> Consumers<H> {
 
     /// Marks the drivers that wait for one of a block's records, except those at `holes`. Call it before the
     /// records become visible.
-    pub fn note_stored(&self, block: &Block, first_seq: Seq, holes: &[u32]) {
+    pub(crate) fn note_stored(&self, block: &Block, first_seq: Seq, holes: &[u32]) {
         let mut holes = holes.iter().copied().peekable();
         let stored = (0..block.count()).filter(|position| holes.next_if_eq(position).is_none());
         self.listeners.stored(first_seq, stored.map(|position| block.record(position).subject));

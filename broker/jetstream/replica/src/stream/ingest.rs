@@ -233,7 +233,7 @@ impl Ingest {
     }
 
     /// A barrier that completes when all publishes queued so far are acked or have failed.
-    pub fn barrier(&self) -> oneshot::Receiver<()> {
+    pub(crate) fn barrier(&self) -> oneshot::Receiver<()> {
         self.queue.lock().barrier()
     }
 

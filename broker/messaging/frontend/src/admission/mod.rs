@@ -98,7 +98,7 @@ impl Admission {
     /// Subscriptions of the connection.
     #[inline]
     #[must_use]
-    pub fn max_subscriptions(&self) -> Option<u64> {
+    pub(crate) fn max_subscriptions(&self) -> Option<u64> {
         self.limits.max_subscriptions
     }
 

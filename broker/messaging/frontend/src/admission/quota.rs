@@ -11,7 +11,7 @@ use levee_protocol::ids::{AccountName, NodeId};
 use parking_lot::{Mutex, RwLock};
 
 /// Connections by account, of those that have a limit.
-pub type Connected = BTreeMap<AccountName, u64>;
+pub(crate) type Connected = BTreeMap<AccountName, u64>;
 
 /// The connection quotas of all accounts.
 #[derive(Debug, Default)]
@@ -95,7 +95,7 @@ impl ConnectionQuota {
 
     /// How many are connected to this node.
     #[must_use]
-    pub fn here(&self) -> Connected {
+    pub(crate) fn here(&self) -> Connected {
         let count = |quota: &AccountQuota| quota.taken.load(Ordering::Relaxed);
         self.accounts.read().iter().map(|(name, quota)| (name.clone(), count(quota))).collect()
     }

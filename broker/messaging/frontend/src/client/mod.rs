@@ -429,7 +429,7 @@ impl<S> Client<S> {
 
     /// Counts messages that bypass [`Self::publish`]. Over a rate limit, returns a future to await before taking more.
     #[must_use]
-    pub fn charge(&mut self, received: TrafficCount) -> Option<BoxFuture<'static, ()>> {
+    pub(crate) fn charge(&mut self, received: TrafficCount) -> Option<BoxFuture<'static, ()>> {
         self.record(received);
         self.admission.charge(received)
     }

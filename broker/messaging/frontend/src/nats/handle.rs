@@ -217,7 +217,7 @@ impl SessionHandle {
 
     /// Messages published by the client.
     #[must_use]
-    pub fn received(&self) -> TrafficCount {
+    pub(crate) fn received(&self) -> TrafficCount {
         let [msgs, bytes] = &self.received;
         TrafficCount { msgs: msgs.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
     }
@@ -249,7 +249,7 @@ impl SessionHandle {
 
     /// Its subscriptions, in no particular order.
     #[must_use]
-    pub fn subscription_views(&self) -> Vec<SubscriptionView> {
+    pub(crate) fn subscription_views(&self) -> Vec<SubscriptionView> {
         SubscriptionView::all_of(&self.subscriber, &self.client().account, self.cid)
     }
 }

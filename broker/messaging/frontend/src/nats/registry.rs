@@ -362,7 +362,7 @@ impl Sessions {
     }
 
     /// Like [`Self::set_connect_urls`], for WebSocket ports and clients.
-    pub fn set_websocket_urls(&self, own: Vec<String>, others: Vec<String>) {
+    pub(crate) fn set_websocket_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_websocket_urls.write().clone_from(&others);
         let is_notified = |client: &SessionHandle| client.websocket().is_some();
         self.change_urls(|info| &mut info.ws_connect_urls, [own, others].concat(), is_notified);
@@ -424,7 +424,7 @@ impl Sessions {
 
     /// Announces lame duck mode, waits for `grace`, then closes the clients one by one over `spread`. Stop
     /// accepting clients before calling this. Workers are left to the node's stop, which waits for their acks.
-    pub async fn lame_duck(&self, grace: Duration, spread: Duration) {
+    pub(crate) async fn lame_duck(&self, grace: Duration, spread: Duration) {
         self.lame_duck.store(true, Ordering::Relaxed);
         {
             let others = self.other_urls.read().clone();
@@ -457,7 +457,7 @@ impl Sessions {
     }
 
     /// Closes all connections now, and waits up to `timeout` for their queued output to be written.
-    pub async fn shutdown(&self, timeout: Duration) {
+    pub(crate) async fn shutdown(&self, timeout: Duration) {
         self.tasks.stop();
         let handles = self.handles();
         for handle in &handles {
@@ -603,7 +603,7 @@ impl Sessions {
 
     /// The token buckets of accounts and users.
     #[must_use]
-    pub fn rate_limits(&self) -> &RateLimits {
+    pub(crate) fn rate_limits(&self) -> &RateLimits {
         &self.rate_limits
     }
 

@@ -154,7 +154,7 @@ impl Bus {
     }
 
     /// Validates a bus without compiling its transform.
-    pub fn deferred(name: &str, spec: BusSpec) -> Result<Self, Invalid> {
+    pub(crate) fn deferred(name: &str, spec: BusSpec) -> Result<Self, Invalid> {
         field("attempts", spec.attempts.as_ref(), AttemptLimits::check)?;
         field("stream", spec.stream.as_deref(), |stream| StreamName::parse(stream).map_err(Invalid::new))?;
         let own_settings = [("replicas", spec.replicas.is_some()), ("max_age", spec.max_age.is_some())];

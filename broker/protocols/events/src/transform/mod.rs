@@ -41,13 +41,13 @@ impl std::fmt::Debug for Transform {
 
 impl Transform {
     /// Compiles a program.
-    pub fn compile(program: &str) -> Result<Self, Invalid> {
+    pub(crate) fn compile(program: &str) -> Result<Self, Invalid> {
         let transform = Self::deferred(program)?;
         transform.check().map(|()| transform)
     }
 
     /// A program that is compiled at its first use.
-    pub fn deferred(program: &str) -> Result<Self, Invalid> {
+    pub(crate) fn deferred(program: &str) -> Result<Self, Invalid> {
         if program.len() > PROGRAM_BYTES_MAX {
             return Err(Invalid::new(format_args!("the program is longer than {PROGRAM_BYTES_MAX} bytes")));
         }
