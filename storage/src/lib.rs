@@ -53,7 +53,6 @@ pub use repair::{
 pub use snapshot::{ExportStep, ImportTally, SnapshotReader, SnapshotSize, SnapshotWriter};
 pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;
-pub(crate) use version::FORMAT_INITIAL;
 pub use version::FORMAT_NEWEST;
 pub use write::batch::Batch;
 pub use write::caller::WriteClaim;

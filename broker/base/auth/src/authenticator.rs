@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::ids::AccountName;
 use levee_runtime::net::certificate::Certificate;
 use levee_runtime::tasks;
 
 use crate::cert_users::CertUserMap;
 use crate::hashing::{Hashing, HashingPermit};
-use crate::users::{AuthConfig, Credentials, Identity, User, Users};
+use crate::users::{AuthConfig, Credentials, Identity, Users};
 use crate::{CalloutAuth, ExternalAuth, Rejection};
 
 /// The authentication settings of one port, until the next reload.

@@ -54,7 +54,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use levee_protocol::api::{ServerLimits, Strictness};
-pub(crate) use levee_protocol::encryption::Cipher;
 pub use levee_protocol::encryption::Encryption;
 use levee_protocol::ids::AccountName;
 
@@ -63,7 +62,7 @@ pub use self::callout::AuthCallout;
 pub use self::default_jetstream::JetStreamChoice;
 use self::draft::{Draft, DraftCluster};
 pub use self::duration::format_duration;
-pub(crate) use self::duration::{InvalidDuration, parse_duration};
+pub(crate) use self::duration::parse_duration;
 pub use self::flags::{Flags, Signal, SignalTarget};
 use self::frontends::{BlockReader, FrontendBlocks};
 pub use self::grammar::{Problem, Source};

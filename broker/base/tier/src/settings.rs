@@ -33,12 +33,8 @@ impl Settings {
         Self { location, endpoint: None, region: None, credentials, ca_file: None, cache_bytes: 256 << 20 }
     }
 
-    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
-    pub(crate) async fn probe(&self) -> Result<(), String> {
-        self.examine().await?.map_or(Ok(()), Err)
-    }
-
-    /// Like [`Self::probe`], but a store that refuses only the deletion is usable. That refusal is returned.
+    /// Writes, reads, lists and deletes a small object. The error names the step that failed. A store that refuses only the
+    /// deletion is usable, and that refusal is returned.
     pub async fn examine(&self) -> Result<Option<String>, String> {
         let tier = Tier::open(self).map_err(|error| error.to_string())?;
         let refusal =

@@ -30,6 +30,3 @@ pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod threshold;
-
-// A release exported it from here.
-pub(crate) use levee_protocol::permission;

@@ -8,7 +8,6 @@ use levee_protocol::subject::is_valid_literal;
 
 use crate::Invalid;
 use crate::resource::check_name;
-use crate::resource::secrets::PLACEHOLDER;
 
 const LENGTH_MAX: usize = 2048;
 

@@ -13,8 +13,8 @@ use crate::api::response::{
 use crate::api::site::terms::TermPageRequest;
 use crate::api::{
     AccountInfo, ConsumerCreateRequest, ConsumerInfo, ConsumerPauseRequest, ConsumerResetRequest, GetRequest,
-    MessageDeleteRequest, NamesRequest, PeerRequest, PurgeRequest, RestoreRequest, ServerPeerRequest,
-    SnapshotRequest, StepDownRequest, StoredMessage, StreamConfig, StreamInfo, StreamInfoRequest,
+    MessageDeleteRequest, NamesRequest, PurgeRequest, RestoreRequest, ServerPeerRequest, SnapshotRequest,
+    StepDownRequest, StoredMessage, StreamConfig, StreamInfo, StreamInfoRequest,
 };
 use crate::time::Timestamp;
 

@@ -19,9 +19,8 @@ use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage
 use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::witnesses::{LeaseReport, LeaseRequest, WitnessRequest, Witnesses};
 use crate::api::site::{
-    AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, LeaderNotice,
-    PromoteRequest, Promoted, ProtectRule, RefreshRequest, RejoinRequest, Rejoined, Replication, SiteStatus,
-    StatusRequest,
+    AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, PromoteRequest, Promoted,
+    ProtectRule, RejoinRequest, Rejoined, Replication, SiteStatus, StatusRequest,
 };
 use crate::api::skip::{SkipRequest, SkipResponse};
 use crate::api::tiering::{TierAdoptRequest, TierStatus};

@@ -1,6 +1,5 @@
 //! Endpoints whose handlers belong to the crates of frontends, and the requests that those handlers may send.
 
-pub(crate) use levee_meta::local_api::LocalApi;
 pub use levee_meta::remote_request::request_at;
 
 pub use crate::api::site::require_link;

@@ -87,7 +87,6 @@ pub use preview::ConsumerPreview;
 pub use priority::CarriedPin;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub(crate) use set::Consumers;
-pub(crate) use settle::Run;
 pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction, TakenPull, leader_timeout};
 pub use tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 pub use update::CreateRequest;

@@ -3,8 +3,6 @@
 //! `protocol` validates a configuration in isolation. Rules that depend on connected clients (a deliver
 //! subject changes only while unbound) are checked by the leader before it proposes.
 
-use std::collections::BTreeMap;
-
 use levee_protocol::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
 use levee_protocol::api::options::Scope;
 use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};

@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use levee_broker_core::stream::LossCount;
-pub(crate) use levee_broker_core::stream::topic::ProducerState;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::GroupId;

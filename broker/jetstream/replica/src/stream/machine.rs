@@ -11,8 +11,7 @@ use std::time::Duration;
 use levee_broker_core::stream::{
     Change, EntryId, Event, Loading, MessageView, ReadFailed, StreamMachine, SubjectSpans,
 };
-pub(crate) use levee_meta::checkpoint::{read_rows, write_rows};
-use levee_meta::checkpoint::{require_store_format, undecodable};
+use levee_meta::checkpoint::{read_rows, require_store_format, undecodable, write_rows};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;

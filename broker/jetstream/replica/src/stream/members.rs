@@ -3,7 +3,6 @@
 
 use levee_meta::Identity;
 use levee_meta::nodes::Nodes;
-pub(crate) use levee_meta::peer_info::followers;
 pub use levee_meta::peer_info::{others, peer_id};
 use levee_meta::server::Server;
 use levee_protocol::api::{ClusterInfo, DesiredCluster, DesiredOrigin, DesiredPeer};

@@ -68,7 +68,6 @@ pub use self::observer::{ClientControlError, ConnectionObserver};
 pub(crate) use self::ops::{tail, without_domain};
 pub use self::registry::{Sessions, Totals};
 use crate::admission::Admission;
-pub(crate) use crate::admission::quota;
 
 /// The task's half of a session.
 pub(crate) struct Session {

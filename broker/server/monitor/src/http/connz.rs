@@ -10,7 +10,6 @@ use levee_protocol::subject::is_subset;
 use levee_protocol::time::Timestamp;
 use levee_reports::connz::{Connection, Connz, PeerCertificate};
 use levee_router::ConnectionKind;
-use serde_json::{Map, Value, json};
 
 use super::subsz::Listing;
 use super::{ConnectionFacts, InvalidParameter, MonitoringSource, Parameters, subsz, uptime};
