@@ -34,16 +34,14 @@ use super::{MessageView, ReadFailed, StreamMachine};
 const SCANNED_GAP_MAX: u64 = 256;
 
 impl StreamMachine {
-    /// Hot path: visits the live messages from a [`Seq`] on, or those of an inclusive range `(Seq, Seq)`, until the visitor
-    /// breaks. Skips aborted ones. The visitor must skip expired and purged ones, so that it can bound the work. Fails if the store
-    /// lacks one.
+    /// Hot path: visits the live messages of an inclusive range, until the visitor breaks. Skips aborted ones. The visitor must
+    /// skip expired and purged ones, so that it can bound the work. Fails if the store lacks one.
     pub fn scan_live(
         &self,
-        range: impl ScanRange,
+        (from, last): (Seq, Seq),
         view: &dyn MessageView,
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
-        let (from, last) = range.bounds();
         let next_live = |from| self.next_kept(from).filter(|seq| *seq <= last);
         let mut wanted = next_live(from);
         while let Some(start) = wanted {
@@ -59,23 +57,5 @@ impl StreamMachine {
             }
         }
         Ok(())
-    }
-}
-
-/// The two types that [`StreamMachine::scan_live`] has taken in releases.
-pub trait ScanRange {
-    /// The first and the last sequence.
-    fn bounds(self) -> (Seq, Seq);
-}
-
-impl ScanRange for Seq {
-    fn bounds(self) -> (Seq, Seq) {
-        (self, Self(u64::MAX))
-    }
-}
-
-impl ScanRange for (Seq, Seq) {
-    fn bounds(self) -> (Seq, Seq) {
-        self
     }
 }

@@ -122,7 +122,7 @@ impl TimeSearch {
             return Ok(ControlFlow::Continue(()));
         };
         let mut bytes = 0;
-        machine.scan_live(from, view, &mut |seq, record| {
+        machine.scan_live((from, Seq(u64::MAX)), view, &mut |seq, record| {
             if seq.0 >= range.end || bytes >= STEP_BYTES || is_final(*found, *bound) {
                 return ControlFlow::Break(());
             }
