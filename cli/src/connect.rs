@@ -89,7 +89,7 @@ impl Connect {
                     _ = interrupt.recv() => {}
                 }
             };
-            levee_connect::run_with_inbox(config, nats, open_inbox, stop).await
+            levee_connect::run(config, nats, open_inbox, stop).await
         });
         // A Kafka client may still be waiting for an unreachable broker.
         runtime.shutdown_background();

@@ -53,12 +53,8 @@ use crate::status::Statuses;
 use crate::supervisor::Supervisor;
 
 /// Runs the connectors until `stop` completes, and then lets each finish its batch and release its lease.
-pub(crate) async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
-    run_with_inbox(config, nats, None, stop).await
-}
-
-/// Like [`run`]. Sinks receive their messages through `open_inbox`, and so keep the order of headers.
-pub async fn run_with_inbox(
+/// Sinks receive their messages through `open_inbox`, if there is one, and so keep the order of headers.
+pub async fn run(
     config: Config,
     nats: Nats,
     open_inbox: Option<OpenInbox>,

@@ -1,6 +1,4 @@
-//! Topic names as stream names, and record keys as subject tokens.
-
-pub(crate) use levee_protocol::topic::write_key_token;
+//! Topic names as stream names.
 
 /// Kafka's limit on a topic's name.
 pub const TOPIC_BYTES_MAX: usize = 249;

@@ -63,14 +63,13 @@ impl ApiError {
 const ENDPOINT_MISSING: &str = "it has no such endpoint; it may run an older release";
 
 /// One row of the table.
+#[cfg(test)]
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct ErrorRow {
+struct ErrorRow {
     /// The stable number of the error.
-    pub err_code: u16,
+    err_code: u16,
     /// Like an HTTP status.
-    pub code: u16,
-    /// The description, with placeholders in braces.
-    pub description: &'static str,
+    code: u16,
 }
 
 macro_rules! api_errors {
@@ -84,8 +83,9 @@ macro_rules! api_errors {
         }
 
         /// Every error of the API, in the order of its number.
-        pub const ERRORS: &[ErrorRow] = &[
-            $(ErrorRow { err_code: $err_code, code: $code, description: $text },)*
+        #[cfg(test)]
+        const ERRORS: &[ErrorRow] = &[
+            $(ErrorRow { err_code: $err_code, code: $code },)*
         ];
 
         impl ApiError {

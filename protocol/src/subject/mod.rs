@@ -101,13 +101,6 @@ impl Filter {
         self.text.split('.')
     }
 
-    /// The prefix of every matching subject: the text before the first wildcard. Narrows the search in an
-    /// ordered index.
-    #[must_use]
-    pub(crate) fn literal_prefix(&self) -> &str {
-        &self.text[..literal_prefix(self.as_bytes()).len()]
-    }
-
     /// Whether it matches a message published on `subject`.
     #[inline]
     #[must_use]

@@ -121,7 +121,7 @@ fn the_literal_prefix_ends_before_the_first_wildcard() {
     for (text, prefix) in
         [("a.b", "a.b"), ("a.b.*", "a.b."), ("a.*.b", "a."), (">", ""), ("*.a", ""), ("a*.>", "a*.")]
     {
-        assert_eq!(filter(text).literal_prefix(), prefix);
+        assert_eq!(literal_prefix(text.as_bytes()), prefix.as_bytes());
     }
 }
 
@@ -214,7 +214,7 @@ proptest! {
     #[test]
     fn every_match_starts_with_the_literal_prefix(one in any_filter()) {
         for subject in universe().iter().filter(|subject| one.matches(subject.as_bytes())) {
-            prop_assert!(subject.starts_with(one.literal_prefix()));
+            prop_assert!(subject.as_bytes().starts_with(literal_prefix(one.as_bytes())));
         }
     }
 
@@ -224,6 +224,6 @@ proptest! {
         other in prop::collection::vec(prop::sample::select(b"ab.*>".to_vec()), 0..12),
     ) {
         let _ = (is_valid_literal(&one), is_valid_filter(&one), matches(&one, &other), collides(&one, &other));
-        let _ = (is_subset(&one, &other), Filter::parse(&one).is_ok_and(|filter| filter.literal_prefix().is_empty()));
+        let _ = (is_subset(&one, &other), Filter::parse(&one).is_ok_and(|filter| literal_prefix(filter.as_bytes()).is_empty()));
     }
 }

@@ -10,13 +10,8 @@ pub struct Rng(u64);
 static SEED: AtomicU64 = AtomicU64::new(0);
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Seeds every `Rng` of this process, for reproducible runs.
-pub(crate) fn seed(seed: u64) {
-    SEED.store(seed | 1, Ordering::Relaxed);
-}
-
 impl Rng {
-    /// Creates an independent generator, seeded by the operating system unless [`seed`] was called.
+    /// Creates an independent generator, seeded by the operating system.
     #[must_use]
     pub fn new() -> Self {
         let mut seed = SEED.load(Ordering::Relaxed);

@@ -17,7 +17,7 @@ const SUBJECT_BYTES_MAX: usize = 1024;
 
 /// The time, if tracing is on.
 #[inline]
-pub fn now() -> Option<Timestamp> {
+pub(crate) fn now() -> Option<Timestamp> {
     Tracer::installed().map(|_| clock::wall())
 }
 

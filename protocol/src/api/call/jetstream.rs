@@ -5,10 +5,9 @@ use serde::Deserialize;
 use super::{Call, carried, command, decode, json, typed};
 use crate::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest, Returned};
 use crate::api::endpoints::{Endpoint, codec};
-use crate::api::recovery::{RescueRequest, Rescued};
 use crate::api::response::{
-    ConsumerList, ConsumerNames, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun,
-    StreamDescribed, StreamList, StreamNames,
+    ConsumerList, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun, StreamDescribed,
+    StreamList, StreamNames,
 };
 use crate::api::site::terms::TermPageRequest;
 use crate::api::{
@@ -164,12 +163,6 @@ pub fn consumer_delete(stream: &str, consumer: &str) -> Call<()> {
     command(Endpoint::ConsumerDelete.target(&[stream, consumer]), Vec::new())
 }
 
-/// A page of the names of a stream's consumers.
-#[must_use]
-pub(crate) fn consumer_names(stream: &str, request: &NamesRequest) -> Call<ConsumerNames> {
-    typed(Endpoint::ConsumerNames, &[stream], json(request))
-}
-
 /// A page of a stream's consumers.
 #[must_use]
 pub fn consumer_list(stream: &str, request: &NamesRequest) -> Call<ConsumerList> {
@@ -217,12 +210,6 @@ pub fn consumer_return_check(stream: &str, consumer: &str, original: Original) -
 #[must_use]
 pub fn meta_step_down(request: &StepDownRequest) -> Call<()> {
     command(Endpoint::MetaStepDown.target(&[]), json(request))
-}
-
-/// Continues without the servers that are lost for good.
-#[must_use]
-pub(crate) fn meta_rescue(request: &RescueRequest) -> Call<Rescued> {
-    typed(Endpoint::MetaRescue, &[], json(request))
 }
 
 /// Moves all replicas off a server.

@@ -2,9 +2,8 @@
 
 use levee_broker_core::meta::MetaReply;
 use levee_copies::backup::restore;
-use levee_protocol::api::envelope;
 use levee_protocol::api::response::RestoreBegun;
-use levee_protocol::api::{Adjust, ApiError, RestoreRequest};
+use levee_protocol::api::{Adjust, ApiError, RestoreRequest, envelope};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::spanning;
@@ -31,8 +30,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     else {
         return Err(ApiError::not_available());
     };
-    let Some(answer) =
-        restore::begin_joining(&cx.jetstream.server, assignment.group, cx.client, spanning).await
+    let Some(answer) = restore::begin(&cx.jetstream.server, assignment.group, cx.client, spanning).await
     else {
         // A leader aborts an idle restore itself. Without a leader, the hidden stream would keep its name and
         // subjects reserved.

@@ -141,17 +141,8 @@ impl Body for Response {
 
 /// Has a new stream's leader listen for its archive, and returns the subject. An earlier restore that has
 /// received nothing is superseded: its client either missed the response or gets "no responders". `None` if
-/// the stream has no leader in time.
-pub(crate) async fn begin(
-    server: &Server,
-    group: GroupId,
-    client: &advisory::ClientInfo,
-) -> Option<Result<String, ApiError>> {
-    begin_joining(server, group, client, Spanning::new()).await
-}
-
-/// Like [`begin`], for a partition that joins a stream with these consumers.
-pub async fn begin_joining(
+/// the stream has no leader in time. `spanning` has the consumers of the stream that a partition joins.
+pub async fn begin(
     server: &Server,
     group: GroupId,
     client: &advisory::ClientInfo,

@@ -10,7 +10,7 @@ use levee_protocol::ids::NodeId;
 
 /// The number of replicas and preferred leaderships assigned to each node.
 #[derive(Clone, Debug, Default)]
-pub struct Load {
+pub(crate) struct Load {
     replicas: BTreeMap<NodeId, u64>,
     leads: BTreeMap<NodeId, u64>,
     /// The nodes that count as fuller than any other.
@@ -19,7 +19,7 @@ pub struct Load {
 
 impl Load {
     /// Counts the replica set of one more stream. The first of the set is its preferred leader.
-    pub fn add(&mut self, set: &[NodeId]) {
+    pub(crate) fn add(&mut self, set: &[NodeId]) {
         for node in set {
             *self.replicas.entry(*node).or_default() += 1;
         }
@@ -29,7 +29,7 @@ impl Load {
     }
 
     /// Undoes [`add`](Self::add).
-    pub fn remove(&mut self, set: &[NodeId]) {
+    pub(crate) fn remove(&mut self, set: &[NodeId]) {
         let mut less = |counts: fn(&mut Self) -> &mut BTreeMap<NodeId, u64>, node| {
             if let Some(count) = counts(self).get_mut(node) {
                 *count = count.saturating_sub(1);
@@ -61,21 +61,21 @@ impl Load {
 
 /// Nodes that a stream may be placed on.
 #[derive(Clone, Debug, Default)]
-pub struct Candidates {
+pub(crate) struct Candidates {
     /// The eligible nodes.
-    pub nodes: BTreeSet<NodeId>,
+    pub(crate) nodes: BTreeSet<NodeId>,
     /// Each node's zone, which no two replicas may share. Includes nodes that are not candidates. Empty if
     /// replicas may be placed anywhere.
-    pub zones: BTreeMap<NodeId, String>,
+    pub(crate) zones: BTreeMap<NodeId, String>,
     /// Requested tags that ruled out otherwise eligible nodes.
-    pub unmatched: BTreeSet<String>,
+    pub(crate) unmatched: BTreeSet<String>,
     /// Whether some nodes are excluded from all placement.
-    pub excluded: bool,
+    pub(crate) excluded: bool,
 }
 
 /// Chooses `count` of the candidates, the preferred leader first; `None` when there are not enough.
 #[must_use]
-pub fn choose(count: usize, candidates: &Candidates, load: &Load) -> Option<Vec<NodeId>> {
+pub(crate) fn choose(count: usize, candidates: &Candidates, load: &Load) -> Option<Vec<NodeId>> {
     let mut chosen = enough(extend(Vec::new(), count, candidates, load), count)?;
     chosen.sort_by_key(|node| (load.leads(*node), *node));
     Some(chosen)
@@ -103,7 +103,7 @@ pub(crate) fn resize(
 /// Replaces `goes` with another node. The new node is listed last, so that the preferred leader is one that
 /// has the data. `None` when there is no other node.
 #[must_use]
-pub fn replace(
+pub(crate) fn replace(
     current: &[NodeId],
     goes: NodeId,
     mut candidates: Candidates,
@@ -116,7 +116,12 @@ pub fn replace(
 
 /// Adds nodes until there are `count`, or until there are no more.
 #[must_use]
-pub fn extend(mut chosen: Vec<NodeId>, count: usize, candidates: &Candidates, load: &Load) -> Vec<NodeId> {
+pub(crate) fn extend(
+    mut chosen: Vec<NodeId>,
+    count: usize,
+    candidates: &Candidates,
+    load: &Load,
+) -> Vec<NodeId> {
     let is_free = |node: &NodeId| !chosen.contains(node);
     let mut free: Vec<NodeId> = candidates.nodes.iter().copied().filter(is_free).collect();
     free.sort_by_key(|node| {

@@ -170,8 +170,10 @@ mod tests {
     }
 
     fn in_backup(bench: &Bench) -> Option<RemovalLog> {
-        RemovalLog::from_response(&bench.machine.backup_cut(None, &bench.view).pages.remove(0).into())
-            .unwrap()
+        RemovalLog::from_response(
+            &bench.machine.backup_draft(None, &bench.view).unwrap().finish().pages.remove(0).into(),
+        )
+        .unwrap()
     }
 
     #[test]

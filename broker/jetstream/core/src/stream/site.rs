@@ -75,7 +75,7 @@ use levee_protocol::feed::{ConsumerState, Home, Lineage, Promotion, SourcePositi
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
-pub(super) use self::backup_cut::{BackupCut, BackupDraft};
+pub(super) use self::backup_cut::BackupDraft;
 use self::cut::Deferred;
 pub(super) use self::effects::{Effect, Effects, Reconfigure};
 use self::erasures::ErasureLog;

@@ -3,7 +3,7 @@
 use levee_protocol::api::backup::Base;
 use levee_protocol::api::site::{InfoRequest, Replication};
 
-use super::site::{BackupCut, BackupDraft};
+use super::site::BackupDraft;
 use super::{MessageView, ReadFailed, StreamMachine};
 
 impl StreamMachine {
@@ -13,14 +13,7 @@ impl StreamMachine {
         Replication { is_restored: self.restored_to > 0, ..self.site().replication(request) }
     }
 
-    /// Describes the stream for a reader that has `base`.
-    #[must_use]
-    pub(crate) fn backup_cut(&self, base: Option<&Base>, view: &dyn MessageView) -> BackupCut {
-        let continued = self.site().continuation(base, view).unwrap_or(None);
-        self.site().draft_after(continued, &self.carried()).finish()
-    }
-
-    /// The first half of [`Self::backup_cut`]. Fails if the message that identifies `base` cannot be read.
+    /// Begins to describe the stream for a reader that has `base`. Fails if the message that identifies `base` cannot be read.
     pub fn backup_draft(
         &self,
         base: Option<&Base>,

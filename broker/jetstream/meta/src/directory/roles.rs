@@ -73,12 +73,7 @@ impl Directory {
         }
     }
 
-    /// Whether a stream is a standby.
-    pub(crate) fn is_standby(&self, account: &AccountName, stream: &str) -> bool {
-        self.group(account, stream).is_some_and(|group| self.is_standby_group(group))
-    }
-
-    /// The same for a stream's group.
+    /// Whether the stream of a group is a standby.
     pub fn is_standby_group(&self, group: GroupId) -> bool {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_standby)
     }

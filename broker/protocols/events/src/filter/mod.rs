@@ -96,16 +96,10 @@ impl Filter {
         self.0.matches(candidate, budget)
     }
 
-    /// Like [`Self::may_match_type`], within a budget.
+    /// False if no event of this type can pass. It rules out many events at the cost of one.
     pub fn evaluate_type(&self, kind: &str, budget: &Budget) -> Result<bool, Exhausted> {
         budget.spend(STEP)?;
         self.0.may_match_type(kind, budget)
-    }
-
-    /// False if no event of this type can pass. It rules out many events at the cost of one.
-    #[must_use]
-    pub(crate) fn may_match_type(&self, kind: &str) -> bool {
-        self.evaluate_type(kind, &Budget::new(usize::MAX)) != Ok(false)
     }
 }
 
@@ -252,7 +246,7 @@ mod tests {
         let event = Event::new("1", "/shop/eu", "order.created", r#"{"total": 120}"#.into()).unwrap();
         let filter = Filter::parse(std::slice::from_ref(filter)).unwrap();
         let matches = filter.matches(&Candidate::new(&event, "bus.orders.order.created"));
-        assert!(!matches || filter.may_match_type("order.created"));
+        assert!(!matches || filter.evaluate_type("order.created", &Budget::new(usize::MAX)) != Ok(false));
         matches
     }
 

@@ -40,12 +40,6 @@ impl std::fmt::Debug for Transform {
 }
 
 impl Transform {
-    /// Compiles a program.
-    pub(crate) fn compile(program: &str) -> Result<Self, Invalid> {
-        let transform = Self::deferred(program)?;
-        transform.check().map(|()| transform)
-    }
-
     /// A program that is compiled at its first use.
     pub(crate) fn deferred(program: &str) -> Result<Self, Invalid> {
         if program.len() > PROGRAM_BYTES_MAX {
@@ -163,7 +157,8 @@ mod tests {
     fn data_after(program: &str) -> Result<Option<String>, String> {
         let mut event = Event::new("1", "s", "t", r#"{"card":"4111","items":[1,2,3]}"#.into()).unwrap();
         event.add("datacontenttype", "application/json").unwrap();
-        let output = Transform::compile(program).and_then(|transform| transform.apply(&event));
+        let output = Transform::deferred(program)
+            .and_then(|transform| transform.check().and_then(|()| transform.apply(&event)));
         output
             .map(|event| event.map(|event| String::from_utf8_lossy(&event.data).into_owned()))
             .map_err(|error| error.detail)

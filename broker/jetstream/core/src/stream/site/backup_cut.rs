@@ -253,7 +253,11 @@ mod tests {
         for (index, change) in changes.iter().enumerate() {
             let mut base = base.clone();
             change(&mut base);
-            assert_eq!(bench.machine.backup_cut(Some(&base), &bench.view).from, Seq(1), "{index}");
+            assert_eq!(
+                bench.machine.backup_draft(Some(&base), &bench.view).unwrap().finish().from,
+                Seq(1),
+                "{index}"
+            );
         }
     }
 }

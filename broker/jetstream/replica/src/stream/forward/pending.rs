@@ -56,17 +56,17 @@ pub(crate) struct Pending {
 }
 
 /// The publishes of one read chunk.
-pub struct Batch {
+pub(crate) struct Batch {
     /// The publisher's account.
-    pub account: AccountName,
+    pub(crate) account: AccountName,
     /// The publishes, in order.
-    pub messages: Inbound,
+    pub(crate) messages: Inbound,
     /// When this node took them.
-    pub accepted_at: Instant,
+    pub(crate) accepted_at: Instant,
     /// An earlier attempt may have stored it.
-    pub is_in_doubt: bool,
+    pub(crate) is_in_doubt: bool,
     /// No publisher would learn of its failure and retry, as with republished copies.
-    pub is_unattended: bool,
+    pub(crate) is_unattended: bool,
 }
 
 /// A leader, and the connection to it. If either changes, batches in flight have gone to a former destination.

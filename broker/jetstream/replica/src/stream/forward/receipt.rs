@@ -16,20 +16,20 @@ const TICKET_BYTES: usize = 24;
 
 /// Identifies one attempt to send a batch, and fixes its place in the order of its node's batches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Ticket {
+pub(crate) struct Ticket {
     /// Never 0. Grows with each attempt.
-    pub token: u64,
+    pub(crate) token: u64,
     /// The batch before it, unless the sender has all its receipts. The leader refuses a batch whose predecessor it did
     /// not accept, so no batch overtakes one that has to be sent again.
-    pub previous: Option<u64>,
+    pub(crate) previous: Option<u64>,
     /// The term of the leader it is meant for. A later leader refuses it: the sender may have given up on it by then.
-    pub raft_term: u64,
+    pub(crate) raft_term: u64,
 }
 
 /// The outcome of a batch at the leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
-pub enum Fate {
+pub(crate) enum Fate {
     /// Its messages were stored or rejected, and their publishers answered.
     Answered = 0,
     /// It reached no log and can be sent again.
@@ -56,7 +56,7 @@ pub(crate) enum Origin {
 
 impl Ticket {
     /// The frame that carries a batch with this ticket.
-    pub fn encode(self, account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
+    pub(crate) fn encode(self, account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
         let mut prefix = [0; TICKET_BYTES];
         let mut out = &mut prefix[..];
         out.put_u64_le(self.token);
@@ -76,7 +76,7 @@ impl Ticket {
 }
 
 /// The receipt for batches of one node.
-pub fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item = u64>) -> Bytes {
+pub(crate) fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item = u64>) -> Bytes {
     let mut frame = BytesMut::with_capacity(64);
     frame.put_u64_le(group.0);
     frame.put_u8(fate as u8);
@@ -85,7 +85,7 @@ pub fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item = u64>)
 }
 
 /// Reads a receipt.
-pub fn decode(frame: &[u8]) -> Result<(GroupId, Fate, impl Iterator<Item = u64>), Malformed> {
+pub(crate) fn decode(frame: &[u8]) -> Result<(GroupId, Fate, impl Iterator<Item = u64>), Malformed> {
     let (mut head, tokens) = frame.split_at_checked(9).ok_or(Malformed)?;
     let group = GroupId(head.get_u64_le());
     let fate = match head.get_u8() {
