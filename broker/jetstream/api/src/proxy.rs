@@ -112,11 +112,6 @@ impl Proxy {
         proxy
     }
 
-    /// The publishes of this node's clients.
-    pub(crate) fn forwarder(&self) -> &Arc<Forwarder> {
-        &self.forwarder
-    }
-
     /// Settles or answers what this node's clients have sent, before they are closed.
     pub async fn drain(&self) {
         self.pulls.recall().await;

@@ -16,7 +16,6 @@ use levee_auth::keyring::Keyring;
 use levee_runtime::net::admission::{CappedListener, CappedStream, Slot};
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -31,29 +30,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 type Stream = Either<CappedStream, Box<TlsStream<CappedStream>>>;
 
 /// A port for HTTP, over TLS or not.
-pub(crate) struct HttpPort<S> {
+pub(crate) struct HttpPort {
     address: SocketAddr,
-    ready: Receiver<(S, SocketAddr)>,
+    ready: Receiver<(Stream, SocketAddr)>,
     _tasks: tasks::Scope,
 }
 
-impl HttpPort<CappedStream> {
-    /// Accepts connections until dropped.
-    pub(crate) fn plain(listener: TcpListener) -> io::Result<Self> {
-        Self::new(listener, |stream| std::future::ready(Ok(stream)))
-    }
-}
-
-impl HttpPort<TlsStream<CappedStream>> {
-    /// Like [`HttpPort::plain`], with TLS. Each handshake uses the current certificates.
-    pub(crate) fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
-        Self::new(listener, move |stream| {
-            TlsAcceptor::from(Arc::clone(&keyring.current().monitoring)).accept(stream)
-        })
-    }
-}
-
-impl HttpPort<Stream> {
+impl HttpPort {
     /// A port that uses TLS if there is a keyring.
     pub(crate) fn open(listener: TcpListener, keyring: Option<Arc<Keyring>>) -> io::Result<Self> {
         Self::new(listener, move |stream| {
@@ -64,12 +47,10 @@ impl HttpPort<Stream> {
             }
         })
     }
-}
 
-impl<S: Send + 'static> HttpPort<S> {
     fn new<F>(listener: TcpListener, meet: impl Fn(CappedStream) -> F + Send + 'static) -> io::Result<Self>
     where
-        F: Future<Output = io::Result<S>> + Send + 'static,
+        F: Future<Output = io::Result<Stream>> + Send + 'static,
     {
         let address = listener.local_addr()?;
         let mut listener = CappedListener::new(listener);
@@ -85,10 +66,10 @@ impl<S: Send + 'static> HttpPort<S> {
     }
 }
 
-async fn admit<S>(
-    met: impl Future<Output = io::Result<S>>,
+async fn admit(
+    met: impl Future<Output = io::Result<Stream>>,
     remote: SocketAddr,
-    pass: Sender<(S, SocketAddr)>,
+    pass: Sender<(Stream, SocketAddr)>,
 ) {
     match met.await {
         // This fails only when the server has stopped.
@@ -112,20 +93,8 @@ pub(crate) async fn track_request(
     next.run(request).await
 }
 
-impl Connected<IncomingStream<'_, HttpPort<CappedStream>>> for ConnectionSlot {
-    fn connect_info(stream: IncomingStream<'_, HttpPort<CappedStream>>) -> Self {
-        Self(stream.io().slot().clone())
-    }
-}
-
-impl Connected<IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>> for ConnectionSlot {
-    fn connect_info(stream: IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>) -> Self {
-        Self(stream.io().get_ref().0.slot().clone())
-    }
-}
-
-impl Connected<IncomingStream<'_, HttpPort<Stream>>> for ConnectionSlot {
-    fn connect_info(stream: IncomingStream<'_, HttpPort<Stream>>) -> Self {
+impl Connected<IncomingStream<'_, HttpPort>> for ConnectionSlot {
+    fn connect_info(stream: IncomingStream<'_, HttpPort>) -> Self {
         Self(match stream.io() {
             Either::Left(plain) => plain.slot().clone(),
             Either::Right(encrypted) => encrypted.get_ref().0.slot().clone(),
@@ -133,11 +102,11 @@ impl Connected<IncomingStream<'_, HttpPort<Stream>>> for ConnectionSlot {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> axum::serve::Listener for HttpPort<S> {
-    type Io = S;
+impl axum::serve::Listener for HttpPort {
+    type Io = Stream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (S, SocketAddr) {
+    async fn accept(&mut self) -> (Stream, SocketAddr) {
         match self.ready.recv().await {
             Some(ready) => ready,
             // The accepting task lives as long as this port.
@@ -160,7 +129,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_request_times_out() {
-        let mut port = HttpPort::plain(tcp::listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap();
+        let mut port = HttpPort::open(tcp::listen(([127, 0, 0, 1], 0).into()).unwrap(), None).unwrap();
         let mut client = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
         client.write_all(b"G").await.unwrap();
 
