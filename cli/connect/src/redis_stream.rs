@@ -17,7 +17,7 @@ use serde_saphyr::Spanned;
 use self::group::Group;
 use self::position::Position;
 use crate::bucket::Key;
-use crate::config::{Secret, Start, Tls, check, check_optional, read_text};
+use crate::config::{Secret, Start, Tls, check, check_optional, read_pem};
 use crate::context::Context;
 use crate::history::History;
 use crate::mapping::Mapping;
@@ -58,7 +58,7 @@ impl Spec {
             ensure!(matches!(info.addr(), ConnectionAddr::TcpTls { .. }), "tls needs a rediss:// URL");
             tls.check()?;
             let read = |path: &Option<std::path::PathBuf>| {
-                path.as_deref().map(|path| read_text(path).map(String::into_bytes)).transpose()
+                path.as_deref().map(|path| read_pem(path).map(String::into_bytes)).transpose()
             };
             let client_tls = read(&tls.cert_file)?
                 .zip(read(&tls.key_file)?)

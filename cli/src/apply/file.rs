@@ -45,23 +45,14 @@ pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     decode(std::fs::File::open(file)?)
 }
 
-/// The text without a byte order mark.
+/// UTF-8, or the encoding that a byte order mark names. PowerShell redirects output as UTF-16.
 fn decode(source: impl std::io::Read) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
-    // PowerShell redirects output as UTF-16.
-    let unit: Option<fn([u8; 2]) -> u16> = match bytes[..] {
-        [0xFF, 0xFE, ..] => Some(u16::from_le_bytes),
-        [0xFE, 0xFF, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    };
-    let text = match unit {
-        Some(unit) => String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-            .context("the file is not UTF-16")?,
-        None => String::from_utf8(bytes).context("the file is not UTF-8")?,
-    };
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    ensure!(!is_malformed, "the file is not {}", encoding.name());
+    Ok(text.into_owned())
 }
 
 /// The documents of a YAML or JSON text that are not empty.
@@ -343,6 +334,19 @@ mod tests {
             assert_eq!(wanted(&variant).as_ref(), Ok(&plain), "{variant}");
         }
         assert_eq!(plain.keys().map(Target::to_string).collect::<Vec<_>>(), ["stream S", "bus orders"]);
+    }
+
+    #[test]
+    fn utf_16_is_decoded_and_invalid_bytes_are_refused() {
+        let decoded = |bytes: &[u8]| decode(bytes).map_err(|error| error.to_string());
+
+        for bytes in [&b"a\xC3\xBC"[..], b"\xEF\xBB\xBFa\xC3\xBC", b"\xFF\xFEa\0\xFC\0", b"\xFE\xFF\0a\0\xFC"]
+        {
+            assert_eq!(decoded(bytes).unwrap(), "a\u{fc}");
+        }
+        assert_eq!(decoded(b"a\xFC").unwrap_err(), "the file is not UTF-8");
+        assert_eq!(decoded(b"\xFF\xFEa\0b").unwrap_err(), "the file is not UTF-16LE");
+        assert_eq!(decoded(b"\xFE\xFF\xD8\0\0a").unwrap_err(), "the file is not UTF-16BE");
     }
 
     #[test]

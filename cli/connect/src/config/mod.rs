@@ -91,8 +91,7 @@ impl Config {
     fn parse(text: &str) -> anyhow::Result<Self> {
         // A snippet of the file could show a password.
         let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
-        let file: FileSpec =
-            serde_saphyr::from_str_with_options(text.trim_start_matches('\u{feff}'), options)?;
+        let file: FileSpec = serde_saphyr::from_str_with_options(text, options)?;
         let http = check_optional(file.http.as_ref(), |address| {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
             port.map(|_| address.clone()).context("http must be a host and a port, such as 127.0.0.1:8223")
@@ -267,11 +266,46 @@ pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
+/// UTF-8, or the encoding that a byte order mark names. PowerShell redirects output as UTF-16.
+fn read_text(path: &Path) -> anyhow::Result<String> {
+    let bytes = read_bytes(path)?;
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    ensure!(!is_malformed, "{} is not {}", path.display(), encoding.name());
+    Ok(text.into_owned())
+}
+
+/// A certificate or a key, which is not converted, because librdkafka and rustls also read the file themselves.
+pub(crate) fn read_pem(path: &Path) -> anyhow::Result<String> {
+    String::from_utf8(read_bytes(path)?).ok().with_context(|| format!("{} is not UTF-8", path.display()))
+}
+
+fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .with_context(|| format!("read {}", path.display()))?;
     ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "{} is larger than 1 MiB", path.display());
-    String::from_utf8(bytes).ok().with_context(|| format!("{} is not UTF-8", path.display()))
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn utf_16_is_decoded_and_invalid_bytes_are_refused() {
+        let path = std::env::temp_dir().join(format!("levee-connect-text-{}", std::process::id()));
+        let decoded = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            read_text(&path).map_err(|error| error.to_string())
+        };
+
+        for bytes in [&b"a\xC3\xBC"[..], b"\xEF\xBB\xBFa\xC3\xBC", b"\xFF\xFEa\0\xFC\0", b"\xFE\xFF\0a\0\xFC"]
+        {
+            assert_eq!(decoded(bytes).unwrap(), "a\u{fc}");
+        }
+        assert!(decoded(b"a\xFC").unwrap_err().ends_with(" is not UTF-8"));
+        assert!(decoded(b"\xFF\xFEa\0b").unwrap_err().ends_with(" is not UTF-16LE"));
+        std::fs::remove_file(&path).unwrap();
+    }
 }

@@ -28,7 +28,7 @@ impl Tls {
         for path in [&self.ca_file, &self.cert_file].into_iter().flatten() {
             certificates(path)?;
         }
-        self.key_file.as_deref().map(super::read_text).transpose().map(drop)
+        self.key_file.as_deref().map(super::read_pem).transpose().map(drop)
     }
 
     pub(crate) fn client_config(&self) -> anyhow::Result<ClientConfig> {
@@ -47,7 +47,7 @@ impl Tls {
 }
 
 fn certificates(path: &std::path::Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_slice_iter(super::read_text(path)?.as_bytes()).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(super::read_pem(path)?.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => bail!("{} has no PEM certificate", path.display()),
     }
