@@ -1,13 +1,12 @@
 //! The event gateway's routes, over a NATS connection.
 
-use std::fmt::Write as _;
-
 use anyhow::{Context as _, bail};
 use levee_client::{Client, Error};
 use levee_events::Invalid;
 use levee_events::resource::Bus;
 use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SEPARATE_ATTEMPTS, SUBJECT};
 use levee_protocol::api::code;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 /// How often a write is tried that loses to concurrent ones. Each of those succeeds, so few tries are needed.
@@ -113,12 +112,6 @@ pub(crate) fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
 
 /// A name as one segment of a path.
 pub(crate) fn encode_segment(name: &str) -> String {
-    name.bytes().fold(String::new(), |mut segment, byte| {
-        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-            segment.push(char::from(byte));
-        } else {
-            write!(segment, "%{byte:02X}").expect("writing to a string does not fail");
-        }
-        segment
-    })
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(name, ESCAPED).to_string()
 }

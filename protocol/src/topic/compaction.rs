@@ -1,5 +1,6 @@
 //! The settings of a compacted topic, and the subjects of its keys.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use sha2::{Digest as _, Sha256};
 
 use super::{CONFIG_PREFIX, KEY_HEADER, KeyRule, NULL_KEY, decode_key};
@@ -13,6 +14,7 @@ const LAG_DEFAULT: Nanos = Nanos::from_secs(600);
 const TOMBSTONE_RETENTION_DEFAULT: Nanos = Nanos::from_secs(86_400);
 /// Longer keys are hashed, which bounds their cost in the subject index.
 const LITERAL_KEY_BYTES_MAX: usize = 64;
+const NOT_IN_KEY_TOKENS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
 
 /// When a compacted stream removes messages.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -96,14 +98,7 @@ fn write_key_token(key: &[u8], out: &mut Vec<u8>) {
         out.push(b'~');
         return out.extend(Sha256::digest(key).into_iter().flat_map(|byte| hex(byte, b"0123456789abcdef")));
     }
-    for &byte in key {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-') {
-            out.push(byte);
-        } else {
-            out.push(b'%');
-            out.extend(hex(byte, b"0123456789ABCDEF"));
-        }
-    }
+    percent_encode(key, NOT_IN_KEY_TOKENS).for_each(|part| out.extend_from_slice(part.as_bytes()));
 }
 
 impl StreamConfig {

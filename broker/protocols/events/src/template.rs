@@ -1,8 +1,7 @@
 //! The subject of an event, from a template such as `bus.orders.{type}`.
 
-use std::fmt::Write as _;
-
 use levee_protocol::subject::is_valid_literal;
+use percent_encoding::percent_encode_byte;
 
 use crate::{Event, Invalid, event};
 
@@ -84,9 +83,7 @@ fn put_tokens(value: &str, subject: &mut String) {
     for (at, char) in value.char_indices() {
         let leaves_empty_token = char == '.' && (subject.ends_with('.') || at + 1 == value.len());
         if leaves_empty_token || matches!(char, '*' | '>') || char.is_whitespace() || char.is_control() {
-            for byte in char.encode_utf8(&mut [0; 4]).bytes() {
-                write!(subject, "%{byte:02X}").expect("writing to a string does not fail");
-            }
+            subject.extend(char.encode_utf8(&mut [0; 4]).bytes().map(percent_encode_byte));
         } else {
             subject.push(char);
         }
