@@ -7,9 +7,8 @@
 //! Each object has a key of its own, derived from the operator's and the salt with HKDF-SHA256, so the nonce is zero. The
 //! header and the object's path are the associated data: an object that was changed, cut short or renamed fails its tag.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{hkdf, hmac};
@@ -49,7 +48,7 @@ impl Key {
     pub(crate) fn name_of(&self, purpose: &str, content: &[u8]) -> String {
         let mut context = hmac::Context::with_key(&self.names);
         [purpose.as_bytes(), b"\0", content].iter().for_each(|part| context.update(part));
-        hex(&context.sign().as_ref()[..16])
+        HEXLOWER.encode(&context.sign().as_ref()[..16])
     }
 
     /// Compresses and encrypts the content of the object at `path`.
@@ -101,14 +100,7 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 
 /// A name that was never used.
 pub(crate) fn random_name() -> String {
-    hex(&random::<16>())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string grows");
-        text
-    })
+    HEXLOWER.encode(&random::<16>())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The settings of a compacted topic, and the subjects of its keys.
 
+use data_encoding::HEXLOWER;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use sha2::{Digest as _, Sha256};
 
@@ -93,10 +94,11 @@ impl Compaction {
 /// Appends a key as one subject token: percent-encoded, or `~` and its SHA-256 if it is empty or longer than 64 bytes.
 /// Subjects are stored and compared, so this encoding must never change.
 fn write_key_token(key: &[u8], out: &mut Vec<u8>) {
-    let hex = |byte: u8, digits: &[u8; 16]| [byte >> 4, byte & 0xf].map(|digit| digits[usize::from(digit)]);
     if !(1..=LITERAL_KEY_BYTES_MAX).contains(&key.len()) {
+        let mut digits = [0; 64];
+        HEXLOWER.encode_mut(&Sha256::digest(key), &mut digits);
         out.push(b'~');
-        return out.extend(Sha256::digest(key).into_iter().flat_map(|byte| hex(byte, b"0123456789abcdef")));
+        return out.extend_from_slice(&digits);
     }
     percent_encode(key, NOT_IN_KEY_TOKENS).for_each(|part| out.extend_from_slice(part.as_bytes()));
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use data_encoding::HEXLOWER;
 use serde::ser::{Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
@@ -19,11 +20,7 @@ pub(super) fn digest(block: &Block) -> String {
         text = text.replace(plain, escaped);
     }
     text.push('\n');
-    let mut out = "sha256:".to_owned();
-    for byte in Sha256::digest(text.as_bytes()) {
-        out.push_str(&format!("{byte:02x}"));
-    }
-    out
+    format!("sha256:{}", HEXLOWER.encode(&Sha256::digest(text.as_bytes())))
 }
 
 struct Sorted<'a>(&'a Block, Level);

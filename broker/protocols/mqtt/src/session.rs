@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use levee_protocol::api::{PurgeRequest, call};
 use levee_protocol::history::{Fork, History};
 use levee_protocol::ids::Seq;
@@ -389,7 +390,7 @@ pub(crate) enum Owner {
 
 /// A subject token or consumer name for arbitrary text.
 pub(crate) fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&Sha256::digest(text)[..16])
 }
 
 fn decode<T: prost::Message + Default>(payload: &[u8], subject: &str) -> Result<T, StoreError> {
