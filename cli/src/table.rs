@@ -1,11 +1,11 @@
 //! Aligned tables, and the way that amounts are written in them.
 
-use std::fmt::Write as _;
 use std::io::Write as _;
 
 use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::api::site::Lag;
 use levee_protocol::time::Nanos;
+use tabwriter::TabWriter;
 
 /// The cell for a value that does not apply.
 pub(crate) const NONE: &str = "-";
@@ -15,18 +15,21 @@ pub(crate) fn render<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    let rows: Vec<[String; N]> = rows.into_iter().map(|row| row.map(|cell| printable(&cell))).collect();
-    let widths: [Option<usize>; N] = std::array::from_fn(|column| {
-        let widest = rows.iter().map(|row| row[column].chars().count()).max().filter(|width| *width > 0)?;
-        Some(widest.max(header[column].len()))
-    });
-    let mut text = String::new();
-    for row in std::iter::once(&header.map(str::to_owned)).chain(&rows) {
-        let cells: Vec<String> =
-            row.iter().zip(widths).filter_map(|(cell, width)| Some(format!("{cell:0$}", width?))).collect();
-        let _ = writeln!(text, "{}", cells.join("  ").trim_end());
+    let rows: Vec<[String; N]> = rows.into_iter().collect();
+    let used: Vec<usize> = (0..N).filter(|column| rows.iter().any(|row| !row[*column].is_empty())).collect();
+    let rows = std::iter::once(header.map(str::to_owned)).chain(rows);
+    align(rows.map(|row| used.iter().map(|column| row[*column].clone()).collect::<Vec<_>>()))
+}
+
+/// A line for each row, with two spaces between the columns.
+pub(crate) fn align(rows: impl IntoIterator<Item = impl AsRef<[String]>>) -> String {
+    let mut table = TabWriter::new(Vec::new()).minwidth(0).padding(2);
+    for row in rows {
+        let cells: Vec<String> = row.as_ref().iter().map(|cell| printable(cell)).collect();
+        writeln!(table, "{}", cells.join("\t")).expect("writing to memory does not fail");
     }
-    text
+    let text = table.into_inner().expect("writing to memory does not fail");
+    String::from_utf8_lossy(&text).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
 /// Names and errors come from servers and their clients, and must not control the terminal.
@@ -80,6 +83,16 @@ mod tests {
         let rows = [["ORDERS", "", "1"], ["A\x1b", "", "22"]].map(|row| row.map(str::to_owned));
 
         assert_eq!(render(["NAME", "ERROR", "N"], rows), "NAME    N\nORDERS  1\nA\u{fffd}      22\n");
+    }
+
+    #[test]
+    fn a_wide_character_takes_two_columns_and_a_tab_starts_none() {
+        let rows = [["\u{6ce8}\u{6587}\u{66f8}", "1"], ["e\u{301}", "2"], ["a\tb", ""]];
+
+        assert_eq!(
+            render(["NAME", "N"], rows.map(|row| row.map(str::to_owned))),
+            "NAME    N\n\u{6ce8}\u{6587}\u{66f8}  1\ne\u{301}       2\na\u{fffd}b\n"
+        );
     }
 
     #[test]

@@ -192,13 +192,7 @@ async fn call_if_supported<R>(client: &Client, call: Call<R>) -> Result<Option<R
 
 fn report(status: &UpgradeStatus) -> String {
     let header = ["SERVER", "STATE", "VERSION", "LEVELS", "STREAMS DOWN WITH IT"].map(str::to_owned);
-    let rows: Vec<[String; 5]> = std::iter::once(header).chain(status.servers.iter().map(row)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
-        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
+    let mut text = crate::table::align(std::iter::once(header).chain(status.servers.iter().map(row)));
     let _ = writeln!(text, "\nFeature level: {}", status.level);
     let verdict = |blockers: &[String], otherwise: &str| match blockers {
         [] => otherwise.to_owned(),

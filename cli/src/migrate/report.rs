@@ -140,15 +140,7 @@ impl Report {
                 ["STREAM", "STATE", "SIZE", "ON SOURCE", "ON TARGET", "VERIFIED", "CONSUMERS", "CHECKSUM"];
             let rows =
                 std::iter::once(header.map(str::to_owned)).chain(self.streams.iter().map(StreamReport::row));
-            let rows: Vec<[String; 8]> = rows.collect();
-            let widths: [usize; 8] = std::array::from_fn(|column| {
-                rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
-            });
-            for row in &rows {
-                let cells: Vec<String> =
-                    row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-                let _ = writeln!(text, "{}", cells.join("  ").trim_end());
-            }
+            text.push_str(&crate::table::align(rows));
             text.push('\n');
         }
         for stream in &self.streams {

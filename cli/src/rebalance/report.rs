@@ -8,13 +8,7 @@ use levee_protocol::api::rebalance::{LeaderLoad, RebalancePlan, ReplicaMove, Ser
 /// The servers before and after, and the moves.
 pub(super) fn plan(plan: &RebalancePlan) -> String {
     let header = ["SERVER", "STATE", "REPLICAS", "BYTES"].map(str::to_owned);
-    let rows: Vec<[String; 4]> = std::iter::once(header).chain(plan.servers.iter().map(row)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
-        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
+    let mut text = crate::table::align(std::iter::once(header).chain(plan.servers.iter().map(row)));
     let _ = writeln!(text, "\n{}", summary(plan));
     for planned in &plan.moves {
         let _ = writeln!(text, "  {}", one_move(planned));
