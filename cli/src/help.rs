@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
+use textwrap::{Options, WordSplitter};
 
 use crate::table::print;
 use crate::{Arguments, command_line, connection};
@@ -180,28 +181,16 @@ pub(crate) fn wrap(text: &str) -> String {
 /// A description continues below its start, which follows the first gap of two spaces. An example stays whole, to be copied.
 fn wrap_line(line: &str, columns: usize) -> String {
     let (line, content) = (line.trim_end(), line.trim());
-    if line.chars().count() <= columns || line.starts_with("  levee ") {
+    if line.starts_with("  levee ") {
         return line.to_owned();
     }
     let description = content.split_once("  ").map(|(_, rest)| rest.trim_start());
     let description = description.or_else(|| content.strip_prefix("Usage: ")).unwrap_or(content);
-    let mut wrapped = line[..line.len() - description.len()].to_owned();
-    let indent = wrapped.chars().count();
-    let mut used = indent;
-    for word in description.split_whitespace() {
-        let width = word.chars().count();
-        if used > indent && used + 1 + width > columns {
-            wrapped.push('\n');
-            wrapped.push_str(&" ".repeat(indent));
-            used = indent;
-        } else if used > indent {
-            wrapped.push(' ');
-            used += 1;
-        }
-        wrapped.push_str(word);
-        used += width;
-    }
-    wrapped
+    let start = &line[..line.len() - description.len()];
+    let indent = " ".repeat(start.len());
+    // Flags and paths stay whole.
+    let options = Options::new(columns).break_words(false).word_splitter(WordSplitter::NoHyphenation);
+    textwrap::fill(description, options.initial_indent(start).subsequent_indent(&indent))
 }
 
 #[cfg(test)]
@@ -235,5 +224,11 @@ mod tests {
     fn a_description_continues_below_its_start() {
         assert_eq!(wrap_line("  -f <X>  one two three", 18), "  -f <X>  one two\n          three");
         assert_eq!(wrap_line("    one two three", 12), "    one two\n    three");
+    }
+
+    #[test]
+    fn flags_and_examples_are_not_split() {
+        assert_eq!(wrap_line("see --all-accounts too", 10), "see\n--all-accounts\ntoo");
+        assert_eq!(wrap_line("  levee site drill", 10), "  levee site drill");
     }
 }
