@@ -69,8 +69,5 @@ fn copy(dir: &Path, name: &str, host: &str, then: &str) -> String {
 }
 
 fn word(text: &str) -> String {
-    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:@".contains(&byte)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+    shlex::Quoter::new().allow_nul(true).quote(text).expect("only a NUL can be refused").into_owned()
 }

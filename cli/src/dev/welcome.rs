@@ -34,7 +34,7 @@ pub(super) fn two_sites(dir: &Path, nodes: &[NodeStatus]) {
     });
     let dir_flag = match dir == Path::new(DEFAULT_DIR) {
         true => String::new(),
-        false => format!(" --dir '{}'", shown.to_string().replace('\'', r"'\''")),
+        false => format!(" --dir {}", crate::config::steps::path(dir)),
     };
     println!(
         "

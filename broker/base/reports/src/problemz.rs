@@ -139,10 +139,7 @@ fn shortened(cause: &str) -> String {
 /// A name or a value in a remedy. Clients choose these, and an operator pastes them into a shell.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.,:=/".contains(c)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace(char::is_control, " ").replace('\'', r"'\''"))
+    shell_escape::unix::escape(text.replace(char::is_control, " ").into()).into_owned()
 }
 
 impl Affected {
@@ -388,5 +385,12 @@ mod tests {
 
         assert!(problem.is_unhealthy());
         assert_eq!(problem.text(), "server n1: it burns");
+    }
+
+    #[test]
+    fn a_word_is_quoted_if_a_shell_would_change_or_drop_it() {
+        let words = ["nak_delays=1s,30s", "", "$G", "it's\na"].map(shell_word);
+
+        assert_eq!(words, ["nak_delays=1s,30s", "''", "'$G'", r"'it'\''s a'"]);
     }
 }
