@@ -1,6 +1,10 @@
 //! The failures of AWS services. Their statuses say little: throttling and expired credentials are often a 400, and a function's error
 //! or a failed entry of a batch is a 200.
 
+use std::borrow::Cow;
+
+use quick_xml::Reader;
+use quick_xml::events::Event;
 use serde_json::Value;
 
 use crate::dispatch::Cause;
@@ -95,18 +99,19 @@ impl Response<'_> {
         }
         if (200..300).contains(&self.status) {
             let errors = self.failed_entries(&json).into_iter().map(|code| {
-                let name = name(code).unwrap_or("an error");
+                let name = name(&code).unwrap_or("an error");
                 Error::new(name, 400, format!("AWS has refused an entry with {name}"))
             });
             // A retry is worth it if any entry can succeed.
             return errors.max_by_key(|error| error.status);
         }
         let in_json = ["__type", "code", "Code"].into_iter().find_map(|field| json[field].as_str());
-        let name = name(self.error_type.or(in_json).or_else(|| xml_codes(self.body).next())?)?;
+        let code = self.error_type.or(in_json).map(Cow::from).or_else(|| xml_codes(self.body).next())?;
+        let name = name(&code)?;
         Some(Error::new(name, self.status, format!("AWS responded with {} {name}", self.status)))
     }
 
-    fn failed_entries<'a>(&'a self, json: &'a Value) -> Vec<&'a str> {
+    fn failed_entries<'a>(&'a self, json: &'a Value) -> Vec<Cow<'a, str>> {
         if json.is_null() && matches!(self.service, "sns" | "sqs") {
             // In the XML of their results, only a failed entry has a code.
             return xml_codes(self.body).collect();
@@ -115,7 +120,7 @@ impl Response<'_> {
         let codes = batches.flat_map(|(_, list, field)| {
             json[*list].as_array().into_iter().flatten().filter_map(move |entry| entry[*field].as_str())
         });
-        codes.filter(|code| !code.is_empty()).collect()
+        codes.filter(|code| !code.is_empty()).map(Cow::from).collect()
     }
 }
 
@@ -144,9 +149,20 @@ fn name(text: &str) -> Option<&str> {
     (is_name && (1..=NAME_BYTES_MAX).contains(&name.len())).then_some(name)
 }
 
-fn xml_codes(body: &[u8]) -> impl Iterator<Item = &str> {
-    let text = body.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    text.split("<Code>").skip(1).filter_map(|rest| Some(rest.split_once("</Code>")?.0))
+/// The contents of each `Code` element, up to where the body is cut off.
+fn xml_codes(body: &[u8]) -> impl Iterator<Item = Cow<'_, str>> {
+    let mut reader = Reader::from_reader(body);
+    std::iter::from_fn(move || {
+        loop {
+            match reader.read_event().ok()? {
+                Event::Start(tag) if tag.local_name().as_ref() == b"Code" => {
+                    return reader.read_text(tag.name()).ok()?.decode().ok();
+                }
+                Event::Eof => return None,
+                _ => {}
+            }
+        }
+    })
 }
 
 #[cfg(test)]
@@ -209,5 +225,12 @@ mod tests {
 
         assert_eq!(judged(&failed), Some((502, Cause::Ambiguous)));
         assert_eq!(failed.error().unwrap().reason, "the function has failed with KeyError");
+    }
+
+    #[test]
+    fn codes_are_found_in_xml_that_is_cut_off_and_not_in_comments() {
+        let body = "<R xmlns='aws'><!-- <Code>No</Code> --><Code>A</Code><Code >B</Code><Code>C";
+
+        assert_eq!(xml_codes(body.as_bytes()).collect::<Vec<_>>(), ["A", "B"]);
     }
 }

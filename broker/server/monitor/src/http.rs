@@ -51,6 +51,7 @@ use levee_router::ConnectionKind;
 use levee_router::server_traffic::ServerTraffic;
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
+use quick_xml::escape::partial_escape;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -531,12 +532,12 @@ pub async fn serve(
 async fn index(State(monitoring): State<Arc<Monitoring>>) -> Response {
     monitoring.count("/");
     let server = monitoring.source.server();
-    let base = escape(&base_of(&server.config.http_base_path));
+    let base = partial_escape(base_of(&server.config.http_base_path));
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><title>Levee {0}</title></head><body>\
          <h1>Levee</h1><p>{1}, version {2} (nats-server {3})</p><ul>",
-        escape(&server.name),
-        escape(&server.name),
+        partial_escape(&server.name),
+        partial_escape(&server.name),
         levee_config::LEVEE_VERSION,
         levee_config::NATS_VERSION,
     );
@@ -548,10 +549,6 @@ async fn index(State(monitoring): State<Arc<Monitoring>>) -> Response {
     }
     page.push_str("</ul></body></html>\n");
     ([(header::CONTENT_TYPE, "text/html; charset=utf-8")], page).into_response()
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 /// A route that serves a report and counts requests under `path`.

@@ -1,9 +1,12 @@
 //! What the responses of an S3 server mean. A proxy in front of it may have sent them instead.
 
 use std::fmt;
+use std::ops::Range;
 
 use http::StatusCode;
 use object_store::path::Path;
+use quick_xml::Reader;
+use quick_xml::events::Event;
 
 /// The characters of the store's explanation that an error shows.
 const TEXT_CHARS_MAX: usize = 400;
@@ -26,13 +29,13 @@ impl Rejection {
     /// Keeps only the code and the message of an error document. The rest of it may quote the request's session `token`.
     pub(super) fn new(request: String, status: StatusCode, body: &str, token: Option<&str>) -> Self {
         let shown = |text: &str| {
-            let text = unescape(text.trim());
-            let text = token.map_or_else(|| text.clone(), |token| text.replace(token, "[token]"));
+            let text = text.trim();
+            let text = token.map_or_else(|| text.to_owned(), |token| text.replace(token, "[token]"));
             let printable = text.chars().map(|char| if char.is_control() { ' ' } else { char });
             printable.take(TEXT_CHARS_MAX).collect::<String>()
         };
-        let message = element(body, "Message").or_else(|| body.split('<').next());
-        let [code, message] = [element(body, "Code"), message].map(|text| shown(text.unwrap_or_default()));
+        let message = text_of(body, "Message").or_else(|| body.split('<').next().map(str::to_owned));
+        let [code, message] = [text_of(body, "Code"), message].map(|text| shown(&text.unwrap_or_default()));
         Self { request, status, code, message }
     }
 
@@ -84,55 +87,67 @@ pub(super) fn check_receipt(body: &str) -> Result<(), FalseSuccess> {
 /// Corrects a page of a listing for `object_store`. That takes any document for an empty listing, takes the folder object
 /// `a/` for an object `a`, and fails on a key such as `a//b`. Levee writes no such keys, so they are left out.
 pub(super) fn clean_listing(page: &str) -> Result<String, FalseSuccess> {
-    if !page.contains("ListBucket") && !page.contains("<IsTruncated>") {
+    if elements(page, |name| name.starts_with(b"ListBucket") || name == b"IsTruncated").next().is_none() {
         return Err(FalseSuccess::NoListing);
     }
     // It would pass for the last page, and a prune would delete the parts of the backups after it.
-    if element(page, "IsTruncated") == Some("true")
-        && element(page, "NextContinuationToken").is_none_or(str::is_empty)
+    if text_of(page, "IsTruncated").is_some_and(|text| text.trim() == "true")
+        && text_of(page, "NextContinuationToken").is_none_or(|token| token.is_empty())
     {
         return Err(FalseSuccess::PartialListing);
     }
-    // An escaped character may be a control character.
-    let is_plain = |key: &str| !key.contains('&') && Path::parse(key).is_ok();
-    let is_object =
-        |entry: &str| element(entry, "Key").is_none_or(|key| is_plain(key) && !key.ends_with('/'));
-    let is_directory = |entry: &str| element(entry, "Prefix").is_none_or(is_plain);
-    Ok(retain(&retain(page, "Contents", is_object), "CommonPrefixes", is_directory))
-}
-
-/// The contents of the first element of this name.
-fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = document.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
-}
-
-/// The document without those elements of this name whose contents fail the test.
-fn retain(mut document: &str, name: &str, keeps: impl Fn(&str) -> bool) -> String {
-    let (open, close, mut kept) = (format!("<{name}>"), format!("</{name}>"), String::new());
-    while let Some((before, rest)) = document.split_once(&open)
-        && let Some((contents, after)) = rest.split_once(&close)
-    {
-        kept.push_str(before);
-        if keeps(contents) {
-            kept.extend([open.as_str(), contents, close.as_str()]);
+    let (mut cleaned, mut copied) = (String::new(), 0);
+    for entry in elements(page, |name| matches!(name, b"Contents" | b"CommonPrefixes")) {
+        if is_foreign(&page[entry.clone()]) {
+            cleaned.push_str(&page[copied..entry.start]);
+            copied = entry.end;
         }
-        document = after;
     }
-    kept + document
+    Ok(cleaned + &page[copied..])
 }
 
-fn unescape(text: &str) -> String {
-    let entities = [
-        ("&quot;", "\""),
-        ("&#34;", "\""),
-        ("&apos;", "'"),
-        ("&#39;", "'"),
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&amp;", "&"),
-    ];
-    entities.into_iter().fold(text.to_owned(), |text, (entity, plain)| text.replace(entity, plain))
+/// Whether an entry of a listing has a name that Levee cannot have written.
+fn is_foreign(entry: &str) -> bool {
+    let has = |name, fails: fn(&str) -> bool| {
+        element(entry, name).is_some_and(|element| text(element).is_none_or(|text| fails(&text)))
+    };
+    has("Key", |key| key.ends_with('/') || Path::parse(key).is_err())
+        || has("Prefix", |prefix| Path::parse(prefix).is_err())
+}
+
+fn text_of(document: &str, name: &str) -> Option<String> {
+    text(element(document, name)?)
+}
+
+fn text(element: &str) -> Option<String> {
+    quick_xml::de::from_str(element).ok()
+}
+
+/// The first element of this name, with its tags.
+fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+    Some(&document[elements(document, |found| found == name.as_bytes()).next()?])
+}
+
+/// Where the elements with a wanted name are, up to the first syntax error.
+fn elements(document: &str, is_wanted: impl Fn(&[u8]) -> bool) -> impl Iterator<Item = Range<usize>> {
+    let mut reader = Reader::from_str(document);
+    reader.config_mut().expand_empty_elements = true;
+    reader.config_mut().allow_dangling_amp = true;
+    // The reader's own positions do not count a byte order mark.
+    let position = |reader: &Reader<&[u8]>| document.len() - reader.get_ref().len();
+    std::iter::from_fn(move || {
+        loop {
+            let start = position(&reader);
+            match reader.read_event().ok()? {
+                Event::Start(tag) if is_wanted(tag.local_name().as_ref()) => {
+                    reader.read_to_end(tag.name()).ok()?;
+                    return Some(start..position(&reader));
+                }
+                Event::Eof => return None,
+                _ => {}
+            }
+        }
+    })
 }
 
 #[cfg(test)]
@@ -195,5 +210,37 @@ mod tests {
         let errors = ["<html>Back soon</html>", truncated, &continued].map(|page| clean_listing(page).err());
 
         assert_eq!(errors, [Some(FalseSuccess::NoListing), Some(FalseSuccess::PartialListing), None]);
+    }
+
+    #[test]
+    fn any_spelling_of_xml_is_read() {
+        let error = "<Error><!-- <Code>No</Code> --><Code a='b'>Slow</Code><Message>s&#x65;cret <![CDATA[<&>]]></Message></Error>";
+        let page = |entry: &str| {
+            format!(
+                "\u{feff}<?xml version='1.0'?>\n<ListBucketResult xmlns='s3'>\n <Prefix/>\n {entry}\n \
+                 <Contents><Key>r&amp;d/\u{fc}</Key></Contents></ListBucketResult>"
+            )
+        };
+
+        assert_eq!(rejection(400, error).to_string(), "GET /b/a: 400 Bad Request: Slow: [token] <&>");
+        for key in ["a&#47;", "a&#0;", "<![CDATA[a//b]]>"] {
+            assert_eq!(
+                clean_listing(&page(&format!("<Contents >\n<Key>{key}</Key></Contents>"))),
+                Ok(page(""))
+            );
+        }
+    }
+
+    #[test]
+    fn empty_elements_and_mentions_of_a_listing_do_not_mislead() {
+        let pages = [
+            "<ListBucketResult/>",
+            "<Error><Message>s3:ListBucket is denied</Message></Error>",
+            "<ListBucketResult><IsTruncated> true </IsTruncated><NextContinuationToken/></ListBucketResult>",
+        ];
+
+        let errors = pages.map(|page| clean_listing(page).err());
+
+        assert_eq!(errors, [None, Some(FalseSuccess::NoListing), Some(FalseSuccess::PartialListing)]);
     }
 }
