@@ -1,4 +1,6 @@
 //! Durations as text, the way NATS writes them: `1h30m`, `1.5s`, `250ms`.
+//!
+//! The code is our own, because it must match Go's durations in nats-server exactly, and apply rules must not change with an update.
 
 use crate::time::Nanos;
 

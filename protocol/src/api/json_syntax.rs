@@ -1,5 +1,7 @@
 //! JSON syntax errors, with the texts that NATS clients know.
 //!
+//! The scanner is our own, because the texts must be exactly those of Go's parser in nats-server, and serde_json has others.
+//!
 //! Runs only after a request was rejected, so it is written for its messages and not for speed.
 
 /// The first syntax error of `text`, such as `invalid character 'x' looking for beginning of value at offset

@@ -1,6 +1,8 @@
 //! When a scheduled message is due: `@at`, `@every`, six-field cron and its short names.
 //!
 //! Pure: the time comes in, and the rules of time zones are part of the program.
+//!
+//! The cron code is our own, because it must match nats-server's exactly, and an update of a library could make replicas differ.
 
 use jiff::civil::{Date, DateTime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};

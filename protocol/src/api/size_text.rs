@@ -1,4 +1,6 @@
 //! Sizes as text, in files and flags.
+//!
+//! The parser is our own, because the units must mean what they do in nats-server, where `1G` and `1GB` differ.
 
 /// Reads a number of bytes such as `4096` or `1.5 GB`. `1G` is 1000^3, and `1GB` and `1GiB` are 1024^3.
 ///

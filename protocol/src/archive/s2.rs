@@ -1,5 +1,7 @@
 //! The framing of S2 streams, which is that of snappy with larger blocks.
 //!
+//! The code is our own, because it must read exactly what nats-server writes, and `snap` refuses S2's blocks.
+//!
 //! ```text
 //! stream := chunk*
 //! chunk  := type u8 | len u24 | body

@@ -1,6 +1,8 @@
 //! The NATS configuration grammar: a superset of JSON with blocks, lists, comments, two kinds of quotes,
 //! block strings, includes, variables and units.
 //!
+//! The parser is our own, because it must read a file exactly as nats-server does, and no library has this grammar.
+//!
 //! The parser is pure: files and environment variables are read through [`Source`]. It returns a tree in
 //! which every key has its file, line and column, so that errors can point at it. `options.rs` interprets the
 //! keys.

@@ -1,5 +1,7 @@
 //! Accepts WebSocket clients: browsers, and clients that can use nothing else. After the HTTP upgrade,
 //! traffic is framed and they are ordinary sessions.
+//!
+//! The handshake is our own, because it negotiates the compression that the libraries lack, and must refuse as nats-server does.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};

@@ -5,6 +5,8 @@
 //! the caller retries with the same bytes until then. The send buffer therefore holds whole frames, except
 //! that the first may be partly sent. Pongs go between frames, flushed by the next write or by a waiting
 //! reader.
+//!
+//! The framing is our own, because the libraries assemble whole messages and lack compression.
 
 mod deflate;
 mod frames;
