@@ -28,7 +28,7 @@ pub(crate) struct Connect {
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
     /// Format of the log: text or json.
-    #[arg(long, alias = "log_format", value_name = "FORMAT", default_value = "text")]
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
     /// Log debug lines too.
     #[arg(short = 'D', long)]
