@@ -355,9 +355,12 @@ fn reroute(
     });
     if !links.is_empty() {
         // Only the sender's members are known to be allowed this subject.
-        let sender = links.iter().find(|link| link.node() == from);
-        let chosen = sender.unwrap_or_else(|| &links[Rng::new().below(links.len())]);
-        stage.reroute(chosen, &table.name, staged, queue);
+        let (chosen, hop) = match links.iter().find(|link| link.node() == from) {
+            // They may have left too.
+            Some(sender) => (sender, Hop::First),
+            None => (&links[Rng::new().below(links.len())], Hop::Last),
+        };
+        stage.reroute(chosen, &table.name, staged, queue, hop);
     }
 }
 

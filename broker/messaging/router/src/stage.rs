@@ -325,10 +325,17 @@ impl Stage {
         (copies, untaken)
     }
 
-    /// Stages a message for one member of a group on another node, which is not to pass it on again.
-    pub fn reroute(&mut self, link: &Arc<Link>, account: &AccountName, staged: &Staged<'_>, queue: &[u8]) {
+    /// Stages a message for one member of a group on another node.
+    pub fn reroute(
+        &mut self,
+        link: &Arc<Link>,
+        account: &AccountName,
+        staged: &Staged<'_>,
+        queue: &[u8],
+        hop: Hop,
+    ) {
         let slot = self.link_slot(link);
-        self.stage_for_peer(slot, account, staged, false, [queue].into_iter(), Hop::Last);
+        self.stage_for_peer(slot, account, staged, false, [queue].into_iter(), hop);
     }
 
     /// Stages a message for a peer's plain subscribers, unless `route` has done so. Returns the number of copies.

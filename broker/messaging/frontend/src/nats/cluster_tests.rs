@@ -156,6 +156,23 @@ async fn a_message_for_a_member_that_has_just_left_returns_to_one_on_the_senders
     check_member_leaves(0).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_reaches_the_last_member_when_those_on_two_nodes_have_had_their_limit() {
+    let nodes = trio().await;
+    let [one, two, three] = &nodes;
+    let _near = subscriber(one, "SUB q g 1\r\nUNSUB 1 5\r\n").await;
+    let _far = subscriber(two, "SUB q g 1\r\nUNSUB 1 5\r\n").await;
+    let mut stays = subscriber(three, "SUB q g 1\r\n").await;
+    let known = |node: &Node| node.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>();
+    wait_until("interest spread", || nodes.iter().all(|node| known(node) == 2)).await;
+
+    let mut publisher = one.server.client().await;
+    publisher.send(&"PUB q 1\r\nx\r\n".repeat(300)).await;
+
+    stays.expect(&"MSG q 1 1\r\nx\r\n".repeat(290)).await;
+    stays.expect_nothing().await;
+}
+
 async fn check_member_leaves(node_of_other: usize) {
     const COUNT: usize = 20_000;
     let nodes = trio().await;
