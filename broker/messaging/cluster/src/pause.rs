@@ -11,6 +11,8 @@ use levee_runtime::clock;
 use crate::Peers;
 use crate::round_trip::Echo;
 
+/// Both sides dial again within this time. A peer may also have died meanwhile, and then all clients wait this long.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 /// A call can also fail without an event, as when the peer has too many.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,7 +32,7 @@ impl Peers {
                     "this server was paused; its clients wait until the other servers have responded"
                 );
                 let responses = join_all(responsive.iter().map(|node| self.wait_for_response(*node)));
-                let _ = tokio::time::timeout(self.timeouts.ping, responses).await;
+                let _ = tokio::time::timeout(WAIT_MAX, responses).await;
                 now = clock::uptime();
             }
             responsive = self.responsive_peers();
@@ -48,7 +50,7 @@ impl Peers {
     /// A response proves that both streams work, and it follows the peer's interest.
     async fn wait_for_response(&self, node: NodeId) {
         let mut events = self.events();
-        while self.call(node, Echo, (), self.timeouts.ping).await.is_err() {
+        while self.call(node, Echo, (), WAIT_MAX).await.is_err() {
             let _ = tokio::time::timeout(RETRY_INTERVAL, events.recv()).await;
         }
     }
