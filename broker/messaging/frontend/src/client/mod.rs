@@ -447,6 +447,13 @@ impl<S> Client<S> {
         self.admission.take_turn_of(&self.handle).await
     }
 
+    /// After a pause of the server, the future to await before publishing what the client has sent meanwhile.
+    #[inline]
+    #[must_use]
+    pub fn hold_after_pause(&self) -> Option<BoxFuture<'_, ()>> {
+        self.port.sessions.router().pause_gate().hold()
+    }
+
     /// Marks the client as active and counts messages for monitoring, but not against its rate limits.
     pub fn record(&self, received: TrafficCount) {
         self.handle.count_received(received);

@@ -135,6 +135,9 @@ impl Connection {
         let mut timer = pin!(sleep_until(heard + IDLE));
         let mut read_size = READ_MIN;
         loop {
+            if let Some(held) = self.client.hold_after_pause() {
+                held.await;
+            }
             if self.client.needs_reauthorization() {
                 if let Some(refusal) = self.client.site_refusal() {
                     // The client would send unacknowledged messages to the other site again.
