@@ -1,5 +1,6 @@
 """Three servers, of which one fails."""
 
+import itertools
 import signal
 import threading
 
@@ -8,7 +9,7 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from support.brokers import leader, until
 from support.harness import TIMEOUT, freeze
-from support.mqtt_clients import V3, V5, Raw, properties
+from support.mqtt_clients import V3, V5, Nats, Raw, properties
 
 MESSAGES = 800
 
@@ -138,3 +139,20 @@ def test_a_connection_on_a_frozen_server_loses_its_session(start, paho):
     assert old.closed.get(timeout=TIMEOUT) == 0x8E
     new.publish("a", "x")
     assert (new.session_present, new.payloads(1)) == (True, ["x"])
+
+
+def test_a_server_that_was_paused_passes_on_what_its_devices_have_sent(start, paho, name):
+    paused, other, _ = start(3)
+    listener, device = Nats(other.port, name), paho(paused.mqtt, V5)
+    listener.probe(Nats(paused.port, f"{name}.unused"), name)
+    # The first message creates the streams.
+    device.publish(f"{name}/unused", "")
+
+    freeze(paused)
+    for number in range(20):
+        device.client.publish(name, f"reading {number}", number % 2)
+    until(lambda: len(other.get("/routez")["routes"]) == 1)
+    paused.process.send_signal(signal.SIGCONT)
+
+    payloads = (listener.next()[3] for _ in itertools.count())
+    assert list(itertools.islice(filter(None, payloads), 20)) == [f"reading {number}" for number in range(20)]
