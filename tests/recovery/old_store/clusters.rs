@@ -27,6 +27,11 @@ const STORED_PORTS: &str = "1 2 3";
 const LOAD: &str = "LOAD";
 
 #[tokio::test]
+async fn a_killed_cluster_of_the_fourth_release_opens_whole() -> Result<()> {
+    opens_whole(Release::FOURTH).await
+}
+
+#[tokio::test]
 async fn a_killed_cluster_of_the_fifth_release_opens_whole() -> Result<()> {
     opens_whole(Release::FIFTH).await
 }
