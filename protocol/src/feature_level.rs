@@ -28,8 +28,10 @@ impl FeatureLevel {
     pub const V6: Self = Self(6);
     /// The seventh release, 0.7.0 (store format 8).
     pub const V7: Self = Self(7);
+    /// 0.8.0, which is not yet released (store format 9).
+    pub const V8: Self = Self(8);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V7;
+    pub const LATEST: Self = Self::V8;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

@@ -9,9 +9,9 @@ use crate::release::Release;
 use crate::tools::output;
 
 /// The newest feature level of this build.
-pub const LATEST_LEVEL: u64 = 7;
+pub const LATEST_LEVEL: u64 = 8;
 /// The store format at that level.
-pub const LATEST_FORMAT: u64 = 8;
+pub const LATEST_FORMAT: u64 = 9;
 
 /// Runs `levee upgrade` with `arguments` against the server at `url`, and returns what it printed.
 ///

@@ -48,6 +48,7 @@ pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<()
         FeatureLevel::V4 => storage.require_format(5),
         FeatureLevel::V5 => storage.require_format(6),
         FeatureLevel::V6 => storage.require_format(7),
-        _ => storage.require_format(8),
+        FeatureLevel::V7 => storage.require_format(8),
+        _ => storage.require_format(9),
     }
 }
