@@ -154,18 +154,14 @@ impl Puller {
         Verdict::Usable
     }
 
-    /// The consumer drops a request whose reply subject has no subscriber. If a subscriber of `#` keeps it alive, a task returns
-    /// its messages, which would otherwise wait for `ack_wait`.
+    /// A task returns what still arrives for a waiting request, which would otherwise wait for `ack_wait`.
     pub(crate) fn close(self, account: &Arc<Account>) {
-        let (reply, state, due) = (self.reply(), self.state, self.due);
-        drop(self);
-        let store = &account.store;
-        if matches!(state, State::Waiting { .. })
-            && store.router().has_interest(&store.account, reply.as_bytes())
-        {
+        if matches!(self.state, State::Waiting { .. }) {
+            let store = &account.store;
             // The request's limits bound it.
-            let inbox = LocalClient::subscribe(store.router(), &store.account, reply.as_bytes(), usize::MAX);
-            tasks::spawn("MQTT abandoned pull", timeout_at(due, return_all(Arc::clone(account), inbox)));
+            let inbox =
+                LocalClient::subscribe(store.router(), &store.account, self.reply().as_bytes(), usize::MAX);
+            tasks::spawn("MQTT abandoned pull", timeout_at(self.due, return_all(Arc::clone(account), inbox)));
         }
     }
 
