@@ -7,7 +7,7 @@ import time
 import pytest
 from support.brokers import until
 from support.harness import STEADY, nats_cli
-from support.mqtt_clients import DISCONNECT, PUBACK, V3, V5, Nats, Raw
+from support.mqtt_clients import DISCONNECT, PUBACK, V3, V5, Raw
 
 STREAM = "$MQTT_messages"
 
@@ -149,6 +149,21 @@ def test_a_member_that_has_left_takes_no_messages_beside_a_subscriber_of_everyth
     assert sorted(staying.payloads(20)) == sent
 
 
+def test_a_worker_that_reconnects_at_once_gets_what_is_published_after_its_suback(shared, paho, name):
+    nodes = shared("cluster")
+    publisher = paho(nodes[0].mqtt, V5)
+
+    for number in range(60):
+        worker = Raw.connected(nodes[number % 3].mqtt, f"{name}{number}")
+        worker.subscribe(f"$share/g/{name}", 1)
+        publisher.publish(name, str(number))
+        while (message := worker.message())[2] != b"%d" % number:
+            worker.ack(PUBACK, message[1])
+        worker.ack(PUBACK, message[1])
+        worker.send(DISCONNECT)
+        worker.close()
+
+
 def test_a_group_ends_with_its_last_subscription(broker, name):
     filter, publisher = f"$share/g/{name}", broker.client(V5)
     members = [broker.client(V5, f"{name}{number}", expiry=3600) for number in range(2)]
@@ -230,23 +245,12 @@ def test_the_backlog_of_the_push_consumer_of_release_0_7_is_taken_over(start, pa
     }
     created = api(node, f"CONSUMER.CREATE.{STREAM}.{consumer}", {"stream_name": STREAM, "config": config})
     assert "error" not in created
-    old_member = Nats(node.port, f"$MQTT.deliver.{consumer}.offer")
-    publisher.publish("jobs", "beside an old member")
+    backlog = send(publisher, "jobs", 20)
 
-    member = paho(node.mqtt, V3, "member", expiry=1)
+    member = paho(node.mqtt, V5)
     member.subscribe(filter, 1)
 
-    assert member.payloads(1) == ["beside an old member"]
-    assert [one["name"] for one in consumers(node, filter)] == [consumer]
-    until(lambda: consumers(node, filter)[0]["num_ack_pending"] == 0)
-    member.disconnect()
-    until(lambda: not consumers(node, filter)[0].get("push_bound"))
-    backlog = send(publisher, "jobs", 20)
-    old_member.file.close()
-    old_member.socket.close()
-    until(lambda: all(one.get("mqtt_client") for one in node.get("/connz")["connections"]))
-
-    assert paho(node.mqtt, V3, "member", expiry=1).payloads(20) == backlog
+    assert member.payloads(20) == backlog
     until(lambda: [one["name"][:6] for one in consumers(node, filter)] == ["group-"])
 
 

@@ -1,14 +1,17 @@
 //! The consumer of a shared subscription, from its first member to its last. The members [pull](crate::pull) from it.
 //!
-//! Up to release 0.7 that was a push consumer, which cannot be updated to a pull consumer. So one with another name takes over
-//! its backlog, once no member on a server of such a release uses it.
+//! Below feature level 8 it is a push consumer, the only kind that release 0.7 would find after a rollback. That cannot be updated
+//! to a pull consumer, so one with another name then takes over its backlog.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::try_join;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, DeliverPolicy, code};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
+use levee_router::local_client::LocalClient;
+use levee_runtime::clock;
 
 use crate::session::{Record, Session, digest};
 use crate::store::{SESSIONS, Store, StoreError};
@@ -22,12 +25,15 @@ const EXPIRY_MAX: Duration = Duration::from_secs(24 * 3600);
 const MEMBERS_MAX: i64 = 1_000_000;
 /// The metadata with [`Group::rules`].
 const RULES: &str = "mqtt.rules";
+/// Without it, messages that wait for a permitted member would use up a push consumer's `max_ack_pending`.
+const NAK_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
+const ENDING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) fn name(filter: &str) -> String {
     format!("group-{}", digest(filter))
 }
 
-/// The name of the push consumer of an earlier release.
+/// The name of the push consumer. At every level, the subjects on which members reach each other are named after it.
 pub(crate) fn push_name(filter: &str) -> String {
     format!("shared-{}", digest(filter))
 }
@@ -64,7 +70,7 @@ impl Group {
 pub(crate) enum Supply {
     /// With the server's limit on the batch of a request, or 0.
     Pull { batch_max: i64 },
-    /// From the consumer of an earlier release, because a second one would deliver each message again.
+    /// Below feature level 8.
     Push,
 }
 
@@ -76,53 +82,83 @@ pub(crate) async fn provide(
     rules: &str,
 ) -> Result<Supply, StoreError> {
     let (name, push_name) = (name(&subscription.filter), push_name(&subscription.filter));
-    let (mut existing, pushing) = try_join(Group::load(store, &name), Group::load(store, &push_name)).await?;
-    let is_pushing = pushing.is_some() && has_connected_member(store, &push_name);
+    let (pulled, pushing) = try_join(Group::load(store, &name), Group::load(store, &push_name)).await?;
     let expiry_max = store.parts.settings.load().consumer_inactive_threshold.unwrap_or(EXPIRY_MAX);
     let idle_max = IDLE_MIN + Duration::from_secs(record.expiry_secs.into()).min(expiry_max);
-    let config = |idle_max| ConsumerConfig {
+    let config =
+        |name: &str| consumer::config(store, name, &subscription.filter, subscription.subjects(), idle_max);
+    if pulled.is_some() || store.feature_level().await? >= FeatureLevel::V8 {
         // The members' windows are the limit. One for all of them would let a hung member stop the others.
-        max_ack_pending: -1,
-        max_waiting: MEMBERS_MAX,
-        ..consumer::config(store, &name, &subscription.filter, subscription.subjects(), idle_max)
-    };
-    if existing.is_none() {
-        if is_pushing {
-            return Ok(Supply::Push);
-        }
-        let mut first =
-            config(pushing.as_ref().map_or(idle_max, |old| idle_max.max(IDLE_MIN + old.idle_max())));
+        let mut wanted = ConsumerConfig { max_ack_pending: -1, max_waiting: MEMBERS_MAX, ..config(&name) };
         if let Some(old) = &pushing {
-            (first.deliver_policy, first.opt_start_seq) =
+            (wanted.deliver_policy, wanted.opt_start_seq) =
                 (DeliverPolicy::ByStartSequence, old.ack_floor.0 + 1);
+            wanted.inactive_threshold = wanted.inactive_threshold.max(old.config.inactive_threshold);
         }
-        if pushing.as_ref().is_none_or(|old| old.rules() == Some(rules)) {
-            first.metadata.insert(RULES.to_owned(), rules.to_owned());
+        let has_same_rules = pushing.as_ref().is_none_or(|old| old.rules() == Some(rules));
+        let is_takeover = pulled.is_none() && pushing.is_some();
+        match adapt(store, pulled, wanted, Some(rules).filter(|_| has_same_rules)).await {
+            // The account may have no room for a further consumer.
+            Err(StoreError::Refused(_)) if is_takeover => {}
+            adapted => {
+                let batch_max = adapted?.config.max_batch;
+                if pushing.is_some() {
+                    consumer::delete(store, &push_name).await?;
+                }
+                return Ok(Supply::Pull { batch_max });
+            }
         }
+    }
+    let wanted = ConsumerConfig {
+        deliver_subject: consumer::deliver_subject(&push_name),
+        deliver_group: consumer::DELIVER_GROUP.to_owned(),
+        max_ack_pending: store.parts.settings.load().max_ack_pending.into(),
+        metadata: [(NAK_FREES_SLOT.to_owned(), "true".to_owned())].into(),
+        ..config(&push_name)
+    };
+    adapt(store, pushing, wanted, Some(rules)).await.map(|_| Supply::Push)
+}
+
+/// Creates a consumer, or widens the `existing` one for a member. `rules` is `None` if members are known to have differed.
+async fn adapt(
+    store: &Store,
+    mut existing: Option<Group>,
+    mut wanted: ConsumerConfig,
+    rules: Option<&str>,
+) -> Result<Group, StoreError> {
+    let name = &wanted.durable_name;
+    if existing.is_none() {
+        let mut first = wanted.clone();
+        first.metadata.extend(rules.map(|rules| (RULES.to_owned(), rules.to_owned())));
         existing = match consumer::create(store, first, ConsumerCreateAction::Create).await {
             Ok(info) => info.config.map(|config| Group { config, ack_floor: Seq::NONE }),
             Err(StoreError::Refused(error)) if error.err_code == code::CONSUMER_ALREADY_EXISTS => {
-                Group::load(store, &name).await?
+                Group::load(store, name).await?
             }
-            // The account may have no room for a further consumer.
-            Err(StoreError::Refused(_)) if pushing.is_some() => return Ok(Supply::Push),
             Err(error) => return Err(error),
         };
     }
     let group = existing.ok_or_else(|| StoreError::unavailable(format_args!("{name} was just deleted")))?;
-    let wanted = config(group.idle_max().max(idle_max));
-    if wanted.inactive_threshold != group.config.inactive_threshold
-        || wanted.ack_wait != group.config.ack_wait
-        || group.rules().is_some_and(|all| all != rules)
+    let ConsumerConfig { deliver_policy, opt_start_seq, inactive_threshold, .. } = group.config;
+    if inactive_threshold < wanted.inactive_threshold || group.rules().is_some_and(|all| Some(all) != rules) {
+        wanted.inactive_threshold = wanted.inactive_threshold.max(inactive_threshold);
+        let wider = ConsumerConfig { deliver_policy, opt_start_seq, ..wanted };
+        consumer::create(store, wider, ConsumerCreateAction::default()).await?;
+    }
+    Ok(group)
+}
+
+/// Waits until no member that has left may still delete the consumer. The caller has just begun to listen for offers.
+///
+/// Each side announces itself to all servers before it looks for the other, so at least one of them sees the other.
+pub(crate) async fn wait_for_leavers(store: &Store, filter: &str) {
+    store.flush_subscriptions().await;
+    let (ending, deadline) = (ending_subject(filter), clock::monotonic() + store.timeout());
+    while store.router().has_literal_interest(&store.account, ending.as_bytes())
+        && clock::monotonic() < deadline
     {
-        let ConsumerConfig { deliver_policy, opt_start_seq, .. } = group.config;
-        let updated = ConsumerConfig { deliver_policy, opt_start_seq, ..wanted };
-        consumer::create(store, updated, ConsumerCreateAction::default()).await?;
+        tokio::time::sleep(ENDING_POLL_INTERVAL).await;
     }
-    if pushing.is_some() && !is_pushing {
-        consumer::delete(store, &push_name).await?;
-    }
-    Ok(Supply::Pull { batch_max: group.config.max_batch })
 }
 
 /// Deletes the consumers of those filters that no session has any more. The caller has left them, also in its stored record. After
@@ -138,15 +174,15 @@ pub(crate) async fn end_unused(store: &Store, filters: Vec<String>) {
 }
 
 async fn try_end_unused(store: &Store, filters: Vec<String>) -> Result<(), StoreError> {
-    let names = |filter: &str| [name(filter), push_name(filter)];
-    let is_used = |filter: &str| names(filter).iter().any(|name| has_connected_member(store, name));
     // Of two members that leave at once, at least one then sees that the other has left.
     store.flush_subscriptions().await;
     let (mut unused, mut may_have_absent) = (BTreeSet::new(), false);
     for filter in filters {
-        if !is_used(&filter) {
-            let group = Group::load(store, &name(&filter)).await?;
-            may_have_absent |= group.is_none_or(|group| group.idle_max() > IDLE_MIN);
+        // A push consumer ends by inactivity, because a member on a server of release 0.7 would not wait for its deletion.
+        if !has_connected_member(store, &filter)
+            && let Some(group) = Group::load(store, &name(&filter)).await?
+        {
+            may_have_absent |= group.idle_max() > IDLE_MIN;
             unused.insert(filter);
         }
     }
@@ -169,14 +205,21 @@ async fn try_end_unused(store: &Store, filters: Vec<String>) -> Result<(), Store
         }
     }
     for filter in unused {
-        if !is_used(&filter) {
-            let [name, push_name] = names(&filter);
-            try_join(consumer::delete(store, &name), consumer::delete(store, &push_name)).await?;
+        let _ending =
+            LocalClient::subscribe(store.router(), &store.account, ending_subject(&filter).as_bytes(), 0);
+        store.flush_subscriptions().await;
+        if !has_connected_member(store, &filter) {
+            consumer::delete(store, &name(&filter)).await?;
         }
     }
     Ok(())
 }
 
-fn has_connected_member(store: &Store, consumer: &str) -> bool {
-    store.router().has_literal_interest(&store.account, handover::offer_subject(consumer).as_bytes())
+fn has_connected_member(store: &Store, filter: &str) -> bool {
+    store.router().has_literal_interest(&store.account, handover::offer_subject(filter).as_bytes())
+}
+
+/// It has a subscriber while a member that has left decides on the end of the group. Nothing is published on it.
+fn ending_subject(filter: &str) -> String {
+    format!("{}.ending", consumer::deliver_subject(&push_name(filter)))
 }

@@ -14,7 +14,7 @@ use levee_router::local_client::{Received, Request};
 
 use crate::account::Account;
 use crate::consumer;
-use crate::group::Group;
+use crate::group::{self, Group};
 use crate::store::{MESSAGES, Store};
 
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,19 +24,20 @@ const ATTEMPTS_MIN: u64 = 5;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Where the members of a shared subscription get offers.
-pub(crate) fn offer_subject(consumer: &str) -> String {
-    format!("{}.offer", consumer::deliver_subject(consumer))
+pub(crate) fn offer_subject(filter: &str) -> String {
+    format!("{}.offer", consumer::deliver_subject(&group::push_name(filter)))
 }
 
 /// Where one member gets the messages that it has accepted.
-pub(crate) fn member_subject(consumer: &str, member: &str) -> String {
-    format!("{}.to.{member}", consumer::deliver_subject(consumer))
+pub(crate) fn member_subject(filter: &str, member: &str) -> String {
+    format!("{}.to.{member}", consumer::deliver_subject(&group::push_name(filter)))
 }
 
 /// Finds another member for a message, which has its publisher's subject. `rules` are those of the member that has it now.
-pub(crate) async fn run(account: Arc<Account>, consumer: String, rules: String, message: Received) {
+pub(crate) async fn run(account: Arc<Account>, filter: String, rules: String, message: Received) {
     let store = &account.store;
-    let group = match Group::load(store, &consumer).await {
+    let Some(ack) = AckReply::parse(&message.reply) else { return };
+    let group = match Group::load(store, ack.consumer).await {
         Ok(Some(group)) => group,
         Ok(None) => return,
         Err(error) => return tracing::debug!("failed to hand over a shared MQTT message: {error}"),
@@ -44,10 +45,9 @@ pub(crate) async fn run(account: Arc<Account>, consumer: String, rules: String, 
     let response = if group.rules() == Some(&rules) {
         // No member has ever had the permission.
         Bytes::new()
-    } else if offer(store, &consumer, &message).await {
+    } else if offer(store, &filter, &message).await {
         return;
     } else {
-        let Some(ack) = AckReply::parse(&message.reply) else { return };
         let delay = retry_delay(store.now().since(ack.timestamp).to_std(), ack.attempt, group.idle_max());
         delay.map_or_else(Bytes::new, |delay| format!("-NAK {}ms", delay.as_millis()).into())
     };
@@ -59,16 +59,16 @@ pub(crate) async fn run(account: Arc<Account>, consumer: String, rules: String, 
 }
 
 /// Returns whether a member was sent the message.
-async fn offer(store: &Store, consumer: &str, message: &Received) -> bool {
+async fn offer(store: &Store, filter: &str, message: &Received) -> bool {
     let Received { subject, reply, header, payload, .. } = message;
     let offer =
-        Request { subject: offer_subject(consumer).into(), header: Bytes::new(), payload: subject.clone() };
+        Request { subject: offer_subject(filter).into(), header: Bytes::new(), payload: subject.clone() };
     let Ok(Ok(accepted)) =
         tokio::time::timeout(OFFER_TIMEOUT, store.streams.requester().request(offer)).await
     else {
         return false;
     };
-    let to = member_subject(consumer, &String::from_utf8_lossy(&accepted.payload));
+    let to = member_subject(filter, &String::from_utf8_lossy(&accepted.payload));
     let subject = [MESSAGES.prefix.as_bytes(), subject].concat();
     let delivery = MessageRef { subject: &subject, reply, header, payload };
     store.router().has_literal_interest(&store.account, to.as_bytes())

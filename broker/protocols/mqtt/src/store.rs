@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
+use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
     ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig, call, code,
 };
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
@@ -161,6 +163,16 @@ impl Store {
     /// Waits until the other servers know the subscriptions of this one.
     pub(crate) async fn flush_subscriptions(&self) {
         self.parts.peers.flush(FLUSH_TIMEOUT).await;
+    }
+
+    /// The cluster's feature level. A server without JetStream has to ask for it.
+    pub(crate) async fn feature_level(&self) -> Result<FeatureLevel, StoreError> {
+        if let Some(level) = (self.parts.level)() {
+            return Ok(level);
+        }
+        // The offset skips all streams.
+        let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
+        Ok(self.call(call::site_status(&request)).await?.feature_level.unwrap_or_default())
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {

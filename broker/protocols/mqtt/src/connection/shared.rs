@@ -185,12 +185,21 @@ impl Connection {
         let member = feed.shared.members.entry(number).or_insert_with(|| Member {
             filter: subscription.filter.clone(),
             _listening: [
-                listen(handover::offer_subject(&name), ""),
-                listen(handover::member_subject(&name, &member_token(&self.account, &self.client)), ""),
+                listen(handover::offer_subject(&subscription.filter), ""),
+                listen(
+                    handover::member_subject(
+                        &subscription.filter,
+                        &member_token(&self.account, &self.client),
+                    ),
+                    "",
+                ),
             ],
             source: None,
             check_at: None,
         });
+        if member.source.is_none() {
+            group::wait_for_leavers(store, &subscription.filter).await;
+        }
         let rules = rules(&self.client, subscription);
         match group::provide(store, &self.session.record, subscription, &rules).await? {
             Supply::Pull { batch_max } => {
@@ -219,8 +228,8 @@ impl Connection {
                 return false;
             }
             Some(shared) => {
-                let (name, rules) = (group::name(&shared.filter), rules(&self.client, shared));
-                let handover = handover::run(Arc::clone(&self.account), name, rules, message.clone());
+                let (filter, rules) = (shared.filter.clone(), rules(&self.client, shared));
+                let handover = handover::run(Arc::clone(&self.account), filter, rules, message.clone());
                 feed.shared.handovers.push(tasks::spawn("MQTT handover", handover));
             }
             None => feed.refuse(message.reply.clone()),
