@@ -88,7 +88,7 @@ fn document(console: &Console, viewer: &Viewer, level: FeatureLevel) -> Value {
         Viewer::Local(_) => ("local", None),
         Viewer::LoggedIn(_) => ("user", None),
     };
-    let gateway = client.and(policy.config.frontend::<levee_gateway::GatewayBlock>());
+    let gateway = client.and_then(|_| policy.config.frontend::<levee_gateway::GatewayBlock>());
     json!({
         "mode": policy.config.levee.console,
         "access": access,
