@@ -18,6 +18,7 @@
 //! | `service` | incoming links |
 //! | `urls` | the client URLs of all nodes |
 //! | `receive` | processes a peer's records |
+//! | `reroute` | sends on a queue group's message that no member here has taken |
 //! | `gate` | rejects foreign protocols on the cluster port |
 //! | `credentials` | user and password between nodes |
 //! | `tls` | mutual TLS between nodes, and which certificates belong to this cluster |
@@ -47,6 +48,7 @@ mod pause;
 mod receive;
 mod refusal;
 mod refused;
+mod reroute;
 mod round_trip;
 pub mod routes;
 pub mod rpc;

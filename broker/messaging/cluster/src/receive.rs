@@ -11,19 +11,18 @@ use levee_protocol::subject;
 use levee_protocol::time::Timestamp;
 use levee_router::interest::PeerInterest;
 use levee_router::outbound::TrafficCount;
-use levee_router::peer_frames::{self, Hop, Malformed};
+use levee_router::peer_frames::{self, Malformed};
 use levee_router::peer_queue::Link;
 use levee_router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use levee_router::stage::{Stage, Staged};
 use levee_router::stall_budget::StallBudget;
-use levee_router::table::{AccountTable, Interest};
 use levee_router::yield_budget::YieldBudget;
-use levee_runtime::rng::Rng;
 use levee_runtime::{names, tasks};
 use prost::Message;
 use tonic::Streaming;
 
 use crate::proto::{Frame, Identity, frame};
+use crate::reroute::Passed;
 use crate::timeouts::Timeouts;
 use crate::{CallError, Peer, PeerEvent, Peers};
 
@@ -232,8 +231,10 @@ impl Receiver {
         let named = (routed.plain, &routed.queues[..]);
         let (copies, untaken) = self.stage.deliver_routed(&table.name, route_at, route, &staged, named);
         settle_uncounted(&mut self.stage, route);
-        if routed.hop != Hop::Last {
-            untaken.for_each(|queue| reroute(&mut self.stage, table, &staged, queue, self.node, routed.hop));
+        for queue in untaken {
+            if let Some(passed) = Passed::after(routed.hop, self.node, &self.peers) {
+                passed.send_on(&mut self.stage, table, &staged, queue);
+            }
         }
         Ok(copies + looked_up)
     }
@@ -331,39 +332,6 @@ impl Receiver {
     }
 }
 
-/// Forwards a message to a queue group member on another node, because the last local member left before the
-/// sender learned of it, or may not receive the subject.
-#[cold]
-fn reroute(
-    stage: &mut Stage,
-    table: &AccountTable,
-    staged: &Staged<'_>,
-    queue: &[u8],
-    from: NodeId,
-    hop: Hop,
-) {
-    let mut links = Vec::new();
-    table.for_each_match(staged.to, |interest| {
-        if let Interest::Remote(remote) = interest
-            && *remote.queue == *queue
-            && (remote.link.node() != from || hop == Hop::Returnable)
-            && !remote.origin.is_same_leaf(stage.origin)
-            && remote.link.is_connected()
-        {
-            links.push(Arc::clone(&remote.link));
-        }
-    });
-    if !links.is_empty() {
-        // Only the sender's members are known to be allowed this subject.
-        let (chosen, hop) = match links.iter().find(|link| link.node() == from) {
-            // They may have left too.
-            Some(sender) => (sender, Hop::First),
-            None => (&links[Rng::new().below(links.len())], Hop::Last),
-        };
-        stage.reroute(chosen, &table.name, staged, queue, hop);
-    }
-}
-
 /// Counts a running call down, also when its handler panics.
 struct Running(Arc<AtomicUsize>);
 
@@ -418,7 +386,7 @@ mod tests {
                 &staged,
                 true,
                 std::iter::empty(),
-                Hop::First,
+                peer_frames::Hop::First,
                 Default::default(),
             );
         }

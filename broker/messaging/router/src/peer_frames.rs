@@ -6,7 +6,7 @@
 //! sync     := (nothing): the sender's earlier interest is dropped
 //! interest := text(account) | text(subject) | text(queue) | varint(count) | [origin] u64
 //! message  := flags u8 | text(account) | text(subject) | [to] text | [reply] text | [queues] varint(n) text*n
-//!             | [origin] u64 | [header] text | payload
+//!             | [origin] u64 | [passed] text | [header] text | payload
 //! forward  := kind u8 | payload
 //! call     := id u64 | kind u8 | payload
 //! answer   := id u64 | status u8 | payload
@@ -64,15 +64,18 @@ const HAS_HEADER: u8 = 16;
 const LAST_HOP: u8 = 32;
 const HAS_ORIGIN: u8 = 64;
 const RETURNABLE: u8 = 128;
+const HAS_PASSED: u8 = LAST_HOP | RETURNABLE;
 
-/// Whether a node that finds no member of the queue group it was sent a message for may send it to another node.
+/// Where a node that has no taker for a queue group's message may send it next.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Hop {
-    /// It may be forwarded once, to a third node.
+pub enum Hop<'a> {
+    /// To any node but the sender.
     First,
-    /// It may be sent back, because the sender has members of its own.
+    /// To any node, because the sender has members of its own.
     Returnable,
-    /// It was forwarded already.
+    /// To any node but these, which had no taker either. Their ids take eight bytes each. It needs feature level 8.
+    Passed(&'a [u8]),
+    /// Nowhere.
     Last,
 }
 
@@ -164,7 +167,7 @@ pub fn put_message<'a>(
     staged: &Staged<'_>,
     plain: bool,
     queues: impl Iterator<Item = &'a [u8]> + Clone,
-    hop: Hop,
+    hop: Hop<'_>,
     origin: Origin,
 ) {
     let MessageRef { subject, reply, header, payload } = staged.message;
@@ -179,6 +182,7 @@ pub fn put_message<'a>(
             | flag(!header.is_empty(), HAS_HEADER)
             | flag(hop == Hop::Last, LAST_HOP)
             | flag(hop == Hop::Returnable, RETURNABLE)
+            | flag(matches!(hop, Hop::Passed(_)), HAS_PASSED)
             | flag(origin != Origin::NONE, HAS_ORIGIN),
     );
     put_text(out, account.as_str().as_bytes());
@@ -196,6 +200,9 @@ pub fn put_message<'a>(
         }
     }
     put_origin(out, origin);
+    if let Hop::Passed(nodes) = hop {
+        put_text(out, nodes);
+    }
     if !header.is_empty() {
         put_text(out, header);
     }
@@ -217,7 +224,7 @@ pub struct RoutedMessage<'a> {
     /// The groups of which a member here gets it.
     pub queues: Vec<&'a [u8]>,
     /// Whether it may be forwarded again.
-    pub hop: Hop,
+    pub hop: Hop<'a>,
     /// The cluster behind a leaf link that it came from, if any.
     pub origin: Origin,
 }
@@ -242,17 +249,18 @@ pub fn message(body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
         }
     }
     let origin = if flags & HAS_ORIGIN != 0 { origin(&mut body)? } else { Origin::NONE };
+    let hop = match flags & HAS_PASSED {
+        0 => Hop::First,
+        RETURNABLE => Hop::Returnable,
+        LAST_HOP => Hop::Last,
+        _ => Hop::Passed(text(&mut body)?),
+    };
     let header = if flags & HAS_HEADER != 0 { text(&mut body)? } else { &[] };
     // They would become part of a control line.
     if [subject, to, reply].iter().any(|text| text.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n'))) {
         return Err(Malformed);
     }
     let message = MessageRef { subject, reply, header, payload: body.rest() };
-    let hop = match flags & (LAST_HOP | RETURNABLE) {
-        0 => Hop::First,
-        RETURNABLE => Hop::Returnable,
-        _ => Hop::Last,
-    };
     Ok(RoutedMessage { account, to, message, plain: flags & TO_PLAIN != 0, queues, hop, origin })
 }
 
@@ -325,7 +333,7 @@ mod tests {
             header in prop::collection::vec(any::<u8>(), 0..200),
             payload in prop::collection::vec(any::<u8>(), 0..200),
             plain in any::<bool>(),
-            hop in prop_oneof![Just(Hop::First), Just(Hop::Returnable), Just(Hop::Last)],
+            hop in prop_oneof![Just(Hop::First), Just(Hop::Returnable), Just(Hop::Passed(&[7; 16])), Just(Hop::Last)],
             origin in prop_oneof![Just(0), any::<u64>()].prop_map(Origin),
         ) {
             let to = to.unwrap_or_else(|| subject.clone());

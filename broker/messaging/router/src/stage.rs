@@ -332,7 +332,7 @@ impl Stage {
         account: &AccountName,
         staged: &Staged<'_>,
         queue: &[u8],
-        hop: Hop,
+        hop: Hop<'_>,
     ) {
         let slot = self.link_slot(link);
         self.stage_for_peer(slot, account, staged, false, [queue].into_iter(), hop);
@@ -369,7 +369,7 @@ impl Stage {
         staged: &Staged<'_>,
         plain: bool,
         queues: impl Iterator<Item = &'a [u8]> + Clone,
-        hop: Hop,
+        hop: Hop<'_>,
     ) -> usize {
         let slot = &mut self.links[at as usize];
         if !slot.to.is_connected() {

@@ -157,19 +157,22 @@ async fn a_message_for_a_member_that_has_just_left_returns_to_one_on_the_senders
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_burst_reaches_the_last_member_when_those_on_two_nodes_have_had_their_limit() {
-    let nodes = trio().await;
-    let [one, two, three] = &nodes;
-    let _near = subscriber(one, "SUB q g 1\r\nUNSUB 1 5\r\n").await;
-    let _far = subscriber(two, "SUB q g 1\r\nUNSUB 1 5\r\n").await;
-    let mut stays = subscriber(three, "SUB q g 1\r\n").await;
+async fn a_burst_reaches_the_last_member_when_those_on_four_nodes_have_had_their_limit() {
+    let first = Node::start(1, &[]);
+    let mut nodes: Vec<Node> = (2..=5).map(|id| Node::start(id, &[first.address])).collect();
+    nodes.push(first);
+    let mut limited = Vec::new();
+    for node in &nodes[1..] {
+        limited.push(subscriber(node, "SUB q g 1\r\nUNSUB 1 5\r\n").await);
+    }
+    let mut stays = subscriber(&nodes[0], "SUB q g 1\r\n").await;
     let known = |node: &Node| node.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>();
-    wait_until("interest spread", || nodes.iter().all(|node| known(node) == 2)).await;
+    wait_until("interest spread", || nodes.iter().all(|node| known(node) == 4)).await;
 
-    let mut publisher = one.server.client().await;
+    let mut publisher = nodes[1].server.client().await;
     publisher.send(&"PUB q 1\r\nx\r\n".repeat(300)).await;
 
-    stays.expect(&"MSG q 1 1\r\nx\r\n".repeat(290)).await;
+    stays.expect(&"MSG q 1 1\r\nx\r\n".repeat(280)).await;
     stays.expect_nothing().await;
 }
 
