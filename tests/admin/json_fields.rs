@@ -173,19 +173,18 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     create_account(east).await?;
 
     fields.run(west, "site protect", &from_east).await?;
-    fields.poll(west, "site drill", &format!("--from east {ALL}"), r#""is_ready":true"#).await?;
+    fields.poll(west, "site drill", &from_east, r#""is_ready":true"#).await?;
     fields.run(east, "site status", ALL).await?;
     // A stream that has the subject of a standby is a conflict.
     let client = west.client(0).await?;
     api_ok(&client, "STREAM.CREATE.RIVAL", &json!({ "name": "RIVAL", "subjects": ["s"] })).await?;
     fields.run(west, "site status", ALL).await?;
-    fields.run(west, "site drill", &format!("--from east {ALL}")).await?;
-    for command in ["site protect", "site switchover"] {
+    for command in ["site protect", "site drill", "site switchover"] {
         fields.run(west, command, &format!("{from_east} --dry-run")).await?;
     }
     api_ok(&client, "STREAM.DELETE.RIVAL", &Value::Null).await?;
     fields.run(west, "site switchover", &from_east).await?;
-    fields.poll(east, "site drill", &format!("--from west {ALL}"), r#""is_ready":true"#).await?;
+    fields.poll(east, "site drill", &from_west, r#""is_ready":true"#).await?;
 
     // West stores messages that east never gets.
     sites.east.cluster.stop(0).await?;
