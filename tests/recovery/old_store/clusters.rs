@@ -27,6 +27,21 @@ const STORED_PORTS: &str = "1 2 3";
 const LOAD: &str = "LOAD";
 
 #[tokio::test]
+async fn a_killed_cluster_of_the_first_release_opens_whole() -> Result<()> {
+    opens_whole(Release::FIRST).await
+}
+
+#[tokio::test]
+async fn a_killed_cluster_of_the_second_release_opens_whole() -> Result<()> {
+    opens_whole(Release::SECOND).await
+}
+
+#[tokio::test]
+async fn a_killed_cluster_of_the_third_release_opens_whole() -> Result<()> {
+    opens_whole(Release::THIRD).await
+}
+
+#[tokio::test]
 async fn a_killed_cluster_of_the_fourth_release_opens_whole() -> Result<()> {
     opens_whole(Release::FOURTH).await
 }

@@ -253,7 +253,8 @@ def partitions(shop: Journal, level: int) -> Case:
     yield
     shop.api("STREAM.CREATE.visits", name="visits", subjects=["visits.*"], metadata=metadata, **COMMON)
     if level >= 3:
-        shop.stream("SEEN", sources=[{"name": "visits"}])
+        # Level 3 refuses it.
+        shop.api("STREAM.CREATE.SEEN", name="SEEN", sources=[{"name": "visits"}], **COMMON)
         for key in "abcd":
             shop.send(f"sales.{key}", "names the whole stream", {"Nats-Expected-Stream": "sales"})
         config = shop.client.api("STREAM.INFO.sales~0")["config"]
