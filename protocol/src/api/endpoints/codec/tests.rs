@@ -20,7 +20,7 @@ fn pin<T: Carried, R>(call: Call<R>, path: &str, body: &str) -> Endpoint {
     assert_eq!((call.target.to_string().as_str(), str::from_utf8(&call.body)), (path, Ok(body)));
     assert_eq!(identify(path, body), T::ENDPOINT);
     assert_eq!(T::decode(body.as_bytes()).unwrap().encode(), call.body);
-    assert_eq!(call.target.endpoint, T::ENDPOINT.carrier());
+    assert_eq!(call.target.endpoint.carrier(), T::ENDPOINT.carrier());
     T::ENDPOINT
 }
 
