@@ -127,7 +127,7 @@ impl CalloutClient {
         now: Timestamp,
     ) -> Result<Token<UserClaims>, Rejection> {
         let user_key = KeyPair::new_user().public_key();
-        let request = self.request(service, given, (user_name, &user_key), now);
+        let request = self.request(service, given, user_name, &user_key, now);
         let response = self.exchange(service, jwt::encode(&request, &self.key).map_err(failed)?).await?;
         let response =
             Token::<ResponseClaims>::decode(&String::from_utf8_lossy(&response)).map_err(failed)?;
@@ -175,7 +175,8 @@ impl CalloutClient {
         &self,
         service: &Service<'_>,
         given: &Credentials<'_>,
-        (user_name, user_key): (&str, &str),
+        user_name: &str,
+        user_key: &str,
         now: Timestamp,
     ) -> Value {
         let client = &given.client;

@@ -11,12 +11,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::{BoxFuture, FutureExt as _, join_all, poll_immediate};
-use governor::clock::Clock as _;
-use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use governor::clock::Clock;
+use governor::middleware::NoOpMiddleware;
+use governor::state::{InMemoryState, NotKeyed};
+use governor::{Quota, RateLimiter};
 use levee_config::levee::{Rate, RateLimit};
 use levee_protocol::ids::AccountName;
-use levee_runtime::tasks;
+use levee_runtime::{clock, tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 /// A bucket counts bytes in units, so that a token takes at least a microsecond and whole nanoseconds are precise enough.
 const UNITS_PER_SECOND_MAX: u64 = 1_000_000;
@@ -42,9 +45,21 @@ pub struct Buckets {
     turn: Arc<Semaphore>,
 }
 
+/// The time since a bucket was made, by the clock of the timers that wait for its tokens.
+#[derive(Debug)]
+struct Age(Instant);
+
+impl Clock for Age {
+    type Instant = Duration;
+
+    fn now(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
 #[derive(Debug)]
 struct Bucket {
-    limiter: DefaultDirectRateLimiter,
+    limiter: RateLimiter<NotKeyed, InMemoryState, Age, NoOpMiddleware<Duration>>,
     unit: u64,
     capacity: NonZeroU32,
 }
@@ -57,11 +72,8 @@ impl Bucket {
                 .unwrap_or(NonZeroU32::MIN)
         };
         let capacity = units(burst);
-        Self {
-            limiter: RateLimiter::direct(Quota::per_second(units(per_second)).allow_burst(capacity)),
-            unit,
-            capacity,
-        }
+        let quota = Quota::per_second(units(per_second)).allow_burst(capacity);
+        Self { limiter: RateLimiter::direct_with_clock(quota, Age(clock::monotonic())), unit, capacity }
     }
 
     fn try_take(&self, amount: u64) -> Result<(), Throttled> {

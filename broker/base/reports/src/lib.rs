@@ -24,6 +24,7 @@ pub mod statsz;
 pub mod subsz;
 pub mod system;
 pub mod varz;
+pub mod view;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -2,6 +2,7 @@
 //! or spawns, so that a simulation can replace them.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod backoff;
 pub mod blocking;
 pub mod budget;
 pub mod clock;

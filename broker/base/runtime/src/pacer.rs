@@ -5,8 +5,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A timeline on which each piece of work takes the time that it costs, after all earlier ones. It reads no clock
-/// and never sleeps. By default, idle time earns no burst.
+use crate::clock;
+
+/// The time that `bytes` take at a rate. `None` for the rate 0, which is no limit.
+#[must_use]
+pub fn cost(bytes: u64, bytes_per_second: u64) -> Option<Duration> {
+    bytes.saturating_mul(1_000_000_000).checked_div(bytes_per_second).map(Duration::from_nanos)
+}
+
+/// A timeline on which each piece of work takes the time that it costs, after all earlier ones. By default,
+/// idle time earns no burst.
 #[derive(Debug, Default)]
 pub struct Pacer {
     burst: Duration,
@@ -26,6 +34,16 @@ impl Pacer {
         let mut paid_at = self.paid_at.lock();
         let start = self.start(*paid_at, now);
         *paid_at.insert(start + cost)
+    }
+
+    /// Waits until `bytes` more are within the rate. A rate of 0 is no limit.
+    pub async fn pace(&self, bytes: u64, bytes_per_second: u64) {
+        let Some(cost) = cost(bytes, bytes_per_second) else { return };
+        let now = clock::monotonic();
+        let paid_at = self.reserve(cost, now);
+        if paid_at > now {
+            tokio::time::sleep_until(paid_at).await;
+        }
     }
 
     /// Adds work that does not wait. It delays later work until at most `debt_max` from now.
@@ -49,7 +67,6 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -61,6 +78,20 @@ mod tests {
 
         assert_eq!((pacer.reserve(SECOND, now), pacer.is_in_debt(now)), (now, false));
         assert_eq!((pacer.reserve(SECOND, now), pacer.is_in_debt(now)), (now + SECOND, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_transfers_share_the_rate() {
+        let (pacer, begun) = (Pacer::with_burst(SECOND), clock::monotonic());
+        let transfer = async |rate| {
+            for _ in 0..10 {
+                pacer.pace(500, rate).await;
+            }
+        };
+
+        futures::future::join3(transfer(1000), transfer(1000), transfer(0)).await;
+
+        assert_eq!(begun.elapsed().as_secs(), 9);
     }
 
     #[test]

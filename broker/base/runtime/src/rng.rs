@@ -1,7 +1,9 @@
 //! The only source of randomness, for queue group selection, backoff and closing order. Nothing replicated or
 //! secret depends on it.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// A small, fast stream of random numbers (splitmix64). Each task has its own.
 #[derive(Clone, Debug)]
@@ -40,6 +42,11 @@ impl Rng {
     pub fn below(&mut self, bound: usize) -> usize {
         // Multiply and shift: no division, and a bias of at most bound / 2^64.
         usize::try_from((u128::from(self.draw()) * bound as u128) >> 64).unwrap_or(0)
+    }
+
+    /// `delay` times a random one of the `factors`, so that those who failed together do not retry together.
+    pub fn jitter(&mut self, delay: Duration, factors: Range<f64>) -> Duration {
+        delay.mul_f64(factors.start + (factors.end - factors.start) * self.below(1000) as f64 / 1000.0)
     }
 }
 

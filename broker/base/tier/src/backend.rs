@@ -50,7 +50,7 @@ impl Backend {
     pub(crate) fn new(settings: &Settings) -> Result<Self, InvalidSettings> {
         Ok(match &settings.location {
             Location::S3 { bucket, prefix } => {
-                Self::S3(Bucket::new((bucket, prefix), settings, &|name| std::env::var(name).ok())?)
+                Self::S3(Bucket::new(bucket, prefix, settings, &|name| std::env::var(name).ok())?)
             }
             Location::Directory(root) => Self::Directory(root.clone()),
         })

@@ -17,7 +17,8 @@ const CACHE_SHARE: u64 = 8;
 pub(crate) fn window(
     cache: &Cache,
     previous: Option<&Object>,
-    (object, frame): (&Object, usize),
+    object: &Object,
+    frame: usize,
     following: impl Iterator<Item = Object>,
 ) -> Vec<(Object, usize)> {
     let before = match frame.checked_sub(1) {
@@ -59,7 +60,7 @@ mod tests {
     fn read(cache: &Cache, objects: &[Object], at: usize, frame: usize) -> String {
         cache.slot(&objects[at], frame).0.is_used.store(true, Ordering::Relaxed);
         let window =
-            window(cache, objects[..at].last(), (&objects[at], frame), objects[at + 1..].iter().cloned());
+            window(cache, objects[..at].last(), &objects[at], frame, objects[at + 1..].iter().cloned());
         window.iter().map(|(object, frame)| format!("{}{frame}", object.name())).collect::<Vec<_>>().join(" ")
     }
 

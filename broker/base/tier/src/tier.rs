@@ -218,12 +218,13 @@ impl Tier {
     pub fn read_ahead(
         &self,
         previous: Option<&Object>,
-        (object, id): (&Object, u64),
+        object: &Object,
+        id: u64,
         following: impl Iterator<Item = Object>,
     ) {
         let Ok(frame) = object.frame_of(id) else { return };
         for (object, frame) in
-            crate::read_ahead::window(&self.shared.cache, previous, (object, frame), following)
+            crate::read_ahead::window(&self.shared.cache, previous, object, frame, following)
         {
             let Some(permit) = self.shared.reads.try_acquire_spare() else { return };
             if let (slot, true) = self.shared.cache.slot(&object, frame) {

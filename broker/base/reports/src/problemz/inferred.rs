@@ -1,7 +1,7 @@
-//! The problems that a reader finds in the other reports of a server that gave it no list, such as an earlier release or
-//! nats-server. A server uses the same functions for its own list, so that both have the same words.
+//! The problems that a reader finds in the other reports of a server that gave it no list, such as nats-server.
+//! A server uses the same functions for its own list, so that both have the same words.
 
-use levee_protocol::api::{ClusterInfo, StreamConfig, StreamSourceInfo};
+use levee_protocol::api::{StreamConfig, StreamSourceInfo};
 
 use super::kinds::{
     MIRROR_BROKEN, NO_META_LEADER, SERVER_OFFLINE, SERVER_UNHEALTHY, SERVERS_PARTITIONED, STREAM_DEGRADED,
@@ -75,35 +75,4 @@ pub fn missing_replicas(stream: &Affected, actual: usize, config: &StreamConfig)
 pub fn broken_origin(stream: &Affected, origin: &StreamSourceInfo) -> Option<Problem> {
     let cause = format!("cannot copy from {}: {}", origin.name, origin.error.as_ref()?.description);
     Some(MIRROR_BROKEN.of(Affected { remote_stream: Some(origin.name.clone()), ..stream.clone() }, cause))
-}
-
-/// A stream as one replica reports it.
-pub struct Replica<'a> {
-    pub stream: Affected,
-    pub is_leader: bool,
-    pub config: Option<&'a StreamConfig>,
-    pub cluster: &'a ClusterInfo,
-    /// Its mirror or sources.
-    pub origins: Vec<&'a StreamSourceInfo>,
-}
-
-impl Replica<'_> {
-    /// A follower knows only whether there is a leader, and which servers are offline.
-    #[must_use]
-    pub fn problems(&self) -> Vec<Problem> {
-        let Self { stream, is_leader, config, cluster, origins } = self;
-        if cluster.leader.is_empty() {
-            return vec![no_leader(stream.clone())];
-        }
-        let actual = cluster.replicas.len() + 1;
-        let missing =
-            config.filter(|_| *is_leader).and_then(|config| missing_replicas(stream, actual, config));
-        let impaired = cluster.replicas.iter().filter(|peer| peer.offline || (*is_leader && !peer.current));
-        let impaired = impaired.map(|peer| {
-            let state = if peer.offline { "is offline" } else { "is catching up" };
-            STREAM_DEGRADED.of(stream.clone().on(&peer.name), format!("{} {state}", peer.name))
-        });
-        let broken = origins.iter().filter_map(|origin| broken_origin(stream, origin));
-        missing.into_iter().chain(impaired).chain(broken).collect()
-    }
 }

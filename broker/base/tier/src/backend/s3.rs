@@ -44,7 +44,8 @@ pub(crate) struct Bucket {
 
 impl Bucket {
     pub(super) fn new(
-        (bucket, prefix): (&str, &str),
+        bucket: &str,
+        prefix: &str,
         settings: &Settings,
         environment: Environment<'_>,
     ) -> Result<Self, InvalidSettings> {
