@@ -2,11 +2,14 @@
 //!
 //! A level names a set of apply rules, replicated commands and row encodings. Each Raft group records its
 //! level in its log, so all replicas apply an entry by the same rules, whichever release they run. Each build
-//! supports a [`LevelRange`] and sends it in its handshakes.
+//! serves at a [`LevelRange`] and sends it in its handshakes. Older levels are only replayed, by the core's old rules.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+/// What to do with a cluster whose servers are too old to work with this build.
+pub const UPGRADE_STEP: &str = "upgrade that cluster to 0.7.0 and finalize it, or stop all its servers and start them on the new version";
 
 /// A set of apply rules, replicated commands and row encodings.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
@@ -14,35 +17,29 @@ use serde::{Deserialize, Serialize};
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// The first release (store format 2, peer format 7). A log that records no level is at this one.
-    pub const V1: Self = Self(1);
-    /// The second release (store format 3).
-    pub const V2: Self = Self(2);
-    /// The third release (store format 4).
-    pub const V3: Self = Self(3);
-    /// The fourth release (store format 5).
-    pub const V4: Self = Self(4);
-    /// The fifth release, 0.5.0 (store format 6).
-    pub const V5: Self = Self(5);
-    /// The sixth release, 0.6.0 (store format 7).
-    pub const V6: Self = Self(6);
-    /// The seventh release, 0.7.0 (store format 8).
-    pub const V7: Self = Self(7);
-    /// 0.8.0, which is not yet released (store format 9).
+    /// 0.8.0, which is not yet released.
     pub const V8: Self = Self(8);
+    /// The previous release's level, and the oldest at which a server serves. Older ones are only replayed.
+    pub const FLOOR: Self = Self(7);
     /// The level at which this build starts a new cluster.
     pub const LATEST: Self = Self::V8;
 
-    /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
+    /// Whether this is the first level, which stored data leaves unrecorded.
     #[must_use]
     pub fn is_v1(&self) -> bool {
-        *self == Self::V1
+        *self == Self::default()
+    }
+
+    /// The format that a store needs for data of this level.
+    #[must_use]
+    pub const fn store_format(self) -> u32 {
+        self.0 + 1
     }
 }
 
 impl Default for FeatureLevel {
     fn default() -> Self {
-        Self::V1
+        Self(1)
     }
 }
 
@@ -63,19 +60,13 @@ pub struct LevelRange {
 
 impl LevelRange {
     /// The range of this build.
-    pub const SUPPORTED: Self = Self { min: FeatureLevel::V1, max: FeatureLevel::LATEST };
+    pub const SUPPORTED: Self = Self { min: FeatureLevel::FLOOR, max: FeatureLevel::LATEST };
 
     /// The range in a handshake. The first release sends none, which reads as zeros.
     #[must_use]
     pub fn from_handshake(min: u32, max: u32) -> Self {
-        let level = |number| FeatureLevel(number).max(FeatureLevel::V1);
+        let level = |number| FeatureLevel(number).max(FeatureLevel::default());
         Self { min: level(min), max: level(max) }
-    }
-
-    /// Whether a build with this range can run at `level`.
-    #[must_use]
-    pub fn contains(self, level: FeatureLevel) -> bool {
-        (self.min..=self.max).contains(&level)
     }
 
     /// The newest level in both ranges, if they overlap.
@@ -100,7 +91,7 @@ mod tests {
     fn a_handshake_without_a_range_is_of_the_first_release() {
         let range = LevelRange::from_handshake(0, 0);
 
-        assert!(range.contains(FeatureLevel::V1) && !range.contains(FeatureLevel::V2));
+        assert_eq!(range.newest_shared(LevelRange::SUPPORTED), None);
         assert_eq!(range.to_string(), "1");
     }
 
@@ -109,7 +100,7 @@ mod tests {
         let range = LevelRange::from_handshake;
 
         assert_eq!(range(1, 2).newest_shared(range(2, 4)), Some(FeatureLevel(2)));
-        assert_eq!(range(1, 3).newest_shared(range(0, 0)), Some(FeatureLevel::V1));
+        assert_eq!(range(1, 3).newest_shared(range(0, 0)), Some(FeatureLevel(1)));
         assert_eq!(range(1, 2).newest_shared(range(3, 4)), None);
     }
 }

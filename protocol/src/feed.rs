@@ -17,6 +17,7 @@ mod cut;
 pub mod gap;
 mod lineage;
 mod runs;
+mod sweep;
 mod transactions;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use self::cut::{Cut, CutState, Erasures};
 pub use self::lineage::{Lineage, Promotion};
 pub use self::runs::Runs;
+pub use self::sweep::Sweep;
 pub use self::transactions::{TransactionSummary, TransactionTable};
 use crate::api::schedule::ScheduleMark;
 use crate::api::{ApiError, StreamConfig};
@@ -66,7 +68,7 @@ pub struct StandbyPosition {
     /// Later messages that it can copy locally after a rejoin. The origin lists those instead of sending them.
     #[prost(message, required, tag = "4")]
     pub seeded: Runs,
-    /// Set if it applies [`Cut`]s, which needs feature level 3. See [`Progress::confirmed_seq`].
+    /// Set if it applies [`Cut`]s. 0.7.0 sends none without it. See [`Progress::confirmed_seq`].
     #[prost(uint64, optional, tag = "5")]
     pub confirmed_seq: Option<u64>,
     /// The [`Erasures::count`] that it has been sent.
@@ -78,7 +80,7 @@ pub struct StandbyPosition {
     /// The highest [`Cut::origin_removed`] that it has been sent.
     #[prost(uint64, tag = "12")]
     pub origin_removed: u64,
-    /// Whether it applies [`Cut::state`], [`Cut::transactions`] and [`RemovedId::batch`], which needs feature level 4.
+    /// Whether it applies [`Cut::state`], [`Cut::transactions`] and [`RemovedId::batch`]. 0.7.0 sends none without it.
     #[prost(bool, tag = "13")]
     pub takes_state: bool,
     /// See [`Progress::promotion_seq`].
@@ -87,6 +89,9 @@ pub struct StandbyPosition {
     /// The [`TransactionTable::committed_at`] of its last cut.
     #[prost(sint64, tag = "17")]
     pub committed_at: i64,
+    /// Whether it applies [`Cut::sweeps`], which needs feature level 8. Otherwise its feed waits for their end.
+    #[prost(bool, tag = "18")]
+    pub takes_sweeps: bool,
 }
 
 impl StandbyPosition {
@@ -174,7 +179,7 @@ pub struct Update {
     /// For a standby: applied before the messages.
     #[prost(message, optional, tag = "9")]
     pub changes: Option<Changes>,
-    /// For a standby at feature level 3: applied with the messages.
+    /// For a standby: applied with the messages.
     #[prost(message, optional, tag = "10")]
     pub cut: Option<Cut>,
 }

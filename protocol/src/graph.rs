@@ -193,7 +193,7 @@ impl Graph {
         if config.metadata.keys().any(|key| topic::is_key(key)) {
             self.add(&[config], streams.named(GROUPS_STREAM), EdgeKind::Offsets);
         }
-        // Also without triggers, because a site of an earlier release does not report them.
+        // Also without triggers, because a status may leave them out.
         if let Some(bus) = config.whole_name().strip_prefix("BUS_") {
             self.add(&[config], streams.named(&triggers::dead_letter_stream(bus)), EdgeKind::DeadLetter);
         }

@@ -6,7 +6,6 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{ApiError, RetentionPolicy, StreamConfig, fsync};
-use crate::feature_level::FeatureLevel;
 use crate::ids::Seq;
 
 /// The length of a transaction's name.
@@ -113,21 +112,20 @@ pub struct SeqRange {
     pub last: u64,
 }
 
-/// Fails if a stream has a rule that acts on a message as soon as it is stored, which an abort could not undo, or if it may lose
-/// acknowledged messages.
+/// Fails if a stream may lose acknowledged messages, or is not [undoable](check_undoable). Entries are applied by this rule.
 pub fn check(config: &StreamConfig) -> Result<(), ApiError> {
-    check_at(config, FeatureLevel::V7)
-}
-
-/// Like [`check`], by the rules of a stream's feature level. Entries are applied by these.
-pub fn check_at(config: &StreamConfig, level: FeatureLevel) -> Result<(), ApiError> {
-    if level >= FeatureLevel::V7 && fsync::is_background(config) {
+    if fsync::is_background(config) {
         return Err(ApiError::transactions_refused(format_args!(
             "it has {}={}, so a power cut could lose a part of a committed transaction",
             fsync::KEY,
             fsync::BACKGROUND
         )));
     }
+    check_undoable(config)
+}
+
+/// Fails if a stream has a rule that acts on a message as soon as it is stored, which an abort could not undo.
+pub fn check_undoable(config: &StreamConfig) -> Result<(), ApiError> {
     let rules = [
         (config.retention == RetentionPolicy::WorkQueue, "work-queue retention"),
         (config.retention == RetentionPolicy::Interest, "interest retention"),

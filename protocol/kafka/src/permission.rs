@@ -1,6 +1,4 @@
 //! The subjects whose publish permission stands for the use of a group or a transactional id.
-//!
-//! Releases up to 45c4bc61 checked a name of more than 64 bytes as its hash. Callers check both forms, so that such rules still hold.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 

@@ -49,7 +49,7 @@ pub struct Partition {
 pub struct Group {
     pub account: String,
     pub name: String,
-    /// Users with the permission to publish to it may use the group.
+    /// The subject of its membership. The console of 0.7.0 checks permissions against it too.
     pub subject: String,
     /// `classic` or `consumer`.
     pub protocol: String,

@@ -259,17 +259,6 @@ pub enum Advisory {
         #[serde(flatten)]
         problem: Box<Problem>,
     },
-    /// A stream update has ended a standby's role. Levee only.
-    StandbyUpdated {
-        /// The stream.
-        stream: String,
-        /// The site of its origin.
-        site: String,
-        /// Whether it has taken over, which fences the origin. Otherwise it is now an ordinary mirror.
-        promoted: bool,
-        /// The requesting client.
-        client: Box<ClientInfo>,
-    },
     /// A server has completed a scrub. Levee only.
     ScrubComplete {
         /// Server name.
@@ -471,7 +460,6 @@ impl Advisory {
                 format!("{ADVISORY}.SERVER.CORRUPTION")
             }
             Self::Corruption { problem, .. } => format!("{ADVISORY}.STREAM.CORRUPTION.{}", problem.stream),
-            Self::StandbyUpdated { stream, .. } => format!("{ADVISORY}.STREAM.STANDBY_UPDATED.{stream}"),
             Self::ScrubComplete { .. } => format!("{ADVISORY}.SERVER.SCRUB_COMPLETE"),
             Self::ServerRemoved { .. } => format!("{ADVISORY}.SERVER.REMOVED"),
         }
@@ -505,7 +493,6 @@ impl Advisory {
             Self::ServerOutOfStorage { .. } => "io.nats.jetstream.advisory.v1.server_out_of_space",
             Self::MetaRescue { .. } => "io.nats.jetstream.advisory.v1.meta_rescue",
             Self::Corruption { .. } => "io.nats.jetstream.advisory.v1.levee_corruption",
-            Self::StandbyUpdated { .. } => "io.nats.jetstream.advisory.v1.levee_standby_updated",
             Self::ScrubComplete { .. } => "io.nats.jetstream.advisory.v1.levee_scrub_complete",
             Self::ServerRemoved { .. } => "io.nats.jetstream.advisory.v1.server_removed",
         }

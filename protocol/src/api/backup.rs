@@ -28,7 +28,7 @@ use crate::api::StreamConfig;
 use crate::api::call::{self, ResponseError};
 use crate::api::schedule::ScheduleMark;
 use crate::api::site::IMPORT_SITE;
-use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition, TransactionSummary};
+use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition, Sweep, TransactionSummary};
 use crate::ids::GroupId;
 use crate::time::Timestamp;
 
@@ -80,7 +80,7 @@ pub struct Contents {
     pub is_operator: bool,
     /// The uid of the cluster.
     pub cluster: String,
-    /// Its JetStream domain. Earlier releases do not tell it.
+    /// Its JetStream domain.
     pub domain: String,
     /// The names of all its streams, except staged ones.
     pub streams: Vec<String>,
@@ -106,7 +106,7 @@ pub struct ReplaceRequest {
 pub struct Accounts {
     /// The uid of the cluster.
     pub cluster: String,
-    /// Its JetStream domain. Earlier releases do not tell it.
+    /// Its JetStream domain.
     pub domain: String,
     /// Their names.
     pub accounts: Vec<String>,
@@ -130,6 +130,9 @@ pub struct ReadRequest {
     /// Whether the reader stores [`CutHead::uncommitted`]. Otherwise it gets no cut that has such messages.
     #[prost(bool, tag = "5")]
     pub takes_uncommitted: bool,
+    /// Likewise for [`CutHead::sweeps`].
+    #[prost(bool, tag = "6")]
+    pub takes_sweeps: bool,
 }
 
 /// The messages of a stream that a reader has from earlier cuts.
@@ -244,6 +247,9 @@ pub struct CutHead {
     /// Absent if it has never had a transaction.
     #[prost(message, optional, tag = "14")]
     pub transactions: Option<TransactionSummary>,
+    /// Its unfinished purges and rollups. The cut has their messages and counts them, and a restore leaves them out.
+    #[prost(message, repeated, tag = "18")]
+    pub sweeps: Vec<Sweep>,
 }
 
 /// What is left of a [`BaseRange`].

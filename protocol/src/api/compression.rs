@@ -38,7 +38,4 @@ pub struct CompressionInfo {
     pub codec: Codec,
     /// What the messages on a server's disk take there, estimated from a sample of their blocks.
     pub stored_bytes: u64,
-    /// Why new messages are not compressed, if so.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub error: String,
 }

@@ -1,8 +1,8 @@
-//! The metadata key that makes the acknowledgments of MQTT publishes wait for a stream.
+//! The metadata key that says whether the acknowledgments of MQTT publishes wait for a stream.
 
 use crate::api::{ApiError, StreamConfig};
 
-/// `true` or `false`. Without it, they wait on the subjects of buses.
+/// `true` or `false`. Without it, they wait.
 pub const KEY: &str = "levee.confirm_mqtt";
 /// Names the bus that has created a stream. It is stored.
 pub const BUS_MARK: &str = "io.levee.bus";
@@ -17,13 +17,10 @@ pub fn check(config: &StreamConfig) -> Result<(), ApiError> {
     Err(ApiError::stream_invalid_config(format_args!("metadata {KEY} {problem}")))
 }
 
-/// Whether a stream confirms MQTT messages. `None` if that depends on the buses that use it.
+/// Whether a stream confirms MQTT messages.
 #[must_use]
-pub fn of(config: &StreamConfig) -> Option<bool> {
-    if config.no_ack {
-        return Some(false);
-    }
-    option(config).or_else(|| config.metadata.contains_key(BUS_MARK).then_some(true))
+pub fn of(config: &StreamConfig) -> bool {
+    !config.no_ack && option(config) != Some(false)
 }
 
 fn option(config: &StreamConfig) -> Option<bool> {

@@ -237,9 +237,6 @@ impl ConsumerConfig {
             0 => Ok(()),
             ..0 => Err(ApiError::replicas_negative()),
             asked if asked > stream.num_replicas => Err(ApiError::consumer_replicas_exceed_stream()),
-            asked if asked != stream.num_replicas && stream.retention != RetentionPolicy::Limits => {
-                Err(ApiError::consumer_replicas_not_retention())
-            }
             _ => Ok(()),
         }
     }

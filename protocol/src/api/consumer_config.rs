@@ -11,7 +11,6 @@ use crate::api::compiled_once::compiled_once;
 use crate::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
 use crate::api::envelope::json_words;
 use crate::api::stream_config::{RetentionPolicy, StreamConfig, is_false, is_zero};
-use crate::feature_level::FeatureLevel;
 use crate::time::{Nanos, Timestamp};
 
 /// The configuration of a consumer. Also the stored form: it round-trips through JSON.
@@ -146,17 +145,11 @@ impl ConsumerConfig {
     }
 
     /// Whether a client counts on finding it again after an outage: it is durable, or has asked to outlast the default inactive
-    /// threshold.
+    /// threshold. Such a consumer moves to another site with its stream, so this is an apply rule: never change it.
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         let is_recreated = self.is_disposable() || self.direct || self.sourcing;
         self.is_durable() || (!is_recreated && self.inactive_threshold > INACTIVE_THRESHOLD_DEFAULT)
-    }
-
-    /// Whether it moves to another site with a stream of this feature level. This is an apply rule: never change it.
-    #[must_use]
-    pub fn is_carried(&self, level: FeatureLevel) -> bool {
-        if level >= FeatureLevel::V7 { self.is_lasting() } else { self.is_durable() }
     }
 
     /// The replica count: as configured, or else the stream's. A consumer with neither a durable name nor a

@@ -1,4 +1,4 @@
-//! Returns a settled message to one consumer, for `levee redrive --failed-consumer`.
+//! Returns a settled message to one consumer, for `levee redrive`.
 
 use serde::{Deserialize, Serialize};
 

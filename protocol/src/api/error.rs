@@ -349,7 +349,6 @@ api_errors! {
     60038 503 republish_refused(stream, why) "the message was not stored, because stream '{stream}' can not take its republished copy: {why}" => REPUBLISH_REFUSED;
     60039 503 republish_uncaptured(subject) "the message was not stored, because levee.republish is confirmed and no stream of this account and cluster captures its copy on '{subject}'";
     60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}" => REPLICA_MOVE_REFUSED;
-    60051 409 rebalance_needs_upgrade(server) "server {server} runs an earlier release, whose publishes fail during moves; upgrade it first";
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again" => IMPORT_PARTS_MISSING;
     60075 500 messages_lost(reason) "{reason}" => MESSAGES_LOST;
     60076 409 skip_refused(reason) "{reason}";
@@ -377,7 +376,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 267);
+        assert_eq!(ERRORS.len(), 266);
     }
 
     #[test]

@@ -21,9 +21,6 @@ pub const UNSYNCED_SPAN_MAX: Duration = Duration::from_millis(100);
 /// publisher that forgets the message afterwards, such as a connector that saves its position.
 pub const HEADER: &str = "Levee-Fsync";
 
-/// Marks the bucket in which connectors keep their leases and positions.
-pub const CONNECTOR_BUCKET_DESCRIPTION: &str = "Leases and positions of levee connect";
-
 /// Whether the stream asks for acks before the sync, and can have them. A stored configuration may have the key in spite of a
 /// conflict: a standby copies it, and earlier releases took it for ordinary metadata.
 #[must_use]
@@ -110,7 +107,7 @@ fn conflict(config: &StreamConfig) -> Option<Conflict> {
         Some(Conflict::Memory)
     } else if config.name == GROUPS_STREAM
         || config.name.starts_with(MQTT_PREFIX)
-        || config.description == CONNECTOR_BUCKET_DESCRIPTION
+        || config.is_connector_bucket()
     {
         Some(Conflict::OwnStream)
     } else if config.mirror.is_some() {

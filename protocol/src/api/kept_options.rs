@@ -1,4 +1,4 @@
-//! `levee.keep_options`: how a request's metadata combines with the stored options, for servers and for the clients that edit them.
+//! How a request's metadata combines with the stored options, for servers and for the clients that edit them.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use crate::api::options::{KEEP_KEY, PREFIX};
 /// The metadata of a stream or a consumer.
 pub type Metadata = BTreeMap<String, String>;
 
-/// Whether the metadata has `levee.keep_options=true`.
+/// Whether the metadata lacks `levee.keep_options=false`.
 #[must_use]
 pub fn keeps(metadata: &Metadata) -> bool {
-    metadata.get(KEEP_KEY).is_some_and(|value| value == "true")
+    metadata.get(KEEP_KEY).is_none_or(|value| value != "false")
 }
 
 /// The `levee.` keys of the metadata.
@@ -21,20 +21,11 @@ pub fn options_of(metadata: &Metadata) -> Metadata {
     options.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// Whether a request keeps the options that it omits. One that removes the key does so too, so that its retry has the same result.
-#[must_use]
-pub(crate) fn is_merged(requested: &Metadata, stored: &Metadata) -> bool {
-    keeps(stored) || keeps(requested) || requested.get(KEEP_KEY).is_some_and(String::is_empty)
-}
-
 /// Turns a request's metadata into that which the server stores.
 pub fn merge(requested: &mut Metadata, stored: &Metadata) {
-    if !is_merged(requested, stored) {
-        requested.retain(|key, value| !(key == fsync::KEY && value.is_empty()));
-        return;
-    }
+    let keeps_all = if requested.contains_key(KEEP_KEY) { keeps(requested) } else { keeps(stored) };
     let mut omitted = options_of(stored);
-    omitted.retain(|key, _| !requested.contains_key(key));
+    omitted.retain(|key, _| !requested.contains_key(key) && (keeps_all || key == KEEP_KEY));
     remove_empty(requested);
     requested.append(&mut omitted);
 }
@@ -46,11 +37,19 @@ pub fn remove_empty(requested: &mut Metadata) {
 
 /// The reverse of [`merge`]: turns the metadata that a client wants stored into its request.
 pub fn name_removals(wanted: &mut Metadata, stored: &Metadata) {
-    let is_merged = is_merged(wanted, stored);
+    let (keeps_all, count) = (keeps(wanted), wanted.len());
     // A server whose default is `background` keeps that option in any case.
-    for key in options_of(stored).into_keys().filter(|key| is_merged || key == fsync::KEY) {
+    for key in options_of(stored).into_keys().filter(|key| keeps_all || key == fsync::KEY) {
         wanted.entry(key).or_default();
     }
+    if wanted.len() > count {
+        ask_to_merge(wanted);
+    }
+}
+
+/// Has a server of 0.7.0 merge the request too. It does so for an empty `levee.keep_options`, which no server stores.
+pub fn ask_to_merge(request: &mut Metadata) {
+    request.entry(KEEP_KEY.to_owned()).or_default();
 }
 
 #[cfg(test)]
@@ -70,10 +69,12 @@ mod tests {
     }
 
     #[test]
-    fn omitted_options_stay_only_with_the_key_and_a_retry_changes_nothing() {
+    fn omitted_options_stay_unless_the_key_is_false_and_a_retry_changes_nothing() {
         for (stored, requested, expected) in [
-            (".a=1 own=1", ".b=", ".b="),
-            (".a=1 .keep=false", "", ""),
+            (".a=1 own=1", ".b=", ".a=1"),
+            (".a=1 .keep=false", "", ".keep=false"),
+            (".a=1 .keep=false", ".keep=", ".a=1"),
+            (".a=1", ".keep=false", ".keep=false"),
             (".a=1 .keep=true own=1", "other=", ".a=1 .keep=true other="),
             (".a=1 .b=1 .keep=true", ".a=2 .b= .c=", ".a=2 .keep=true"),
             (".a=1", ".keep=true", ".a=1 .keep=true"),

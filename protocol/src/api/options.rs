@@ -5,20 +5,21 @@
 
 use crate::api::backup::RESTORING_KEY;
 use crate::api::consumer_extension::{self, DEAD_LETTER, NAK_DELAY_FREES_SLOT};
-use crate::api::site::{DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY};
+use crate::api::site::{
+    DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SUSPENDED_SYNC_SITE_KEY, SYNC_SITE_KEY,
+};
 use crate::api::{compression, confirmation, consumer_policy, fsync, leader_tags, republish, tiering};
-use crate::feature_level::FeatureLevel;
 use crate::spelling;
 use crate::topic::{KEY_RULE_KEY, PARTITIONS_KEY};
 
 /// The start of every option's key.
 pub const PREFIX: &str = "levee.";
-/// With the value `true`, a request keeps the options that it omits.
+/// With the value `false`, a request removes the options that it omits.
 pub const KEEP_KEY: &str = "levee.keep_options";
 /// Turns compaction on.
 pub const CLEANUP_POLICY_KEY: &str = "levee.kafka.cleanup.policy";
 /// The keys that servers and commands set. They are not options.
-pub const INTERNAL: [&str; 3] = [DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
+pub const INTERNAL: [&str; 4] = [DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY, SUSPENDED_SYNC_SITE_KEY];
 
 const KEY_RULE: Values = Values::Text("token:N or header:Name");
 const DELIVERIES: Values = Values::Text("a number, or -1 for no limit");
@@ -27,8 +28,7 @@ const KEEP: Definition = Definition {
     key: KEEP_KEY,
     label: "Keep options",
     values: Values::FLAG,
-    meaning: "An update changes only the options that it names, and keeps the others.",
-    level: FeatureLevel::V5,
+    meaning: "With false, an update removes the options that it omits. The default is true.",
     protects_data: false,
 };
 
@@ -38,23 +38,20 @@ const OF_STREAMS: &[Definition] = &[
         label: "Compression",
         values: Values::OneOf(&["zstd", "s2"]),
         meaning: "Compresses new messages on disk.",
-        level: FeatureLevel::V3,
         protects_data: false,
     },
     Definition {
         key: confirmation::KEY,
         label: "MQTT waits for storage",
         values: Values::FLAG,
-        meaning: "An MQTT publish is acknowledged only when the stream has it. Buses do this by default.",
-        level: FeatureLevel::V6,
-        protects_data: true,
+        meaning: "An MQTT publish is acknowledged only when the stream has it, unless this is false.",
+        protects_data: false,
     },
     Definition {
         key: consumer_policy::DEFAULT_DEAD_LETTER,
         label: "Default dead-letter subject",
         values: Values::Text("a subject"),
         meaning: "The default dead_letter of its durable consumers.",
-        level: FeatureLevel::V6,
         protects_data: true,
     },
     Definition {
@@ -62,7 +59,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Default grace after a disconnect",
         values: Values::Text("a duration"),
         meaning: "The default disconnect_grace of its durable consumers.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -70,7 +66,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Default delivery limit",
         values: DELIVERIES,
         meaning: "The default max_deliver of its durable consumers.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -78,7 +73,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Delayed naks free their slots by default",
         values: Values::FLAG,
         meaning: "The default nak_delay_frees_slot of its durable consumers.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -86,7 +80,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Default delays after a nak",
         values: DELAYS,
         meaning: "The default nak_delays of its durable consumers.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -94,7 +87,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Sync to disk",
         values: Values::OneOf(&[fsync::ALWAYS, fsync::BACKGROUND]),
         meaning: "With background, a publish is acknowledged before it is synced, so a power cut can lose it.",
-        level: FeatureLevel::V7,
         protects_data: false,
     },
     Definition {
@@ -102,7 +94,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Cleanup policy",
         values: Values::OneOf(&["delete", "compact", "compact,delete"]),
         meaning: "Compaction keeps the last message of each key. The stream's limits still apply.",
-        level: FeatureLevel::V3,
         protects_data: true,
     },
     Definition {
@@ -110,7 +101,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Tombstone lifetime",
         values: Values::Number("milliseconds"),
         meaning: "How long compaction keeps a tombstone. The default is a day.",
-        level: FeatureLevel::V3,
         protects_data: true,
     },
     Definition {
@@ -118,7 +108,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Compaction lag",
         values: Values::Number("milliseconds"),
         meaning: "How long compaction keeps a superseded message. The default is ten minutes.",
-        level: FeatureLevel::V3,
         protects_data: true,
     },
     KEEP,
@@ -127,7 +116,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Partition key",
         values: KEY_RULE,
         meaning: "Where a message has the key that selects its partition.",
-        level: FeatureLevel::V3,
         protects_data: false,
     },
     Definition {
@@ -135,7 +123,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Leader tags",
         values: Values::Text("tags, such as az:1,az:2"),
         meaning: "The servers that should lead the stream, most preferred first.",
-        level: FeatureLevel::V1,
         protects_data: false,
     },
     Definition {
@@ -143,7 +130,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Keep on local disks",
         values: Values::Text("a duration or a size"),
         meaning: "Older messages move to the object store.",
-        level: FeatureLevel::V2,
         protects_data: false,
     },
     Definition {
@@ -151,7 +137,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Partitions",
         values: Values::Number("1 to 1024"),
         meaning: "The number of partitions, which can only grow.",
-        level: FeatureLevel::V3,
         protects_data: false,
     },
     Definition {
@@ -159,7 +144,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Republishing",
         values: Values::OneOf(&["confirmed"]),
         meaning: "A publish fails unless its republished copy is stored.",
-        level: FeatureLevel::V3,
         protects_data: true,
     },
     Definition {
@@ -167,7 +151,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Standby",
         values: Values::FLAG,
         meaning: "The mirror can take over from its origin. The site commands set this.",
-        level: FeatureLevel::V2,
         protects_data: false,
     },
     Definition {
@@ -175,7 +158,6 @@ const OF_STREAMS: &[Definition] = &[
         label: "Zero-loss site",
         values: Values::Text("the name of a site"),
         meaning: "A publish is acknowledged only when the standby in that site has it.",
-        level: FeatureLevel::V2,
         protects_data: true,
     },
 ];
@@ -186,7 +168,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Dead-letter subject",
         values: Values::Text("a subject"),
         meaning: "A message whose last delivery fails is stored there.",
-        level: FeatureLevel::V1,
         protects_data: true,
     },
     Definition {
@@ -194,7 +175,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Grace after a disconnect",
         values: Values::Text("a duration"),
         meaning: "A worker's messages are redelivered this long after its connection closes.",
-        level: FeatureLevel::V5,
         protects_data: false,
     },
     KEEP,
@@ -203,7 +183,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Ordering key",
         values: KEY_RULE,
         meaning: "One message of each key is in flight at a time. It is fixed at the creation.",
-        level: FeatureLevel::V1,
         protects_data: false,
     },
     Definition {
@@ -211,7 +190,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Delivery limit",
         values: DELIVERIES,
         meaning: "The most deliveries of one message. It overrides the field of that name.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -219,7 +197,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Delayed nak frees its slot",
         values: Values::FLAG,
         meaning: "A message does not count as pending while the delay of its nak lasts.",
-        level: FeatureLevel::V1,
         protects_data: false,
     },
     Definition {
@@ -227,7 +204,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Delays after a nak",
         values: DELAYS,
         meaning: "How long a nak without a delay waits, by attempt. The last one repeats.",
-        level: FeatureLevel::V6,
         protects_data: false,
     },
     Definition {
@@ -235,7 +211,6 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Nak follows the backoff",
         values: Values::FLAG,
         meaning: "A nak without a delay waits for the consumer's backoff.",
-        level: FeatureLevel::V5,
         protects_data: false,
     },
 ];
@@ -283,9 +258,7 @@ pub struct Definition {
     pub values: Values,
     /// What it does, in plain text.
     pub meaning: &'static str,
-    /// The lowest feature level at which it can be set.
-    pub level: FeatureLevel,
-    /// Whether messages can be lost once a request has dropped it, so that the status must warn.
+    /// Whether messages can be lost without it, so that the console asks before it removes it.
     pub protects_data: bool,
 }
 

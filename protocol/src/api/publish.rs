@@ -11,6 +11,7 @@ use crate::api::duration_text::parse_duration;
 use crate::api::envelope::push_json;
 use crate::api::error::ApiError;
 use crate::ids::Seq;
+use crate::subject::{Filter, has_wildcard};
 use crate::time::Nanos;
 use crate::wire::headers;
 
@@ -90,6 +91,17 @@ impl<'a> Rollup<'a> {
         } else {
             Self::Invalid(text)
         }
+    }
+
+    /// The subjects that a message replaces, if it is a rollup of a subject with a wildcard. A server's delete marker stands
+    /// for one expired message, so it replaces no other subject.
+    #[must_use]
+    pub fn wildcard(subject: &[u8], header: &[u8]) -> Option<Filter> {
+        let rolls_up = !header.is_empty()
+            && has_wildcard(subject)
+            && PublishIntent::parse(header).is_ok_and(|intent| intent.rollup == Some(Rollup::Subject))
+            && headers::HeaderBlock(header).get("Nats-Marker-Reason").is_none();
+        if rolls_up { Filter::parse(subject).ok() } else { None }
     }
 
     /// The error for an unknown value.

@@ -12,7 +12,7 @@ pub struct RebalancePlan {
     pub moves: Vec<ReplicaMove>,
     /// Whether the plan was cut short, so that another one follows these moves.
     pub truncated: bool,
-    /// The leaders, by server name. Releases up to feature level 5 report none.
+    /// The leaders, by server name.
     pub leaders: Vec<LeaderLoad>,
 }
 
@@ -36,6 +36,9 @@ pub struct ServerLoad {
     pub name: String,
     /// Whether it responded. The streams of a server that did not stay where they are.
     pub online: bool,
+    /// Whether it gets no new replicas because it was drained.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
     /// The replicas that it holds.
     pub replicas: u64,
     /// The bytes of their messages.

@@ -44,8 +44,10 @@ pub struct RecoveryPlan {
     pub streams_lost: usize,
     /// Whether an earlier recovery was interrupted, and this one completes it.
     pub resumes: bool,
-    /// Whether it also finalizes a rolling upgrade.
+    /// Whether it also raises the feature level to the oldest that is served.
     pub finalizes_upgrade: bool,
+    /// Whether the recoverable streams continue after a gap, unless the request says otherwise. Feature level 8.
+    pub leaves_gaps: bool,
     /// What is at risk besides the streams' latest messages, in sentences. The list is cut short when there are many.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub risks: Vec<String>,
@@ -102,6 +104,9 @@ pub struct SurvivingReplica {
 pub struct RecoveryRequest {
     /// The servers of the plan that the operator has confirmed. The request is refused if they have changed.
     pub servers: Vec<RecoveryServer>,
+    /// The streams use the sequences of their lost messages again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_gap: bool,
 }
 
 /// The latest recovery that the responding server has coordinated since it started.

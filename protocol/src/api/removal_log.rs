@@ -39,7 +39,7 @@ pub struct Removal {
     pub stream_first: u64,
 }
 
-/// A further field of the first [`Page`](super::backup::Page) of a cut. Earlier releases skip it.
+/// A further field of the first [`Page`](super::backup::Page) of a cut.
 #[derive(Clone, PartialEq, Message)]
 struct InPage {
     #[prost(message, optional, tag = "8")]

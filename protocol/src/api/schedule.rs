@@ -141,12 +141,12 @@ impl Cron {
         let fields: Vec<&str> = text.split_ascii_whitespace().collect();
         let [second, minute, hour, day, month, weekday] = fields[..] else { return None };
         let cron = Self {
-            second: field(second, (0, 59), &[])?,
-            minute: field(minute, (0, 59), &[])?,
-            hour: field(hour, (0, 23), &[])?,
-            day: field(day, (1, 31), &[])?,
-            month: field(month, (1, 12), &MONTHS)?,
-            weekday: field(weekday, (0, 6), &WEEKDAYS)?,
+            second: field(second, 0, 59, &[])?,
+            minute: field(minute, 0, 59, &[])?,
+            hour: field(hour, 0, 23, &[])?,
+            day: field(day, 1, 31, &[])?,
+            month: field(month, 1, 12, &MONTHS)?,
+            weekday: field(weekday, 0, 6, &WEEKDAYS)?,
             days_intersect: is_any(day) || is_any(weekday),
             zone: TimeZone::UTC,
         };
@@ -201,7 +201,7 @@ fn is_any(field: &str) -> bool {
 }
 
 /// A field as a set of numbers: lists of `*`, `?`, numbers, names and ranges, each with `/step`.
-fn field(text: &str, (least, most): (u32, u32), names: &[&str]) -> Option<u64> {
+fn field(text: &str, least: u32, most: u32, names: &[&str]) -> Option<u64> {
     let mut set = 0;
     for part in text.split(',') {
         let (range, step) = match part.split_once('/') {

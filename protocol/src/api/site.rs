@@ -62,9 +62,9 @@ pub use self::check::{
     SURVEY_ITEMS_MAX,
 };
 pub use self::config::{
-    DIVERGED_FROM_KEY, IMPORT_SITE, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY, check_replication,
-    diverged_config, diverged_name, localized, may_protect, promoted_config, refreshed_config,
-    standby_config,
+    DIVERGED_FROM_KEY, IMPORT_SITE, ORIGIN_LOSS_KEY, STANDBY_KEY, SUSPENDED_SYNC_SITE_KEY, SYNC_SITE_KEY,
+    check_replication, diverged_config, diverged_name, localized, may_protect, promoted_config,
+    refreshed_config, standby_config,
 };
 use self::stop_reason::{REJOIN, RIVAL, StopReason};
 use crate::api::StreamConfig;
@@ -89,6 +89,14 @@ pub struct StatusRequest {
     pub triggers: bool,
 }
 
+impl StatusRequest {
+    /// Asks for the site's own facts only.
+    #[must_use]
+    pub fn without_streams() -> Self {
+        Self { offset: i32::MAX as usize, ..Self::default() }
+    }
+}
+
 /// The links of a site, and a page of the account's streams.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
@@ -97,9 +105,12 @@ pub struct SiteStatus {
     pub site: String,
     /// How many servers can hold replicas here.
     pub servers: usize,
-    /// That of the cluster. Earlier releases do not tell it.
+    /// That of the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<crate::feature_level::FeatureLevel>,
+    /// Present while the site runs a version whose feature level it has not reached.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<crate::api::upgrade::SiteUpgrade>,
     /// One for each configured remote.
     pub links: Vec<LinkStatus>,
     /// Sites whose new streams get a standby here.
@@ -328,7 +339,8 @@ pub struct Lag {
     pub messages: u64,
     /// Their size, estimated from the origin's average.
     pub bytes: u64,
-    /// The time between the newest message of the origin and that of the copy.
+    /// The time between the newest message of the origin and that of the copy. At the copy, it also grows while the origin
+    /// holds back what the copy lacks.
     pub time: Nanos,
     /// The time since the last contact. Absent if there was none since this stream's leader was elected; the lag is then
     /// unknown.
@@ -340,6 +352,12 @@ pub struct Lag {
 }
 
 impl Lag {
+    /// Whether the copy is so far behind that it gets a warning, and does not count as ready to take over.
+    #[must_use]
+    pub fn is_long(&self) -> bool {
+        self.time > Nanos::from_secs(60)
+    }
+
     /// Whether the origin refuses this standby until it rejoins.
     #[must_use]
     pub fn needs_rejoin(&self) -> bool {

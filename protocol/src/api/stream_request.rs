@@ -134,6 +134,12 @@ pub struct ServerPeerRequest {
     /// Peer id.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub peer_id: String,
+    /// Of an evacuation: ends the drain instead, so that the server gets replicas again. Levee's own.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub undo: bool,
+    /// Of a removal: goes on although the server has the only copy of a stream. Levee's own.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lose_streams: bool,
 }
 
 /// Move one replica of a stream to another server.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::feature_level::{FeatureLevel, LevelRange};
+use crate::time::Timestamp;
 
 /// Where a rolling upgrade stands.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -21,6 +22,42 @@ pub struct UpgradeStatus {
     pub restart_blockers: Vec<String>,
     /// Why the upgrade can not be finalized now. Empty if it can, or if it is.
     pub finalize_blockers: Vec<String>,
+    /// When it is finalized without a command. Empty while it can not be finalized, and once it is.
+    #[serde(flatten)]
+    pub automatic: AutoFinalize,
+}
+
+/// What the meta leader is going to do about an upgrade.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct AutoFinalize {
+    /// The earliest time at which it finalizes the upgrade. Absent while the time does not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finalizes_at: Option<Timestamp>,
+    /// What else has to change first.
+    #[serde(rename = "auto_finalize_blockers", skip_serializing_if = "Vec::is_empty")]
+    pub waits_for: Vec<String>,
+}
+
+/// Whether servers run the new version. The least of several is that of all together.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rollout {
+    /// One runs an older version.
+    Outdated,
+    /// One is offline, and may come back with an older version.
+    Unknown,
+    /// All run it.
+    Complete,
+}
+
+/// What a site whose upgrade is not finalized tells the linked ones.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct SiteUpgrade {
+    /// That of its servers.
+    pub rollout: Rollout,
+    /// Whether any account has a standby there.
+    pub has_standbys: bool,
 }
 
 /// One server of an [`UpgradeStatus`].
@@ -43,15 +80,26 @@ pub struct ServerBuild {
 }
 
 impl ServerBuild {
-    /// Why this server keeps the cluster from rising to `level`. An offline member does too: it may come back with an older
-    /// build.
+    /// Whether this server supports `level`.
+    #[must_use]
+    pub fn rollout(&self, level: FeatureLevel) -> Rollout {
+        match self.levels.filter(|_| self.online) {
+            Some(levels) if levels.max < level => Rollout::Outdated,
+            Some(_) => Rollout::Complete,
+            None => Rollout::Unknown,
+        }
+    }
+
+    /// Why this server keeps the cluster from rising to `level`.
     #[must_use]
     pub fn blocks(&self, level: FeatureLevel) -> Option<String> {
-        match (&self.version, self.levels) {
-            (Some(version), Some(levels)) if self.online => {
-                (levels.max < level).then(|| format!("server {} still runs version {version}", self.name))
+        let (name, version) = (&self.name, self.version.as_deref().unwrap_or_default());
+        match self.rollout(level) {
+            Rollout::Outdated => Some(format!("server {name} still runs version {version}")),
+            Rollout::Unknown => {
+                Some(format!("server {name} is offline; start it, or remove it from the cluster"))
             }
-            _ => Some(format!("server {} is offline; start it, or remove it from the cluster", self.name)),
+            Rollout::Complete => None,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::replicas::REPLICAS_DEFAULT;
 use crate::api::site::ProtectRule;
 use crate::api::site::records::RecordKind;
 use crate::api::{AccountLimits, Placement, StreamConfig};
@@ -50,6 +51,9 @@ pub enum MetaCommand {
         /// Whether an archive is to fill it: then it must not exist, and is hidden until `EndRestore`.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         restoring: bool,
+        /// Whether the leader chose the count of replicas. An existing stream then matches with any count. Feature level 8.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_default_replicas: bool,
     },
     /// Change a stream's configuration.
     UpdateStream {
@@ -57,7 +61,7 @@ pub enum MetaCommand {
         now: Timestamp,
         /// The owning account.
         account: AccountName,
-        /// The whole new configuration, defaults filled in.
+        /// The whole new configuration, defaults filled in. From feature level 8 on, 0 replicas keep the stream's count.
         config: Box<StreamConfig>,
         /// Nodes that the leader considered alive, and offline ones if those are too few for the added replicas.
         alive: Vec<NodeId>,
@@ -125,7 +129,8 @@ pub enum MetaCommand {
         /// The nodes that hold it. If the target has changed since, the move is not complete.
         replicas: Vec<NodeId>,
     },
-    /// Moves a node's replicas to other nodes where possible. It stays in the cluster and may get new ones.
+    /// Moves a node's replicas to other nodes where possible. It stays in the cluster. From feature level 8 on, it is drained:
+    /// it gets no new replicas until `UndoDrain`.
     EvacuateNode {
         /// The leader's time.
         now: Timestamp,
@@ -185,6 +190,9 @@ pub enum MetaCommand {
         lost: Vec<NodeId>,
         /// The surviving nodes that have each stream's data, the one with the latest log first.
         holders: BTreeMap<GroupId, Vec<NodeId>>,
+        /// The streams that continue after a gap. Feature level 8.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        gaps: BTreeSet<GroupId>,
     },
     /// Writes or deletes a resource. Feature level 2.
     ChangeResource(ResourceChange),
@@ -239,6 +247,22 @@ pub enum MetaCommand {
         name: StreamName,
         /// The groups of all that is staged for it. The command fails if they are others.
         staged: BTreeSet<GroupId>,
+    },
+    /// Gives three replicas to a stream whose count nobody chose, if these nodes can hold them. Feature level 8.
+    GrowStream {
+        /// The leader's time.
+        now: Timestamp,
+        /// The owning account, whose limits the leader has checked.
+        account: AccountName,
+        /// The stream or partitioned stream.
+        name: StreamName,
+        /// Nodes that the leader considered alive, without those that have neither a replica nor room for one.
+        alive: Vec<NodeId>,
+    },
+    /// Lets a drained node get replicas again. Feature level 8.
+    UndoDrain {
+        /// The node.
+        node: NodeId,
     },
     /// Writes or deletes the record of a protected name. Feature level 5.
     #[serde(skip)]
@@ -349,7 +373,7 @@ pub struct Seed {
     pub through: u64,
 }
 
-/// The placement tag that a node adds to its own if it has JetStream only by default. From feature level 7 on, it gets a replica only
+/// The placement tag that a node of 0.7.0 adds to its own if it has JetStream only by default. From feature level 7 on, it gets a replica only
 /// if no other node can take that.
 pub const LAST_RESORT_TAG: &str = "_levee.last_resort";
 
@@ -411,13 +435,24 @@ pub struct StreamAssignment {
     /// Of a partition: the revision that last ended such a fence. Feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimed: Option<u64>,
+    /// Whether nobody has chosen its count of replicas, so that it grows to three. Feature level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_default_replicas: bool,
 }
 
 impl StreamAssignment {
     /// Whether this is a partition whose role between sites changes only together with those of the others.
     #[must_use]
     pub fn shares_role(&self) -> bool {
-        self.level >= FeatureLevel::V4 && self.partition().is_some()
+        self.partition().is_some()
+    }
+
+    /// Whether it gets more replicas once there are servers and room for them.
+    #[must_use]
+    pub fn awaits_growth(&self) -> bool {
+        self.has_default_replicas
+            && self.config.num_replicas < REPLICAS_DEFAULT
+            && self.config.may_be_replicated()
     }
 
     /// Names this assignment in a command.
@@ -429,7 +464,7 @@ impl StreamAssignment {
     /// Which partition this stream is, if it is one.
     #[must_use]
     pub fn partition(&self) -> Option<Partition<'_>> {
-        self.config.partition().filter(|_| self.level >= FeatureLevel::V3)
+        self.config.partition()
     }
 
     /// The assignment of a new stream on these nodes.
@@ -452,10 +487,11 @@ impl StreamAssignment {
             added: BTreeSet::new(),
             moving: None,
             restoring: false,
-            level: FeatureLevel::V1,
+            level: FeatureLevel::default(),
             seed: None,
             fenced_by: None,
             reclaimed: None,
+            has_default_replicas: false,
         }
     }
 }

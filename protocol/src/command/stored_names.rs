@@ -49,7 +49,7 @@ fn meta_commands_keep_their_names() {
         ("RegisterNode", format!(r#""node": {NODE}"#)),
         ("RemoveNode", r#""node": 3, "alive": [1, 2]"#.to_owned()),
         ("ReplaceNode", format!(r#""lost": 3, "node": {NODE}, "alive": [1, 2]"#)),
-        ("CreateStream", format!(r#"{stream}, "restoring": true"#)),
+        ("CreateStream", format!(r#"{stream}, "restoring": true, "has_default_replicas": true"#)),
         ("UpdateStream", format!(r#"{stream}, "leader": 1"#)),
         ("DeleteStream", named.to_owned()),
         ("MoveReplica", format!(r#"{named}, "from": 1, "alive": [1, 2]"#)),
@@ -96,6 +96,7 @@ fn meta_rows_keep_their_names() {
         r#"{{
             "account": "A", "group": 16, "config": {STREAM}, "created": "2026-01-02T03:04:05Z", "replicas": [2, 3],
             "revision": 4, "founders": [1, 2], "added": [3], "restoring": true, "fenced_by": "west", "reclaimed": 3,
+            "has_default_replicas": true,
             "moving": {{
                 "since": "2026-01-02T03:04:06Z", "held_by": [1, 2],
                 "origin": {{"replicas": [1, 2], "num_replicas": 2, "placement": {{"tags": ["t"]}}}}

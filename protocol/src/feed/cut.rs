@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{Removals, Runs, SourcePosition, TransactionTable};
+use super::{Removals, Runs, SourcePosition, Sweep, TransactionTable};
 
 /// One past state of an origin. A standby reaches it by storing the messages up to `seq` and then applying `removals`.
 ///
@@ -30,6 +30,9 @@ pub struct Cut {
     /// Absent if the origin has never had a transaction. Feature level 4.
     #[prost(message, optional, boxed, tag = "13")]
     pub transactions: Option<Box<TransactionTable>>,
+    /// All that the origin has yet to complete, if the standby [takes them](super::StandbyPosition::takes_sweeps).
+    #[prost(message, repeated, tag = "18")]
+    pub sweeps: Vec<Sweep>,
 }
 
 impl Cut {
@@ -51,6 +54,7 @@ impl Cut {
                 .transactions
                 .as_ref()
                 .map(|next| next.after(self.transactions.as_deref()).into()),
+            sweeps: next.sweeps.clone(),
         }
     }
 }

@@ -59,6 +59,10 @@ pub struct Promotion {
     #[prost(sint64, tag = "9")]
     #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
     pub committed_at: i64,
+    /// The last sequence of the [gap] that the fork has left, or 0. Feature level 8.
+    #[prost(uint64, tag = "10")]
+    #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
+    pub gap_end: u64,
 }
 
 impl Promotion {
@@ -70,11 +74,11 @@ impl Promotion {
     }
 
     /// Whether this is the promotion that ends a restore, and `mark` the fork before it. A restore adds two rollbacks, at one
-    /// sequence or around a gap, which unlike those of a recovery have no `last_time`.
+    /// sequence or around a gap, which unlike those of a recovery have no `last_time` and no `gap_end`.
     #[must_use]
     pub fn completes_restore(&self, mark: &Self) -> bool {
         let width = self.after_seq.checked_sub(mark.after_seq);
-        [self, mark].iter().all(|fork| fork.is_rollback && fork.last_time == 0)
+        [self, mark].iter().all(|fork| fork.is_rollback && fork.last_time == 0 && fork.gap_end == 0)
             && width.is_some_and(|width| width == 0 || width >= gap::WIDTH_MIN)
     }
 }
@@ -144,6 +148,12 @@ impl Lineage {
     #[must_use]
     pub fn is_restored_since(&self, copy: &Self) -> bool {
         self.promotions[self.shared_with(copy)..].windows(2).any(|pair| pair[1].completes_restore(&pair[0]))
+    }
+
+    /// Whether the two have the same history. They may still differ in the fields that a lower feature level drops.
+    #[must_use]
+    pub fn has_history_of(&self, other: &Self) -> bool {
+        self.history() == other.history()
     }
 
     /// How many promotions the two have in common.

@@ -148,17 +148,19 @@ impl Permissions {
         self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
     }
 
+    /// Whether one allow rule covers all subjects that `filter` matches, and no deny rule matches any of them.
+    #[must_use]
+    pub fn may_publish_all(&self, filter: &[u8]) -> bool {
+        let rules = &self.grant.publish;
+        let covers = |rule: &Filter| subject::is_subset(filter, rule.as_bytes());
+        (self.publish_allow.is_none() || rules.allow.iter().any(covers))
+            && !rules.deny.iter().any(|rule| subject::collides(filter, rule.as_bytes()))
+    }
+
     /// Whether a deny rule matches `subject`. Unlike [`Self::may_publish`], it ignores the allowed subjects.
     #[must_use]
     pub fn denies_publish(&self, subject: &[u8]) -> bool {
         self.publish_deny.has_match(subject)
-    }
-
-    /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.
-    #[must_use]
-    pub fn may_publish_either(&self, subjects: [&str; 2]) -> bool {
-        subjects.iter().any(|subject| self.may_publish(subject.as_bytes()))
-            && !subjects.iter().any(|subject| self.publish_deny.has_match(subject.as_bytes()))
     }
 
     /// Whether a subscription to `filter` is allowed in queue group `queue` (empty for a plain subscription).

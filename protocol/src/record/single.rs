@@ -93,13 +93,14 @@ impl Offsets {
             return Ok(Err(DamagedBlock::Layout));
         }
         let Some(bytes) = read(begin, end - begin)? else { return Ok(Err(DamagedBlock::Short)) };
-        Ok(decode(&bytes, (self.version, self.record_head_bytes), self.time, seq))
+        Ok(decode(&bytes, self.version, self.record_head_bytes, self.time, seq))
     }
 }
 
 fn decode(
     bytes: &Bytes,
-    (version, head_bytes): (u8, usize),
+    version: u8,
+    head_bytes: usize,
     block_time: Timestamp,
     seq: Seq,
 ) -> Result<Record, DamagedBlock> {

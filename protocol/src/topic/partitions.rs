@@ -60,16 +60,6 @@ pub fn is_or_partition_of(name: &str, stream: &str) -> bool {
 }
 
 impl StreamConfig {
-    /// What clients take the stream for, in words, if that is a bucket.
-    #[must_use]
-    pub fn bucket_kind(&self) -> Option<&'static str> {
-        let kinds = [("KV_", "$KV.", "a key-value bucket"), ("OBJ_", "$O.", "an object store")];
-        kinds.into_iter().find_map(|(name, subjects, kind)| {
-            let has_subjects = self.subjects.iter().any(|subject| subject.starts_with(subjects));
-            (self.whole_name().starts_with(name) && has_subjects).then_some(kind)
-        })
-    }
-
     /// The number in [`PARTITIONS_KEY`]; 1 if it is absent or invalid.
     #[must_use]
     pub fn partition_count(&self) -> u32 {
@@ -181,7 +171,7 @@ pub fn check_added_partitions(old: Option<&StreamConfig>, new: &StreamConfig) ->
     }
     let name = new.whole_name();
     let what = if let Some(bucket) = new.bucket_kind() {
-        bucket
+        bucket.in_words()
     } else if [GROUPS_STREAM, MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS].contains(&name) {
         "an internal stream"
     } else {

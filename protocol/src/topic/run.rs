@@ -54,7 +54,7 @@ impl ProducerBatch {
 
     /// Writes `header` with a line that describes a batch of `count` records. `born` is that of the stream's lineage, so
     /// that the line means nothing in a stream that gets a copy of the record.
-    pub fn write_header(self, (count, born): (u32, i64), header: &[u8], out: &mut Vec<u8>) {
+    pub fn write_header(self, count: u32, born: i64, header: &[u8], out: &mut Vec<u8>) {
         let Self { id, epoch, sequence } = self;
         out.extend_from_slice(header.strip_suffix(b"\r\n").unwrap_or(b"NATS/1.0\r\n"));
         write!(out, "{BATCH_HEADER}: {id:x}.{epoch:x}.{sequence:x}.{count:x}.{born:x}\r\n\r\n")

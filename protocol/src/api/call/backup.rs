@@ -39,13 +39,13 @@ pub fn backup_accounts() -> Call<Accounts> {
     typed(Endpoint::BackupAccounts, &[], Vec::new())
 }
 
-/// A page of an account's gateway resources, with their secrets.
+/// A page of an account's event gateway resources, with their secrets.
 #[must_use]
 pub fn backup_resources(account: &str, request: &ResourcesRequest) -> Call<Resources> {
     typed(Endpoint::BackupResources, &[account], json(request))
 }
 
-/// Restores one gateway resource.
+/// Restores one event gateway resource.
 #[must_use]
 pub fn backup_put(account: &str, request: &PutRequest) -> Call<Put> {
     typed(Endpoint::BackupPut, &[account], json(request))

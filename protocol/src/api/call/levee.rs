@@ -20,7 +20,7 @@ use crate::api::site::terms::{TermReport, TermRequest};
 use crate::api::site::witnesses::{LeaseReport, LeaseRequest, WitnessRequest, Witnesses};
 use crate::api::site::{
     AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, PromoteRequest, Promoted,
-    ProtectRule, RejoinRequest, Rejoined, Replication, SiteStatus, StatusRequest,
+    RejoinRequest, Rejoined, Replication, SiteStatus, StatusRequest,
 };
 use crate::api::skip::{SkipRequest, SkipResponse};
 use crate::api::tiering::{TierAdoptRequest, TierStatus};
@@ -116,19 +116,13 @@ pub fn site_status(request: &StatusRequest) -> Call<SiteStatus> {
     typed(Endpoint::SiteStatus, &[], json(request))
 }
 
-/// Gives a standby to every stream that another site creates.
-#[must_use]
-pub fn site_protect(request: &ProtectRule) -> Call<()> {
-    command(Endpoint::SiteProtect.target(&[]), json(request))
-}
-
 /// Like [`site_status`], with how the account is protected.
 #[must_use]
 pub fn site_status_page(request: &StatusRequest) -> Call<StatusPage> {
     typed(Endpoint::SiteStatus, &[], json(request))
 }
 
-/// Like [`site_protect`], and replaces the rule's exclusions.
+/// Gives a standby to every stream that another site creates, and replaces the rule's exclusions.
 #[must_use]
 pub fn site_policy(policy: &Policy) -> Call<()> {
     carried_command(&[], policy)
@@ -191,7 +185,6 @@ pub fn site_mqtt(request: &ReplaceMqttRequest) -> Call<MqttReplaced> {
 /// The replication state of one stream.
 #[must_use]
 pub fn site_info(stream: &str, request: &InfoRequest) -> Call<Replication> {
-    // An earlier release rejects the fields that it does not know.
     let body = if *request == InfoRequest::default() { Vec::new() } else { json(request) };
     typed(Endpoint::SiteInfo, &[stream], body)
 }

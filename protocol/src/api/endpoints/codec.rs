@@ -232,7 +232,7 @@ impl Carried for ReturnCheckRequest {
     }
 }
 
-/// nats-server and earlier releases ignore the field.
+/// nats-server ignores the field.
 impl Carried for TermPageRequest {
     const ENDPOINT: Endpoint = Endpoint::ConsumerTerms;
 
@@ -280,7 +280,6 @@ impl Carried for InventoryRequest {
     }
 }
 
-/// An earlier release refuses these, because it finds no site in them.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum ProtectBody {

@@ -105,7 +105,7 @@ pub struct Census {
     pub connections: u64,
     /// By fenced stream or standby, those that have recently written to it.
     pub misdirected: BTreeMap<String, u64>,
-    /// Those that would be slow to notice the loss of their server. An earlier release counts none.
+    /// Those that would be slow to notice the loss of their server.
     #[serde(skip_serializing_if = "SlowClients::is_empty")]
     pub slow: SlowClients,
 }

@@ -1,6 +1,4 @@
 //! What a copy of a stream holds, in a form that two sites can compare without trusting their lineages.
-//!
-//! An earlier release responds with a [`Replication`](super::Replication), which decodes as an [`Inventory`] that has only counts.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +10,7 @@ pub const RANGES_MAX: usize = 32;
 pub struct InventoryRequest {
     /// The ascending last sequences of the ranges. If there are none, the server divides the whole stream.
     pub ends: Vec<u64>,
-    /// For an earlier release: the last of them.
+    /// The sequence after which the messages are counted.
     pub after_seq: u64,
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Conflict;
 
-/// A [`Checked`](super::Checked) with the fields that earlier releases do not send.
+/// A [`Checked`](super::Checked) with what a promotion would change.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Outlook {
@@ -15,6 +15,4 @@ pub struct Outlook {
     /// For each stream that is to be promoted, the settings that will differ from its origin's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub differences: BTreeMap<String, Vec<String>>,
-    /// The setting `levee.links.promote_by_update` of the server that responds.
-    pub promote_by_update: bool,
 }

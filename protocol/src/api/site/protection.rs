@@ -21,9 +21,9 @@ pub struct DeletionRequest;
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Deletion {
-    /// Whether it has a record of deleting that stream, and has none of that name. An earlier release omits it.
+    /// Whether it has a record of deleting that stream, and has none of that name.
     pub is_deleted: bool,
-    /// Whether it has such a record, and another stream of that name. An earlier release omits it.
+    /// Whether it has such a record, and another stream of that name.
     pub is_replaced: bool,
 }
 
@@ -100,7 +100,7 @@ pub struct LaterAccountsRequest {
     pub later_accounts: Policy,
 }
 
-/// Deletes a standby only if its origin is gone. An earlier release refuses it.
+/// Deletes a standby only if its origin is gone.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct PruneRequest {
     /// The site that had the origin.
@@ -157,6 +157,9 @@ pub struct StatusPage {
     /// The standbys of this page that were origins in zero-loss mode, and whose own origins have not returned to that mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_zero_loss: Vec<String>,
+    /// The streams of this page whose zero-loss mode a restore has ended, each with the site that it named.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub suspended_zero_loss: BTreeMap<String, String>,
 }
 
 #[cfg(test)]

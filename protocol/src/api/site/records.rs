@@ -133,8 +133,10 @@ impl fmt::Display for UnreadableRecord {
         let protect = format!("levee site protect --from {name}");
         let command = match kind {
             RecordKind::Home => "levee site clients --from SITE --to SITE".to_owned(),
-            RecordKind::Exclusions => format!("{protect} --all --exclude PATTERN"),
-            RecordKind::LaterAccounts => format!("{protect} --all --all-accounts --exclude PATTERN"),
+            RecordKind::Exclusions => format!("{protect} --all --keep-clients --exclude PATTERN"),
+            RecordKind::LaterAccounts => {
+                format!("{protect} --all --all-accounts --keep-clients --exclude PATTERN")
+            }
             RecordKind::Notice | RecordKind::Stopped => format!("{protect} --stop"),
             RecordKind::Unknown(_) => return Ok(()),
         };

@@ -16,6 +16,8 @@ pub const MQTT_SESSIONS: &str = "$MQTT_sessions";
 pub const MQTT_MESSAGES: &str = "$MQTT_messages";
 /// The stream of its retained messages.
 pub const MQTT_RETAINED: &str = "$MQTT_retained";
+/// The stream of the refused messages of MQTT 3.1.1 clients.
+pub const MQTT_REFUSED: &str = "$MQTT_refused";
 
 /// Copies what has changed in another site, and asks for the result.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -34,7 +36,7 @@ impl RequestBody for ResourcesRequest {
     }
 }
 
-/// The gateway resources of another site, and how far this site could take over with each.
+/// The event gateway resources of another site, and how far this site could take over with each.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct ResourcePage {

@@ -131,7 +131,7 @@ pub struct TermPageRequest {
     pub end: u64,
 }
 
-/// A stream's terms. The response of an earlier release decodes as a report without any.
+/// A stream's terms.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct TermReport {

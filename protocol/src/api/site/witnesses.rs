@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::site::RemoteStream;
 
-/// Asks for [`Witnesses`]. The response of an earlier release has none.
+/// Asks for [`Witnesses`].
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct WitnessRequest {
     /// The sequence.
@@ -57,7 +57,6 @@ pub struct LeaseRequest {
 /// The response to a [`LeaseRequest`].
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct LeaseReport {
-    /// Whether the copies may differ up to that sequence. An earlier release omits it.
-    #[serde(default)]
+    /// Whether the copies may differ up to that sequence.
     pub is_in_doubt: bool,
 }

@@ -84,6 +84,8 @@ impl MetaCommand {
             Self::FencePartitions { .. } => 50,
             Self::ChangePartitionRoles { .. } => 51,
             Self::ReplaceStream { .. } => 52,
+            Self::GrowStream { .. } => 56,
+            Self::UndoDrain { .. } => 57,
         }
     }
 }

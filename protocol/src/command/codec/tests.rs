@@ -221,6 +221,7 @@ fn meta_commands() -> impl Strategy<Value = MetaCommand> {
             alive,
             limits: AccountLimits::default(),
             restoring: now == Timestamp::ZERO,
+            has_default_replicas: now != Timestamp::ZERO,
         }),
         (times(), any::<(u64, bool)>()).prop_map(|(now, (group, complete))| MetaCommand::EndRestore {
             now,
@@ -306,7 +307,7 @@ fn plain_commands() -> Vec<(StreamCommand, String)> {
     let request = PurgeRequest { filter: "a.>".to_owned(), seq: 300, keep: 1 };
 
     pinned(&StreamCommand::Tick { now }, "13090807060504030201");
-    pinned(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 }, "400802");
+    pinned(&StreamCommand::RaiseLevel { level: FeatureLevel(2) }, "400802");
     let site = |command| StreamCommand::Site { now: Timestamp(1), command };
     let fence = Fence { site: "w".into(), identity: "i".into(), epoch: 2, planned: true };
     let standby = RemoteStream { site: "w".into(), stream: "S".into() };
@@ -496,7 +497,7 @@ fn commands_with_messages() -> Vec<(StreamCommand, String)> {
     all.map(|(command, bytes)| (command, bytes.to_owned())).into()
 }
 
-/// Each line is the number and the JSON of a command, as release 0.6.0 encodes it.
+/// Each line is the number and the JSON of a command, as release 0.6.0 or the first one that has it encodes it.
 fn released_meta_commands() -> impl Iterator<Item = Vec<u8>> {
     include_str!("meta_commands.txt").lines().map(|line| {
         let (number, json) = line.split_once(' ').unwrap();
@@ -518,6 +519,7 @@ fn bytes_of_each_meta_command_are_pinned() {
         RegisterNode RemoveNode CreateStream UpdateStream DeleteStream MoveReplica MoveStream CancelMove EndMove
         EvacuateNode FillUp EndRestore RaiseLevel ChangeRole SetProtectRule Recover ChangeResource ReplaceNode
         PinTopicId FencePartitions ChangePartitionRoles ReplaceStream ChangeProtectedName ChangeSiteRecord
+        GrowStream UndoDrain
     );
 }
 
@@ -567,7 +569,7 @@ fn commands_of_a_newer_release_are_refused_with_a_hint() {
 
 #[test]
 fn the_meta_command_that_raises_the_level_is_pinned() {
-    let command = MetaCommand::RaiseLevel { level: FeatureLevel::V2 };
+    let command = MetaCommand::RaiseLevel { level: FeatureLevel(2) };
     let bytes = command.encode().into_bytes();
 
     assert_eq!(bytes, &b"\x20{\"RaiseLevel\":{\"level\":2}}"[..]);

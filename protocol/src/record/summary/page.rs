@@ -1,7 +1,7 @@
 //! Summary pages: the metadata of tiered messages, which stays on every replica so that no rule needs the object store.
 //!
 //! ```text
-//! entry := what u8 | (gap uvarint)? | (shared uvarint, len uvarint, bytes)? | (text uvarint)? | (time uvarint)?
+//! entry := what u8 | (distance uvarint)? | (shared uvarint, len uvarint, bytes)? | (text uvarint)? | (time uvarint)?
 //! ```
 //!
 //! Unlike a block's summary, a page may skip sequences, and each time is a zigzag-encoded difference from the previous
@@ -22,7 +22,7 @@ use crate::reader::ByteReader;
 use crate::record::{DamagedBlock, RecordRef};
 use crate::time::Timestamp;
 
-const HAS_GAP: u8 = 32;
+const HAS_DISTANCE: u8 = 32;
 const ENTRIES_MAX: usize = 256;
 const BYTES_MAX: usize = 8 << 10;
 
@@ -75,8 +75,8 @@ impl SummaryPage {
 impl Previous {
     /// Applies the fields of an entry, and returns its sequence.
     fn read(&mut self, what: u8, rest: &mut ByteReader<'_>) -> Option<u64> {
-        let gap = if what & HAS_GAP == 0 { 0 } else { rest.varint()? };
-        let seq = self.next_seq.checked_add(gap)?;
+        let distance = if what & HAS_DISTANCE == 0 { 0 } else { rest.varint()? };
+        let seq = self.next_seq.checked_add(distance)?;
         self.next_seq = seq.checked_add(1)?;
         if what & HAS_SUBJECT != 0 {
             read_subject(&mut self.subject, rest)?;
@@ -114,7 +114,7 @@ impl SummaryPages {
         let (at, mut what) = (entries.len(), header_flags(record.header));
         entries.push(0);
         if seq != previous.next_seq {
-            what |= HAS_GAP;
+            what |= HAS_DISTANCE;
             encode_varint(seq - previous.next_seq, entries);
         }
         previous.next_seq = seq + 1;
