@@ -56,7 +56,7 @@ pub enum Error {
     },
     /// The log lacks an entry between its first and its last. The group must not serve.
     #[error("group {group}: log entry {index} is missing; restore this replica from the others")]
-    LogGap {
+    MissingEntry {
         /// The group.
         group: GroupId,
         /// The first missing index.

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! nats-server keeps its streams in the same directory, under `<dir>/<account>/streams/<stream>/`. They are
-//! left untouched.
+//! left untouched, and a server does not start beside them.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read, Seek, Write};

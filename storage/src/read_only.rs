@@ -200,7 +200,7 @@ impl ReadOnlyStore {
     pub fn log_entry(&self, group: GroupId, index: u64) -> Result<LogEntry, Error> {
         let engine = self.storage.engine();
         let row = engine.read(Table::Entries, &keys::entry(group, index))?;
-        let row = row.ok_or(Error::LogGap { group, index })?;
+        let row = row.ok_or(Error::MissingEntry { group, index })?;
         let row = EntryRow::decode(group, index, &row)?;
         if row.kind != kind::BLOCK {
             return Ok(row.inline());
@@ -302,16 +302,20 @@ fn stored_groups(storage: &Storage) -> Result<BTreeSet<GroupId>, Error> {
     }
 }
 
+/// Whether `dir` holds a store, even a damaged one.
+#[must_use]
+pub fn is_store(dir: &Path) -> bool {
+    // A damaged store may lack any one of these, and other programs also have a directory `db`.
+    let has = |name: &str| dir.join(name).exists();
+    has(LOCK_FILE) || [DATABASE_DIR, VALUES_DIR, "synced"].into_iter().filter(|name| has(name)).count() >= 2
+}
+
 fn check_is_store(dir: &Path) -> Result<(), Error> {
     let refused = |reason: String| Err(Error::Open { dir: dir.to_path_buf(), reason });
     if let Err(error) = std::fs::read_dir(dir) {
         return refused(error.to_string());
     }
-    // A damaged store may lack any one of these, and other programs also have a directory `db`.
-    let has = |name: &str| dir.join(name).exists();
-    if has(LOCK_FILE)
-        || [DATABASE_DIR, VALUES_DIR, "synced"].into_iter().filter(|name| has(name)).count() >= 2
-    {
+    if is_store(dir) {
         Ok(())
     } else if streams_of_nats_server(dir) > 0 {
         refused("it is a store of nats-server, which Levee does not read".into())

@@ -210,7 +210,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Opens or creates the log of a group. Scans the stored log and refuses one with a gap or a corrupt row.
+    /// Opens or creates the log of a group. Scans the stored log and refuses one with a missing entry or a corrupt row.
     /// Corrupt blocks become findings.
     pub fn entry_log(self: &Arc<Self>, group: GroupId, sync: Sync) -> Result<EntryLog, Error> {
         self.check_not_lost(group)?;

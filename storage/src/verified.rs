@@ -9,7 +9,7 @@ use crate::blocks::buffer_pool::BufferPool;
 use crate::encryption::{Encryption, StoreKey, conversion, marker};
 use crate::engine::Engine;
 use crate::engine::memory::MemoryDisk;
-use crate::engine::rocks::{self, Damage, Gap, RocksEngine, Verdict};
+use crate::engine::rocks::{self, Damage, RocksEngine, Tear, Verdict};
 use crate::error::Error;
 use crate::format::DirectoryLock;
 use crate::options::Options;
@@ -69,8 +69,8 @@ impl VerifiedStore {
             let verdict = rocks::verify(&dir, &options)?;
             repairs = Repairs::find(&dir, verdict, &options, key.as_ref(), |_| Ok::<(), Error>(()))?;
         }
-        if let Some(gap) = repairs.gap {
-            rocks::close_gap(&dir, &gap)?;
+        if let Some(tear) = repairs.tear {
+            rocks::truncate_at_tear(&dir, &tear)?;
         }
         if let Some(damage) = repairs.damage {
             rocks::mend(&dir, damage, &options)?;
@@ -89,7 +89,7 @@ impl VerifiedStore {
 /// What must be done before a store can be opened.
 #[derive(Debug, Default)]
 struct Repairs {
-    gap: Option<Gap>,
+    tear: Option<Tear>,
     damage: Option<Damage>,
 }
 
@@ -101,16 +101,16 @@ impl Repairs {
         key: Option<&StoreKey>,
         inspect: impl FnOnce(&Arc<Storage>) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let (gap, damage) = match verdict {
+        let (tear, damage) = match verdict {
             Verdict::Empty => (None, None),
-            Verdict::Torn(gap) => (Some(gap), None),
-            Verdict::Damaged(damage, gap) => (gap, Some(damage)),
+            Verdict::Torn(tear) => (Some(tear), None),
+            Verdict::Damaged(damage, tear) => (tear, Some(damage)),
             Verdict::Intact(engine) => (None, try_out(dir, Arc::new(*engine), options, key, inspect)?),
         };
         if damage.is_some() && key.is_none() && options.encryption.is_some() {
             return Err(conversion::damaged(dir).into());
         }
-        Ok(Self { gap, damage })
+        Ok(Self { tear, damage })
     }
 }
 

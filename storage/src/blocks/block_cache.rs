@@ -1,7 +1,7 @@
 //! Cache of recently stored and recently read blocks, already parsed, and of their summaries. All streams of
 //! a node share it.
 //!
-//! Eviction uses the second-chance (CLOCK) policy: a block that was accessed since the last sweep survives
+//! Eviction uses the second-chance (CLOCK) policy: a block that was accessed since the last pass survives
 //! one more, so replaying a large stream does not evict the newest blocks, which many consumers read.
 //!
 //! Hot path: one short lock per block, none per message.

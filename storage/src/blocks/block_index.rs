@@ -17,7 +17,7 @@
 //! ```
 //!
 //! Seeks never begin at the start of a deleted range: scans start at `Meta::floor`, below which no row is
-//! left, and skip known gaps.
+//! left, and skip known vacancies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,10 +29,10 @@ use parking_lot::Mutex;
 use crate::blocks::block_row::{BlockRow, is_mostly_refused};
 use crate::blocks::erasures::Erasures;
 use crate::blocks::index_records::{DeadBlocks, Meta, RelocatedBounds};
-use crate::blocks::known_gaps::KnownGaps;
 use crate::blocks::numbers::{Numbers, Runs};
 use crate::blocks::row_cache::{RowBudget, RowCache};
 use crate::blocks::tiered::Tiered;
+use crate::blocks::vacancies::Vacancies;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
 use crate::error::Error;
@@ -67,8 +67,8 @@ pub(crate) struct Index {
     meta_dirty: bool,
     pub(crate) relocated: RelocatedBounds,
     rows: BTreeMap<u64, Slot>,
-    /// Known gaps below `complete_from`. Readers add to it too.
-    gaps: Mutex<KnownGaps>,
+    /// Known vacancies below `complete_from`. Readers add to it too.
+    vacancies: Mutex<Vacancies>,
     /// Cache of rows that readers looked up or that changed a while ago. `rows` takes precedence.
     row_cache: Mutex<RowCache>,
     /// Every row that ends here or later is in `rows`.
@@ -157,7 +157,7 @@ impl Index {
             meta_dirty: false,
             relocated: kept,
             rows: BTreeMap::new(),
-            gaps: Mutex::default(),
+            vacancies: Mutex::default(),
             row_cache: Mutex::new(RowCache::new(budget)),
             complete_from: meta.last_seq + 1,
             dirty: BTreeSet::new(),
@@ -267,7 +267,7 @@ impl Index {
             return Ok(Some(Arc::clone(row)));
         }
         let from = {
-            let vacant = self.gaps.lock();
+            let vacant = self.vacancies.lock();
             if vacant.containing(seq).is_some() {
                 return Ok(None);
             }
@@ -287,22 +287,22 @@ impl Index {
             }
             None => from,
         };
-        self.add_gap_until(below, seq + 1);
+        self.add_vacancy_until(below, seq + 1);
         Ok(None)
     }
 
-    /// Records a gap from `start` up to the first row in memory. The table must have no row in the range, and
+    /// Records a vacancy from `start` up to the first row in memory. The table must have no row in the range, and
     /// `start` must be in no block.
-    fn add_gap_from(&self, start: u64, end: u64) {
+    fn add_vacancy_from(&self, start: u64, end: u64) {
         let known = self.rows.range(start..end).next().map_or(end, |(first_seq, _)| *first_seq);
-        self.gaps.lock().add(start..known);
+        self.vacancies.lock().add(start..known);
     }
 
-    /// Records a gap from the last row in memory up to `end`. The table must have no row in the range, which
+    /// Records a vacancy from the last row in memory up to `end`. The table must have no row in the range, which
     /// must be below `complete_from`.
-    fn add_gap_until(&self, start: u64, end: u64) {
+    fn add_vacancy_until(&self, start: u64, end: u64) {
         let known = self.rows.range(..end).next_back().map_or(0, |(_, slot)| slot.row.next_seq());
-        self.gaps.lock().add(start.max(known)..end);
+        self.vacancies.lock().add(start.max(known)..end);
     }
 
     /// Up to `limit` rows that hold sequences from `from` on, in order.
@@ -315,7 +315,7 @@ impl Index {
         let from = from.max(self.meta.floor);
         let start = match self.containing(view, from)? {
             Some(row) => row.first_seq,
-            None => self.gaps.lock().containing(from).map_or(from, |vacant| vacant.end),
+            None => self.vacancies.lock().containing(from).map_or(from, |vacant| vacant.end),
         };
         let mut newer = self.rows.range(start..).map(|(_, slot)| &slot.row).peekable();
         let mut found = Vec::new();
@@ -328,7 +328,7 @@ impl Index {
             {
                 let row = self.decode_row(key, value)?;
                 if std::mem::take(&mut is_first) {
-                    self.add_gap_from(start, row.first_seq);
+                    self.add_vacancy_from(start, row.first_seq);
                 }
                 while let Some(known) = newer.next_if(|known| known.first_seq < row.first_seq) {
                     found.push(Arc::clone(known));
@@ -345,7 +345,7 @@ impl Index {
                 }
             }
             if is_first {
-                self.add_gap_from(start, self.complete_from);
+                self.add_vacancy_from(start, self.complete_from);
             }
         }
         let missing = limit.saturating_sub(found.len());
@@ -481,12 +481,12 @@ impl Index {
         if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Relocating)
             && let Some(slot) = self.rows.remove(&first_seq)
         {
-            self.add_gap(first_seq..slot.row.next_seq());
+            self.add_vacancy(first_seq..slot.row.next_seq());
         }
     }
 
-    fn add_gap(&mut self, range: Range<u64>) {
-        self.gaps.get_mut().add(range.start..range.end.min(self.complete_from));
+    fn add_vacancy(&mut self, range: Range<u64>) {
+        self.vacancies.get_mut().add(range.start..range.end.min(self.complete_from));
     }
 
     /// Raises the floors to the first remaining row and relocated record. Costs a seek over the tombstones
@@ -534,7 +534,7 @@ impl Index {
                 next_seq: row.next_seq(),
             };
             self.rows.remove(&first_seq);
-            self.add_gap(first_seq..dead.next_seq);
+            self.add_vacancy(first_seq..dead.next_seq);
             self.mark_dropped(first_seq..dead.next_seq, Some(first_seq));
             self.add_dead(dead);
             return;
@@ -562,7 +562,7 @@ impl Index {
 
     /// Deletes every row that starts in `from..to`.
     fn drop_rows(&mut self, view: &dyn View, from: u64, to: u64) -> Result<(), Error> {
-        if from >= to || self.gaps.lock().containing(from).is_some_and(|vacant| to <= vacant.end) {
+        if from >= to || self.vacancies.lock().containing(from).is_some_and(|vacant| to <= vacant.end) {
             return Ok(());
         }
         let mut ends: Option<(BlockRow, BlockRow)> = None;
@@ -601,7 +601,7 @@ impl Index {
             });
         }
         if is_vacant {
-            self.add_gap(from..to);
+            self.add_vacancy(from..to);
         }
         self.mark_dropped(from..to, None);
         Ok(())
@@ -838,7 +838,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_gap_is_not_searched_again() {
+    fn a_known_vacancy_is_not_searched_again() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut index = hollow(&storage);
         // As if these messages had been relocated before their blocks were dropped.
@@ -908,7 +908,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_skips_known_gaps() {
+    fn a_scan_skips_known_vacancies() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let index = hollow(&storage);
         let view = Counting(storage.engine(), AtomicUsize::new(0));

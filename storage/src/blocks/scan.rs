@@ -108,11 +108,11 @@ impl MessageStore {
             };
             limit = ROWS_PER_FETCH;
             if rows.is_empty() {
-                return self.scan_relocated(space, kept, (at, u64::MAX), look).map(drop);
+                return self.scan_relocated(space, kept, at, u64::MAX, look).map(drop);
             }
             for (at_row, row) in rows.iter().enumerate() {
                 let start = row.first_seq.max(at);
-                if self.scan_relocated(space, kept, (at, start), look)?.0.is_break() {
+                if self.scan_relocated(space, kept, at, start, look)?.0.is_break() {
                     return Ok(());
                 }
                 at = start;
@@ -128,7 +128,7 @@ impl MessageStore {
                     None => {
                         looks_left -= 1;
                         let kept = self.index.read().relocated;
-                        let (flow, visited) = self.scan_relocated(space, kept, (at, row.next_seq()), look)?;
+                        let (flow, visited) = self.scan_relocated(space, kept, at, row.next_seq(), look)?;
                         if flow.is_break() {
                             return Ok(());
                         }
@@ -149,7 +149,8 @@ impl MessageStore {
         &self,
         space: Keyspace,
         kept: RelocatedBounds,
-        (from, to): (u64, u64),
+        from: u64,
+        to: u64,
         look: &mut dyn BlockScanner,
     ) -> Result<(ControlFlow<()>, usize), Error> {
         let from = from.max(kept.floor);

@@ -162,8 +162,8 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.cleaning_bytes()
     }
 
-    fn suspect_neighbors(&self, key: &[u8]) {
-        self.inner.suspect_neighbors(key);
+    fn recheck_neighbors(&self, key: &[u8]) {
+        self.inner.recheck_neighbors(key);
     }
 
     fn sync_values(&self) -> Result<(), Error> {

@@ -155,10 +155,10 @@ pub(crate) trait Engine: View + 'static {
     }
 
     /// Makes the next `find_lost_values` verify the values that share a file with this corrupt block.
-    fn suspect_neighbors(&self, _key: &[u8]) {}
+    fn recheck_neighbors(&self, _key: &[u8]) {}
 
     /// Visits the keys of the blocks in value log files that were found missing or truncated since the last
-    /// call, and of the corrupt blocks in suspect files.
+    /// call, and of the corrupt blocks in doubtful files.
     fn find_lost_values(&self, _visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
         Ok(())
     }

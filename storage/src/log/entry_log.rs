@@ -468,7 +468,7 @@ impl EntryLog {
                 Some((key, value)) if keys::trailing_number(key) == Some(index) => {
                     EntryRow::decode(group, index, value)?
                 }
-                _ => return Err(Error::LogGap { group, index }),
+                _ => return Err(Error::MissingEntry { group, index }),
             };
             let entry = if row.kind == kind::BLOCK {
                 let read = blocks.next(&row, Bytes::copy_from_slice);

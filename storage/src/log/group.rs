@@ -203,7 +203,7 @@ impl Group {
         })
     }
 
-    /// Scans the whole log once and checks for gaps, decreasing terms and bad checksums. A group that fails
+    /// Scans the whole log once and checks for missing entries, decreasing terms and bad checksums. A group that fails
     /// this must not serve, because the missing entries may have been acknowledged. A corrupt block does not
     /// fail it: the entry's row identifies the block, so another replica can supply it.
     ///
@@ -229,7 +229,7 @@ impl Group {
             let index = keys::trailing_number(key).unwrap_or(u64::MAX);
             let expected = last.map_or(0, |last| last.index + 1);
             if index != expected {
-                return Err(Error::LogGap { group: self.id, index: expected });
+                return Err(Error::MissingEntry { group: self.id, index: expected });
             }
             let row = EntryRow::decode(self.id, index, value)?;
             if last.is_some_and(|last| last.raft_term > row.id.raft_term) {
@@ -273,7 +273,7 @@ impl Group {
         if let Some(committed) = log.committed
             && last.is_none_or(|last| last.index < committed.index)
         {
-            return Err(Error::LogGap { group: self.id, index: last.map_or(0, |last| last.index + 1) });
+            return Err(Error::MissingEntry { group: self.id, index: last.map_or(0, |last| last.index + 1) });
         }
         log.last = last;
         log.sizes = sizes;

@@ -108,7 +108,7 @@ impl Storage {
             // A block without a finding was rejected before it was stored.
             Error::Corruption { table: Table::Blocks | Table::Node, .. } => return,
             Error::Corruption { group, table, .. } => (*group, Finding::new(Item::Rows(*table), None)),
-            Error::LogGap { group, .. } => (*group, Finding::new(Item::Rows(Table::Entries), None)),
+            Error::MissingEntry { group, .. } => (*group, Finding::new(Item::Rows(Table::Entries), None)),
             _ => return,
         };
         self.recorded().add(group, finding, Source::Read);

@@ -84,7 +84,7 @@ impl Storage {
             && source == Some(Source::Read)
             && finding.state == RepairState::Repairing
         {
-            self.engine().suspect_neighbors(&stored.space.numbered(index));
+            self.engine().recheck_neighbors(&stored.space.numbered(index));
         }
         Ok(match self.copy_in_memory(&stored, &wanted) {
             Some(copy) => Confirmed::Local(wanted, copy),

@@ -55,7 +55,7 @@ impl Storage {
         Ok(step)
     }
 
-    /// Whether one of the group's rows in this table is corrupt, or its log has a gap.
+    /// Whether one of the group's rows in this table is corrupt, or its log lacks an entry.
     pub(super) fn has_corrupt_rows(&self, group: GroupId, table: Table) -> Result<bool, Error> {
         let engine = self.engine();
         let check = || match table {
@@ -76,9 +76,9 @@ impl Storage {
         };
         match check() {
             Err(Error::Corruption { .. }) => Ok(true),
-            // A concurrent purge looks like a gap, but not like the same gap twice.
-            Err(Error::LogGap { index, .. }) => {
-                Ok(matches!(check(), Err(Error::LogGap { index: again, .. }) if again == index))
+            // A concurrent purge looks like a missing entry, but not like the same one twice.
+            Err(Error::MissingEntry { index, .. }) => {
+                Ok(matches!(check(), Err(Error::MissingEntry { index: again, .. }) if again == index))
             }
             checked => checked,
         }

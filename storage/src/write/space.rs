@@ -46,6 +46,8 @@ pub enum SpaceClass {
     Messages,
     /// A batch of messages that another node, which had enough space, has proposed.
     ProposedMessages,
+    /// A small entry without which a group does not serve.
+    Essential,
     /// Any other log entry.
     SmallEntries,
 }
@@ -147,7 +149,7 @@ impl SpaceGate {
     pub(crate) fn admit(&self, engine: &dyn Engine, room: SpaceClass, bytes: u64) -> Result<(), Error> {
         let reserve = match room {
             SpaceClass::Messages | SpaceClass::ProposedMessages => self.reserve / 2,
-            SpaceClass::SmallEntries => self.reserve / 4,
+            SpaceClass::SmallEntries | SpaceClass::Essential => self.reserve / 4,
         };
         self.sample(engine)?.take(bytes, reserve)
     }
@@ -201,6 +203,7 @@ impl SpaceGate {
             SpaceClass::Messages => self.reserve + look.cleaning_reserve,
             SpaceClass::ProposedMessages => self.reserve / 8 * 5 + look.cleaning_reserve,
             SpaceClass::SmallEntries => self.reserve / 8 * 3,
+            SpaceClass::Essential => self.reserve / 4,
         }
     }
 

@@ -78,7 +78,7 @@ proptest! {
         filled(&disk);
         prop_assert!(disk.lose_row(table, choice));
 
-        // Losing the very last entry leaves no gap, which is why the sync mark exists.
+        // Losing the very last entry leaves the indexes consecutive, which is why the sync mark exists.
         let storage = Storage::in_memory(disk.clone());
         if storage.entry_log(GROUP, Sync::Always).is_ok_and(|log| log.last().unwrap().index < 7) {
             return Ok(());

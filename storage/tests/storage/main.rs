@@ -31,7 +31,7 @@ mod torn;
 mod values;
 mod version;
 mod volatile;
-mod wal_gaps;
+mod wal_tears;
 mod worker;
 mod writer;
 

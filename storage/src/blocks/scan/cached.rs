@@ -107,7 +107,7 @@ impl MessageStore {
                 let rows = index.rows_from(self.storage.engine(), at, limit);
                 (rows.map_err(|_| Uncached::outside_blocks(at..at))?, index.space, index.relocated)
             };
-            let pass_gap = |from: u64, to: u64| {
+            let pass_vacancy = |from: u64, to: u64| {
                 let to = to.min(kept.last.saturating_add(1));
                 if from.max(kept.floor).max(1) < to {
                     Err(Uncached::outside_blocks(from..to))
@@ -116,10 +116,10 @@ impl MessageStore {
                 }
             };
             if rows.is_empty() {
-                return pass_gap(at, u64::MAX);
+                return pass_vacancy(at, u64::MAX);
             }
             for (at_row, row) in rows.iter().enumerate() {
-                pass_gap(at, row.first_seq)?;
+                pass_vacancy(at, row.first_seq)?;
                 if visit(space, row, row.first_seq.max(at), &rows[at_row + 1..])?.is_break() {
                     return Ok(());
                 }

@@ -1,4 +1,4 @@
-//! Finds the values of segments that are missing, truncated or suspect, so that they are repaired together.
+//! Finds the values of segments that are missing, truncated or doubtful, so that they are repaired together.
 
 use std::collections::BTreeSet;
 
@@ -39,13 +39,13 @@ impl RocksEngine {
             let fate = if segment.is_some() { "truncated" } else { "missing" };
             tracing::error!("value log segment {} is {fate}", place.segment);
             self.values.retire(place.segment);
-            self.suspect_segments.lock().insert(place.segment);
+            self.segments_to_recheck.lock().insert(place.segment);
         }
     }
 
-    pub(super) fn suspect_segment_of(&self, key: &[u8]) {
+    pub(super) fn recheck_segment_of(&self, key: &[u8]) {
         if let Ok(Some(place)) = Self::pointer(&self.db(), key) {
-            self.suspect_segments.lock().insert(place.segment);
+            self.segments_to_recheck.lock().insert(place.segment);
         }
     }
 
@@ -55,9 +55,9 @@ impl RocksEngine {
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         let harmed = self.values.retire_harmed().map_err(value_log)?;
-        let mut suspects = std::mem::take(&mut *self.suspect_segments.lock());
-        suspects.extend(harmed);
-        if suspects.is_empty() {
+        let mut doubtful = std::mem::take(&mut *self.segments_to_recheck.lock());
+        doubtful.extend(harmed);
+        if doubtful.is_empty() {
             return Ok(());
         }
         // A write in progress may add pointers into a segment that was just retired.
@@ -65,7 +65,7 @@ impl RocksEngine {
         self.each_decodable_pointer(&mut |key, place| {
             // Cleaning may have moved the value since the cursor was created.
             let is_current = || Self::pointer(&self.db(), key).is_ok_and(|now| now == Some(place));
-            if suspects.contains(&place.segment) && !self.is_intact(key, place, check) && is_current() {
+            if doubtful.contains(&place.segment) && !self.is_intact(key, place, check) && is_current() {
                 visit(key);
             }
         })

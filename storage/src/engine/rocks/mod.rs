@@ -49,8 +49,8 @@ use self::salvage::{Salvages, start};
 pub(crate) use self::salvage::{ScrubPosition, open_best_effort};
 use self::scan::{Failed, Watched};
 pub(crate) use self::setup::check_library;
-pub(crate) use self::verify::{Verdict, close_gap, verify};
-pub(crate) use self::wal::Gap;
+pub(crate) use self::verify::{Verdict, truncate_at_tear, verify};
+pub(crate) use self::wal::Tear;
 use self::wipe::Wipes;
 use crate::blocks::buffer_pool::BufferPool;
 use crate::disk_waits;
@@ -127,7 +127,7 @@ pub(crate) struct RocksEngine {
     windows: Mutex<read_ahead::Windows>,
     wipes: Wipes,
     /// The segments whose values are to be verified.
-    suspect_segments: Mutex<BTreeSet<u64>>,
+    segments_to_recheck: Mutex<BTreeSet<u64>>,
     dir: PathBuf,
     /// `None` while the store is only verified.
     mark: Option<SyncMark>,
@@ -168,7 +168,7 @@ impl RocksEngine {
             position: AtomicU64::new(0),
             windows: Mutex::default(),
             wipes: Wipes::default(),
-            suspect_segments: Mutex::default(),
+            segments_to_recheck: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
         }
@@ -512,8 +512,8 @@ impl Engine for RocksEngine {
         self.values.largest_segment_bytes()
     }
 
-    fn suspect_neighbors(&self, key: &[u8]) {
-        self.suspect_segment_of(key);
+    fn recheck_neighbors(&self, key: &[u8]) {
+        self.recheck_segment_of(key);
     }
 
     fn find_lost_values(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {

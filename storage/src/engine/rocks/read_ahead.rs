@@ -20,7 +20,7 @@ const WINDOW_BYTES_MAX: u64 = 1 << 20;
 /// A window has at most one block for this many of its bytes, which bounds the pointers that one miss reads.
 const BYTES_PER_BLOCK: u64 = 256;
 /// A miss continues a window within this many log indexes. Those in between are other entries, removed, or cached.
-const GAP_MAX: u64 = 4096;
+const DISTANCE_MAX: u64 = 4096;
 /// Beyond this many windows, the oldest is forgotten.
 const WINDOWS_MAX: usize = 256;
 
@@ -41,7 +41,8 @@ impl Windows {
     fn on_miss(&mut self, space: Prefix, index: u64) -> Option<u64> {
         let is_near = |window: &Window| {
             window.space == space
-                && (*window.indexes.start()..=window.indexes.end().saturating_add(GAP_MAX)).contains(&index)
+                && (*window.indexes.start()..=window.indexes.end().saturating_add(DISTANCE_MAX))
+                    .contains(&index)
         };
         let Some(at) = self.0.iter().position(is_near) else {
             self.add(Window { space, indexes: index..=index, bytes: 0 });

@@ -47,10 +47,30 @@ const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=300";
 /// or duplicate log records. Before 9.10, a compaction can drop a key while a snapshot is open. `deploy/lib/environment` has
 /// the version too.
 const OLDEST_LIBRARY: (&str, &str) = ("9.11", "track_and_verify_wals=false");
+/// The newest major and minor version that the wipe was reviewed for (broker/design/value-log.md). `Cargo.toml` pins the
+/// bundled one, and `deploy/lib/environment` has the version too.
+const NEWEST_LIBRARY: (u32, u32) = (11, 8);
 
-/// Refuses to touch the store in `dir` with a RocksDB from `ROCKSDB_LIB_DIR` that is too old.
+/// Refuses to touch the store in `dir` with a RocksDB from `ROCKSDB_LIB_DIR` that is too old or too new.
 pub(crate) fn check_library(dir: &Path) -> Result<(), Error> {
-    require_library(dir, OLDEST_LIBRARY)
+    require_library(dir, OLDEST_LIBRARY)?;
+    refuse_newer_library(dir, &String::from_utf8_lossy(&std::fs::read("/proc/self/maps").unwrap_or_default()))
+}
+
+/// The process's memory `mappings` have the full name of a shared library, which may have been replaced since the build.
+fn refuse_newer_library(dir: &Path, mappings: &str) -> Result<(), Error> {
+    let Some((_, version)) = mappings.split_once("/librocksdb.so.") else { return Ok(()) };
+    let mut numbers = version.split(['.', ' ', '\n']).map(|number| number.parse::<u32>().unwrap_or(0));
+    let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    if (major, minor) <= NEWEST_LIBRARY {
+        return Ok(());
+    }
+    let reason = format!(
+        "this program is linked to RocksDB {major}.{minor}, with which a secure delete may corrupt it; build with {}.{} in \
+         ROCKSDB_LIB_DIR, or without that variable",
+        NEWEST_LIBRARY.0, NEWEST_LIBRARY.1
+    );
+    Err(refused(dir, reason))
 }
 
 fn require_library(dir: &Path, (version, option): (&str, &str)) -> Result<(), Error> {
@@ -69,7 +89,7 @@ pub(super) fn read_only_options() -> RocksOptions {
     // Replay up to the first invalid record: after a power failure the unsynced tail may have holes, and
     // refusing to start would lose a healthy node. This mode cannot detect the loss of *synced* writes, so
     // the sync mark (mark.rs) checks that. `track_and_verify_wals` stays off because it misjudges recycled
-    // files; wal.rs finds the gaps instead.
+    // files; wal.rs finds the tears instead.
     db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     db.set_paranoid_checks(true);
     // Replays read files in order: let the kernel read ahead.
@@ -81,7 +101,7 @@ pub(super) fn read_only_options() -> RocksOptions {
 }
 
 /// For a read-only instance that opens although table files are unreadable. It also skips corrupt records of the
-/// write-ahead log, so the log must not have a gap.
+/// write-ahead log, so the log must not have a tear.
 pub(super) fn lenient_options() -> RocksOptions {
     let mut db = read_only_options();
     db.set_paranoid_checks(false);
@@ -279,6 +299,20 @@ mod tests {
 
         assert!(refusal.to_string().contains("a RocksDB before 99.1"), "{refusal}");
         check_library(dir).unwrap();
+    }
+
+    #[test]
+    fn a_shared_library_of_a_later_minor_version_is_refused() {
+        let (major, minor) = NEWEST_LIBRARY;
+        let is_accepted = |version: String| {
+            let mappings = format!("7f00-7f10 r-xp 00000000 08:01 42 /lib/librocksdb.so.{version}\n");
+            refuse_newer_library(Path::new("store"), &mappings).is_ok()
+        };
+
+        assert!(is_accepted(format!("{major}.{minor}.9")));
+        assert!(is_accepted(format!("{}.99.0", major - 1)));
+        assert!(!is_accepted(format!("{major}.{}.0", minor + 1)));
+        assert!(!is_accepted(format!("{}", major + 1)));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::database::Database;
 use super::salvage::start::{Damage, cannot_open, check_replaceable};
 use super::salvage::{directories, is_corruption, manifest, set_aside};
 use super::setup::{lenient_options, read_only_options};
-use super::wal::{self, Gap};
+use super::wal::{self, Tear};
 use super::{DATABASE_DIR, MARK_FILE, RocksEngine, VALUES_DIR, refused};
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::sync_mark::SyncMark;
@@ -29,10 +29,10 @@ pub(crate) enum Verdict {
     Empty,
     /// It has everything that was synced.
     Intact(Box<DryRun>),
-    /// It has everything that was synced, and a gap in the unsynced end of its write-ahead log.
-    Torn(Gap),
-    /// It must be [mended](super::mend) first, after closing the gap if there is one.
-    Damaged(Damage, Option<Gap>),
+    /// It has everything that was synced, and a tear in the unsynced end of its write-ahead log.
+    Torn(Tear),
+    /// It must be [mended](super::mend) first, after truncating at the tear if there is one.
+    Damaged(Damage, Option<Tear>),
 }
 
 /// Refuses a store that can neither be opened nor mended.
@@ -96,8 +96,8 @@ fn examine(dir: &Path, options: &Options) -> Result<Verdict, Error> {
     let checked = crate::version::check_row(&engine).and_then(|_| engine.db().load_lost());
     match checked {
         Err(error) if !is_corruption(&error) => Err(error),
-        _ if are_tables_damaged || checked.is_err() => Ok(Verdict::Damaged(Damage::Tables, prefix.gap)),
-        _ => Ok(prefix.gap.map_or_else(|| Verdict::Intact(Box::new(DryRun(engine))), Verdict::Torn)),
+        _ if are_tables_damaged || checked.is_err() => Ok(Verdict::Damaged(Damage::Tables, prefix.tear)),
+        _ => Ok(prefix.tear.map_or_else(|| Verdict::Intact(Box::new(DryRun(engine))), Verdict::Torn)),
     }
 }
 
@@ -114,10 +114,10 @@ fn check_readable(database: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the unsynced writes that follow a gap, which RocksDB would replay out of order.
-pub(crate) fn close_gap(dir: &Path, gap: &Gap) -> Result<(), Error> {
+/// Removes the unsynced writes that follow a tear, which RocksDB would replay out of order.
+pub(crate) fn truncate_at_tear(dir: &Path, tear: &Tear) -> Result<(), Error> {
     tracing::warn!("the unsynced end of the write-ahead log has a gap; discarding the writes after it");
-    gap.truncate().map_err(|error| refused(dir, format!("cannot truncate the write-ahead log: {error}")))
+    tear.truncate().map_err(|error| refused(dir, format!("cannot truncate the write-ahead log: {error}")))
 }
 
 fn holds_data(dir: &Path) -> bool {

@@ -1,4 +1,4 @@
-//! Reads RocksDB's write-ahead log, to find its gaps and its end.
+//! Reads RocksDB's write-ahead log, to find its tears and its end.
 //!
 //! Recovery assumes that the store holds a prefix of what was written. RocksDB stops replaying at a corrupt
 //! record, but not where a file ends early at a record boundary, is missing, or has a block of zeros: it
@@ -45,20 +45,20 @@ pub(super) struct Manifest {
 /// The part of the log that can be replayed in order.
 #[derive(Debug)]
 pub(super) struct Prefix {
-    /// The sequence number of the last write before the gap, or before the end.
+    /// The sequence number of the last write before the tear, or before the end.
     pub(super) last_sequence: u64,
-    pub(super) gap: Option<Gap>,
+    pub(super) tear: Option<Tear>,
 }
 
 /// Intact writes that follow missing ones.
 #[derive(Debug)]
-pub(crate) struct Gap {
+pub(crate) struct Tear {
     /// The files that hold them, each with the length that it has without them.
     files: Vec<(PathBuf, u64)>,
 }
 
-impl Gap {
-    /// Removes the writes after the gap, durably. The newest go first, so a crash leaves the same gap to be
+impl Tear {
+    /// Removes the writes after the tear, durably. The newest go first, so a crash leaves the same tear to be
     /// found again.
     pub(super) fn truncate(&self) -> io::Result<()> {
         for (path, length) in self.files.iter().rev() {
@@ -70,7 +70,7 @@ impl Gap {
     }
 }
 
-/// Reads the log in the database directory up to its first gap. Writes nothing.
+/// Reads the log in the database directory up to its first tear. Writes nothing.
 pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<Prefix> {
     let logs = live_logs(database, manifest.first_log)?;
     let mut next = None;
@@ -92,12 +92,12 @@ pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<
                 let files = [(path.clone(), batch.offset)].into_iter().chain(later).collect();
                 let before = manifest.last_sequence.min(batch.sequence.saturating_sub(1));
                 let last_sequence = next.map_or(before, |next: u64| next - 1);
-                return Ok(Prefix { last_sequence, gap: Some(Gap { files }) });
+                return Ok(Prefix { last_sequence, tear: Some(Tear { files }) });
             }
             next = Some(batch.sequence + u64::from(batch.count));
         }
     }
-    Ok(Prefix { last_sequence: next.map_or(manifest.last_sequence, |next| next - 1), gap: None })
+    Ok(Prefix { last_sequence: next.map_or(manifest.last_sequence, |next| next - 1), tear: None })
 }
 
 /// The sequence number of the newest write in any log file, whether or not it can be replayed.

@@ -98,7 +98,7 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Cuts the write-ahead log at its first gap. Returns false instead if the MANIFEST is unusable.
+/// Cuts the write-ahead log at its first tear. Returns false instead if the MANIFEST is unusable.
 fn replay_by_manifest(view: &Path, synced: u64, options: &Options) -> Result<bool, Error> {
     let (manifest, listed) = match manifest::read(view, options) {
         Err(error) if is_corruption(&error) => return Ok(false),
@@ -111,7 +111,7 @@ fn replay_by_manifest(view: &Path, synced: u64, options: &Options) -> Result<boo
     if lacks_something && present.last().is_some_and(|newest| !listed.contains(newest)) {
         return Ok(false);
     }
-    prefix.gap.map_or(Ok(()), |gap| gap.truncate()).map_err(io_error)?;
+    prefix.tear.map_or(Ok(()), |tear| tear.truncate()).map_err(io_error)?;
     Ok(true)
 }
 
@@ -136,12 +136,12 @@ fn rebuild_manifest(view: &Path, options: &Options) -> Result<Vec<String>, Error
     Ok(before.iter().filter(|(_, path)| !path.exists()).map(|(_, path)| file_name(path)).collect())
 }
 
-/// Removes the log files from before a gap. They wait to be recycled, and would bring back outdated rows.
+/// Removes the log files from before a tear. They wait to be recycled, and would bring back outdated rows.
 fn remove_obsolete_logs(view: &Path) -> io::Result<()> {
     let logs = wal::live_logs(view, 0)?;
     for (number, path) in logs.iter().rev().skip(1).rev() {
         if wal::ordered_prefix(view, Manifest { first_log: *number, last_sequence: u64::MAX - 1 })?
-            .gap
+            .tear
             .is_none()
         {
             break;

@@ -113,7 +113,7 @@ fn unsynced_writes_after_an_empty_file_are_discarded() {
 }
 
 #[test]
-fn a_gap_among_synced_writes_is_refused() {
+fn a_tear_among_synced_writes_is_refused() {
     let crashed = Crashed::new();
 
     crashed.resize_first_log(crashed.lengths[9]);

@@ -2,7 +2,7 @@
 //!
 //! When messages are overwritten at random, all blocks of a region are eventually dropped, and the few
 //! remaining messages are relocated. The table then has only tombstones there, and a seek steps over each of
-//! them. Sequences are never reused, so a gap stays a gap.
+//! them. Sequences are never reused, so a vacancy stays a vacancy.
 //!
 //! The number of ranges is bounded, and the narrowest are evicted first.
 
@@ -14,9 +14,9 @@ const RANGES_MAX: usize = 4096;
 
 /// Disjoint, non-adjacent ranges, keyed by their start.
 #[derive(Debug, Default)]
-pub(crate) struct KnownGaps(BTreeMap<u64, u64>);
+pub(crate) struct Vacancies(BTreeMap<u64, u64>);
 
-impl KnownGaps {
+impl Vacancies {
     /// Records that these sequences are in no block.
     pub(crate) fn add(&mut self, range: Range<u64>) {
         if range.is_empty() {
@@ -43,13 +43,13 @@ impl KnownGaps {
         }
     }
 
-    /// The gap that contains a sequence.
+    /// The vacancy that contains a sequence.
     pub(crate) fn containing(&self, seq: u64) -> Option<Range<u64>> {
         let (from, to) = self.0.range(..=seq).next_back()?;
         (*to > seq).then_some(*from..*to)
     }
 
-    /// The end of the last gap below `seq`, which must not be in a gap itself. No block spans that point.
+    /// The end of the last vacancy below `seq`, which must not be in a vacancy itself. No block spans that point.
     pub(crate) fn end_below(&self, seq: u64) -> u64 {
         self.0.range(..=seq).next_back().map_or(0, |(_, to)| *to)
     }
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_narrowest_gaps_are_evicted_when_there_are_too_many() {
-        let mut vacant = KnownGaps::default();
+    fn the_narrowest_vacancies_are_evicted_when_there_are_too_many() {
+        let mut vacant = Vacancies::default();
         vacant.add(0..1000);
         for at in 1..=RANGES_MAX as u64 {
             vacant.add(at * 2000..at * 2000 + 1 + at % 7);
@@ -77,8 +77,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gaps_are_exactly_the_added_ranges(ranges in prop::collection::vec((0_u64..60, 0_u64..9), 0..20)) {
-            let mut vacant = KnownGaps::default();
+        fn vacancies_are_exactly_the_added_ranges(ranges in prop::collection::vec((0_u64..60, 0_u64..9), 0..20)) {
+            let mut vacant = Vacancies::default();
             let mut expected = BTreeSet::new();
             for (start, width) in ranges {
                 vacant.add(start..start + width);
