@@ -92,16 +92,6 @@ pub(crate) fn is_quorum_of(voters: &BTreeSet<NodeId>, is_so: impl Fn(NodeId) -> 
     2 * voters.iter().filter(|voter| is_so(**voter)).count() > voters.len()
 }
 
-/// Whether a request carries the commit position of a later leader than its sender.
-///
-/// In the first release, a replication stream that is descheduled can pair its old vote with what the node committed
-/// after it was elected again (openraft #2245). A follower would then commit entries of the old term that the later
-/// leader has replaced. A leader advances the position only to entries of its own, so the leader id identifies every
-/// such request.
-pub(crate) fn has_later_commit(request: &AppendRequest) -> bool {
-    request.leader_commit.as_ref().is_some_and(|committed| committed.leader_id > *request.vote.leader_id())
-}
-
 /// The result of applying an entry, for the proposer.
 pub(crate) struct ApplyReply(pub(crate) Reply);
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::NodeId;
 
-use crate::election::suspects::Suspects;
+use crate::election::exits::Exits;
 use crate::group::GroupCore;
 use crate::group::registry::Groups;
 
@@ -20,13 +20,13 @@ impl Groups {
 
 impl GroupCore {
     /// Whether this node has evidence of its own that `leader` no longer leads in `raft_term`.
-    fn has_lost(&self, leader: NodeId, raft_term: u64, suspects: &Suspects) -> bool {
-        self.is_down(leader, suspects) || self.election().is_leader_lost(raft_term)
+    fn has_lost(&self, leader: NodeId, raft_term: u64, exits: &Exits) -> bool {
+        self.is_down(leader, exits) || self.election().is_leader_lost(raft_term)
     }
 
     /// Whether a node is unresponsive, or its process was seen to end.
-    pub(super) fn is_down(&self, node: NodeId, suspects: &Suspects) -> bool {
-        self.peers.has_failed(node) || suspects.contains(node)
+    pub(super) fn is_down(&self, node: NodeId, exits: &Exits) -> bool {
+        self.peers.has_failed(node) || exits.contains(node)
     }
 
     /// Whether this voter refuses a pre-vote because its leader is in contact. openraft's lease is not enough: once released
@@ -34,18 +34,18 @@ impl GroupCore {
     ///
     /// Voters notice a failure up to a heartbeat apart. One that is about to notice it waits for that, so that the first
     /// candidate can win.
-    pub(crate) async fn defends_leader(self: &Arc<Self>, suspects: &Suspects) -> bool {
+    pub(crate) async fn defends_leader(self: &Arc<Self>, exits: &Exits) -> bool {
         let other_leader = || {
             let seen = *self.leadership.borrow();
             seen.leader.filter(|leader| *leader != self.node).map(|leader| (leader, seen.raft_term))
         };
         let Some((leader, raft_term)) = other_leader() else { return false };
         let left = self.peers.until_failed(leader);
-        if left <= self.config.heartbeat * 2 && !self.has_lost(leader, raft_term, suspects) {
+        if left <= self.config.heartbeat * 2 && !self.has_lost(leader, raft_term, exits) {
             tokio::time::sleep(left).await;
         }
         let Some((leader, raft_term)) = other_leader() else { return false };
-        if self.has_lost(leader, raft_term, suspects) || !self.election().has_heard_leader() {
+        if self.has_lost(leader, raft_term, exits) || !self.election().has_heard_leader() {
             self.release_leader_lease();
             return false;
         }

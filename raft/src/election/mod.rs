@@ -10,11 +10,11 @@
 //! partitioned node cannot raise the term. Voters reject candidates while they still receive from the leader.
 
 mod defense;
+pub(crate) mod exits;
 pub(crate) mod leadership;
 pub(crate) mod peers;
 pub(crate) mod schedule;
 pub(crate) mod state;
-pub(crate) mod suspects;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,10 +30,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::election::exits::Exits;
 use crate::election::peers::decode_heartbeat;
 use crate::election::schedule::{Candidate, PendingElection};
 use crate::election::state::{Election, LeaderLoss};
-use crate::election::suspects::Suspects;
 use crate::group::registry::Groups;
 use crate::group::{GroupCore, Stopping};
 use crate::health::Probe;
@@ -125,7 +125,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             }
         }
         // The end of a process is logged when its connection closes.
-        for peer in turned.unresponsive.iter().filter(|peer| !node.suspects.contains(**peer)) {
+        for peer in turned.unresponsive.iter().filter(|peer| !node.exits.contains(**peer)) {
             tracing::info!(%peer, "server does not respond");
         }
         for peer in turned.recovered {
@@ -148,11 +148,11 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         }
         node.run_elections(&mut vacancies, marked, is_alarmed || round.is_multiple_of(all_every));
         round = round.wrapping_add(1);
-        let suspects = Arc::clone(&node.suspects);
+        let exits = Arc::clone(&node.exits);
         drop(node);
         died = tokio::select! {
             () = tokio::time::sleep_until(now + ROUND) => false,
-            () = suspects.added() => true,
+            () = exits.added() => true,
         };
     }
 }
@@ -317,9 +317,9 @@ impl Groups {
             }
             let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && core.defers_campaign();
             let is_due = vacancy.is_due(loss, || core.quorum_disk_delay(), now);
-            if is_due && core.protected_candidate(&self.suspects).is_none() && !defers() {
+            if is_due && core.protected_candidate(&self.exits).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
-                let died = leader.is_some_and(|leader| self.suspects.contains(leader));
+                let died = leader.is_some_and(|leader| self.exits.contains(leader));
                 if matches!(loss, LeaderLoss::NoContact(_)) {
                     // Only now, because the lease stays released even if the leader does make contact.
                     core.release_leader_lease();
@@ -344,7 +344,7 @@ impl Groups {
         if seen.leading || !core.may_campaign() || *core.stopping.borrow() != Stopping::No {
             return None;
         }
-        let is_down = seen.leader.is_some_and(|leader| core.is_down(leader, &self.suspects));
+        let is_down = seen.leader.is_some_and(|leader| core.is_down(leader, &self.exits));
         let loss = core.election().leader_loss(&seen, is_down, self.peers.millis(), &self.config)?;
         let may_stand = |server: &ServerMetrics| {
             server.state != ServerState::Leader && voters(server).contains(&core.node)
@@ -355,7 +355,7 @@ impl Groups {
     /// Whether a quorum of the voters is reachable, counting this node.
     fn may_win(&self, server: &ServerMetrics) -> bool {
         let is_there =
-            |voter| voter == server.id || !(self.peers.has_failed(voter) || self.suspects.contains(voter));
+            |voter| voter == server.id || !(self.peers.has_failed(voter) || self.exits.contains(voter));
         let mut configs = server.membership_config.membership().get_joint_config().iter();
         configs.all(|voters| is_quorum_of(voters, is_there))
     }
@@ -491,10 +491,10 @@ impl GroupCore {
     }
 
     /// The candidate whose grace period is running, unless its node is down.
-    pub(crate) fn protected_candidate(&self, suspects: &Suspects) -> Option<NodeId> {
+    pub(crate) fn protected_candidate(&self, exits: &Exits) -> Option<NodeId> {
         let candidate = self.election().candidate_in_grace(self.peers.millis(), &self.config)?;
         let is_alive =
-            candidate == self.node || (self.peers.is_alive(candidate) && !suspects.contains(candidate));
+            candidate == self.node || (self.peers.is_alive(candidate) && !exits.contains(candidate));
         is_alive.then_some(candidate)
     }
 }

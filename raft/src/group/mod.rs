@@ -187,11 +187,12 @@ impl Group {
 
     /// Like [`propose_in_then`](Self::propose_in_then), for an entry with so many messages that may commit before its sync, once
     /// every voter has received it. It is lost only if a quorum loses unsynced writes, and the next leader then
-    /// [knows that](Self::may_have_lost_entries). Every member must support feature level 7.
+    /// [knows that](Self::may_have_lost_entries).
     pub fn propose_early(
         &self,
         raft_term: Option<u64>,
-        (kind, payload): (u8, Bytes),
+        kind: u8,
+        payload: Bytes,
         messages: u32,
         then: ProposalCallback,
     ) {
@@ -210,6 +211,17 @@ impl Group {
         {
             then(Err(error));
         }
+    }
+
+    /// Like [`propose`](Self::propose), for a rare small entry that a full disk takes as long as it takes a new leader's.
+    pub fn propose_essential(&self, kind: u8, payload: Bytes) -> Proposal {
+        let (then, proposal) = Proposal::new();
+        if let Err((then, error)) =
+            self.try_propose(None, SpaceClass::Essential, Proposed::synced(kind, payload), then)
+        {
+            then(Err(error));
+        }
+        proposal
     }
 
     fn try_propose(

@@ -259,7 +259,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
             while may_propose && let Some(entry) = order.take() {
                 let ((then, mut proposal), payload) = (Proposal::new(), entry.entry.payload.clone());
                 if entry.entry.confirmations.is_empty() && is_early() {
-                    group.propose_early(Some(raft_term), (INLINE, payload), 0, then);
+                    group.propose_early(Some(raft_term), INLINE, payload, 0, then);
                 } else {
                     group.propose_in_then(Some(raft_term), INLINE, payload, then);
                 }

@@ -15,10 +15,10 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::config::Config;
 use crate::early::EarlyAcks;
 use crate::early::suspicion::Suspicion;
+use crate::election::exits::Exits;
 use crate::election::peers::Peers;
 use crate::election::schedule::campaign_rank;
 use crate::election::state::Election;
-use crate::election::suspects::Suspects;
 use crate::election::{self, CampaignKind, ElectionTriggers, leadership};
 use crate::error::Error;
 use crate::group::proposals::PendingProposals;
@@ -71,7 +71,7 @@ pub struct Groups {
     openraft: Arc<openraft::Config>,
     open: RwLock<HashMap<GroupId, Slot>>,
     pub(crate) dirty: Arc<DirtyGroups>,
-    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) exits: Arc<Exits>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) health: Arc<Health>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
@@ -110,7 +110,7 @@ impl Groups {
             config: Arc::new(config.clone()),
             open: RwLock::default(),
             dirty: Arc::new(DirtyGroups::new(config.checkpoint_after)),
-            suspects: Arc::default(),
+            exits: Arc::default(),
             peers: Arc::new(Peers::new(&config)),
             health: Arc::new(Health::new(node, config.clone())),
             election_triggers: Arc::default(),
@@ -213,7 +213,7 @@ impl Groups {
             group,
             transport: Arc::clone(&self.transport),
             config: Arc::clone(&self.config),
-            suspects: Arc::clone(&self.suspects),
+            exits: Arc::clone(&self.exits),
             peers: Arc::clone(&self.peers),
             applied: Arc::clone(&applied),
             early: EarlyAcks::new(self.node, log.clone(), Arc::clone(&self.peers), Arc::clone(&members)),
@@ -309,7 +309,7 @@ impl Groups {
         }
         let next = last.as_ref().map_or(0, |last| last.index + 1);
         if applied.is_some_and(|applied| applied.index >= next) {
-            return Err(StorageError::LogGap { group, index: next }.into());
+            return Err(StorageError::MissingEntry { group, index: next }.into());
         }
         Ok(!born)
     }
@@ -370,7 +370,7 @@ impl Groups {
     pub(crate) fn peer_down(&self, node: NodeId) {
         // It may have shut down cleanly. The broker knows, and warns if it has not.
         tracing::debug!(peer = %node, "server is down; electing new leaders for the groups that it led");
-        self.suspects.add(node);
+        self.exits.add(node);
     }
 
     /// The open groups whose id satisfies `wanted`.
@@ -445,4 +445,4 @@ fn is_log_created(storage: &Storage, group: GroupId) -> Result<bool, levee_stora
 const OPENING_WAIT: Duration = Duration::from_millis(250);
 
 /// How long a voter waits to observe the leader's death itself, after a candidate has reported it.
-pub(crate) const SUSPICION_WAIT: Duration = Duration::from_millis(250);
+pub(crate) const EXIT_WAIT: Duration = Duration::from_millis(250);

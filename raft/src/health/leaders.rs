@@ -183,7 +183,7 @@ impl GroupCore {
     }
 
     pub(super) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.node || (self.peers.is_alive(node) && !self.instance.network.suspects.contains(node))
+        node == self.node || (self.peers.is_alive(node) && !self.instance.network.exits.contains(node))
     }
 
     /// Ends this leadership without a write, and without openraft, whose task may be waiting for the disk.

@@ -226,7 +226,7 @@ impl Health {
 }
 
 impl Groups {
-    /// What a node has measured. `None` for a peer that does not respond, or runs an earlier release.
+    /// What a node has measured. `None` for a peer that does not respond.
     #[must_use]
     pub fn health(&self, node: NodeId) -> Option<Arc<NodeHealth>> {
         self.health.of(node)

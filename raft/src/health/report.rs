@@ -2,11 +2,8 @@
 //!
 //! ```text
 //! head    := empty | shortage unreadable-group*
-//! payload := delay-ms slow-delay-ms is-outlier reached-nodes broken-links [read-delay-ms has-slow-reads saturated-links]
+//! payload := delay-ms slow-delay-ms is-outlier reached-nodes broken-links read-delay-ms has-slow-reads saturated-links
 //! ```
-//!
-//! The first release reads only the shortage, and releases up to feature level 4 neither send nor read the payload. Level 5
-//! neither sends nor reads the part in brackets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +22,7 @@ use crate::transport::Frame;
 pub(crate) const PROPOSES_NONE: u8 = 1;
 /// The node also rejects messages that other nodes proposed.
 pub(crate) const ACCEPTS_NONE: u8 = 2;
-/// The node proposes no entries of any kind. The first release reads this as [`ACCEPTS_NONE`].
+/// The node proposes no entries of any kind.
 const WRITES_NONE: u8 = 3;
 /// Maximum number of unreadable groups that a node reports.
 pub(super) const UNREADABLE_MAX: usize = 4096;
@@ -72,20 +69,16 @@ impl NodeHealth {
     fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let delay = |millis| Duration::from_millis(millis).min(DELAY_MAX);
-        let mut health = Self {
+        Ok(Self {
             disk_delay: delay(reader.number()?),
             slow_disk: Some(delay(reader.number()?)).filter(|delay| !delay.is_zero()),
             is_disk_outlier: reader.flag()?,
             reached: reader.nodes()?,
             broken_links: reader.nodes()?,
-            ..Self::default()
-        };
-        if !reader.is_at_end() {
-            health.read_delay = Some(delay(reader.number()?)).filter(|delay| !delay.is_zero());
-            health.has_slow_reads = reader.flag()?;
-            health.saturated_links = reader.nodes()?;
-        }
-        Ok(health)
+            read_delay: Some(delay(reader.number()?)).filter(|delay| !delay.is_zero()),
+            has_slow_reads: reader.flag()?,
+            saturated_links: reader.nodes()?,
+        })
     }
 }
 
@@ -95,7 +88,7 @@ pub(super) struct Report {
     /// 0 for none.
     pub(super) shortage: u8,
     pub(super) unreadable: BTreeSet<GroupId>,
-    /// `None` from an earlier release.
+    /// `None` if it is missing or malformed.
     pub(super) measured: Option<Arc<NodeHealth>>,
 }
 
@@ -144,14 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_measurements_of_level_5_are_read() {
-        let expected = NodeHealth { disk_delay: Duration::from_millis(7), ..NodeHealth::default() };
-
-        assert_eq!(NodeHealth::decode(&[7, 0, 0, 0, 0]).unwrap(), expected);
-    }
-
-    #[test]
-    fn a_report_round_trips_and_keeps_the_head_of_earlier_releases() {
+    fn a_report_round_trips_and_keeps_its_head() {
         let disk = MemoryDisk::new();
         disk.set_free(Some(0));
         let measured = NodeHealth {

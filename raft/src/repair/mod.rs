@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::ids::GroupId;
+use levee_runtime::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -32,6 +33,7 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before findings that remain are tried again. It doubles up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
 /// How long a task outlives its last finding. The group may stop on a finding just as it is repaired.
 const LINGER: Duration = Duration::from_secs(5);
 /// Bounds the memory of copies in flight.
@@ -51,7 +53,7 @@ pub(crate) struct Repairs {
     /// Groups that are being opened, or failed to open on a finding.
     opening: Mutex<BTreeMap<GroupId, OpeningGroup>>,
     batches: Semaphore,
-    /// Notified when the store may have suspect files.
+    /// Notified when the store may have doubtful files.
     check_files: Notify,
     watchers: Mutex<Vec<Watcher>>,
 }
@@ -142,7 +144,7 @@ async fn check_files(groups: Weak<Groups>, repairs: Arc<Repairs>) {
 }
 
 async fn repair_group(groups: Weak<Groups>, id: GroupId, wake: Arc<Notify>) {
-    let (mut retry, mut retry_at) = (RETRY_MIN, Instant::now());
+    let (mut retry, mut retry_at) = (BACKOFF, Instant::now());
     let mut outdated_since = BTreeMap::new();
     let mut clean_since = None;
     while let Some(node) = groups.upgrade() {
@@ -154,11 +156,10 @@ async fn repair_group(groups: Weak<Groups>, id: GroupId, wake: Arc<Notify>) {
             Pass::new(&node, id, &mut outdated_since).run(scope).await;
             node.repairs.check_files.notify_one();
             if scope == Scope::All {
-                retry_at = Instant::now() + retry;
-                retry = (2 * retry).min(RETRY_MAX);
+                retry_at = Instant::now() + retry.next_delay();
             } else {
-                retry = RETRY_MIN;
-                retry_at = retry_at.min(Instant::now() + retry);
+                retry = BACKOFF;
+                retry_at = retry_at.min(Instant::now() + RETRY_MIN);
             }
         }
         let left = count();
@@ -175,7 +176,7 @@ async fn repair_group(groups: Weak<Groups>, id: GroupId, wake: Arc<Notify>) {
                 node.health.set_unreadable(id, false);
                 outdated_since.clear();
             }
-            (retry, retry_at) = (RETRY_MIN, Instant::now() + RETRY_MIN);
+            (retry, retry_at) = (BACKOFF, Instant::now() + RETRY_MIN);
             if clean_since.get_or_insert_with(Instant::now).elapsed() >= LINGER && node.end_task(id) {
                 return;
             }

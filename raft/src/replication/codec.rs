@@ -364,15 +364,15 @@ const HIGHER_VOTE: u8 = 3;
 #[derive(Clone, Copy)]
 pub(crate) struct CandidateView {
     /// It saw the leader's process end.
-    pub(crate) suspects: bool,
+    pub(crate) saw_exit: bool,
     /// The leader transfers leadership to it.
     pub(crate) is_transfer: bool,
 }
 
-/// Encodes a vote request. `suspects` means that the candidate saw the last leader's process end.
-pub(crate) fn encode_vote_request(request: &VoteRequest, suspects: bool) -> Bytes {
+/// Encodes a vote request. `saw_exit` means that the candidate saw the last leader's process end.
+pub(crate) fn encode_vote_request(request: &VoteRequest, saw_exit: bool) -> Bytes {
     let mut head = BytesMut::with_capacity(48);
-    head.put_flag(suspects);
+    head.put_flag(saw_exit);
     head.put_vote(&request.vote);
     head.put_log_id_option(request.last_log_id.as_ref());
     head.put_flag(request.leadership_transfer_from.is_some());
@@ -381,9 +381,9 @@ pub(crate) fn encode_vote_request(request: &VoteRequest, suspects: bool) -> Byte
 
 pub(crate) fn decode_vote_request(head: &[u8]) -> Result<(VoteRequest, CandidateView), Malformed> {
     let mut reader = Reader::new(head);
-    let suspects = reader.flag()?;
+    let saw_exit = reader.flag()?;
     let request = VoteRequest::new(reader.vote()?, reader.log_id_option()?);
-    let candidate = CandidateView { suspects, is_transfer: reader.flag()? };
+    let candidate = CandidateView { saw_exit, is_transfer: reader.flag()? };
     reader.end()?;
     Ok((request, candidate))
 }

@@ -22,9 +22,9 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::early::suspicion::{self, Suspicion};
 use crate::early::{EarlyAcks, Receipt};
+use crate::election::exits::Exits;
 use crate::election::heartbeat_frame;
 use crate::election::peers::Peers;
-use crate::election::suspects::Suspects;
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
 use crate::replication::commits::CommitPiggyback;
@@ -44,7 +44,7 @@ pub(crate) struct Network {
     pub(crate) group: GroupId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) config: Arc<Config>,
-    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) exits: Arc<Exits>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) applied: Arc<Applied>,
     /// openraft's view of the membership; `None` until the first instance runs.
@@ -299,7 +299,7 @@ impl Link {
     }
 
     async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
-        let head = codec::encode_vote_request(&request, self.network.suspects.any());
+        let head = codec::encode_vote_request(&request, self.network.exits.any());
         let frame = Frame { group: self.network.group, kind: kind as u8, head, payloads: Vec::new() };
         let answer = self.network.transport.call_urgently(self.target, frame);
         // A vote is synced before its response, like an append. A pre-vote writes nothing.
@@ -437,7 +437,7 @@ mod tests {
             group: GROUP,
             transport,
             config: Arc::default(),
-            suspects: Arc::default(),
+            exits: Arc::default(),
             early: EarlyAcks::new(NodeId(1), log.clone(), Arc::clone(&peers), Arc::default()),
             suspicion: Suspicion::new(log),
             peers,

@@ -15,16 +15,16 @@ use openraft::EntryPayload;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::oneshot;
 
-use crate::election::suspects::Suspects;
+use crate::election::exits::Exits;
 use crate::group::GroupCore;
-use crate::group::registry::{Groups, SUSPICION_WAIT};
+use crate::group::registry::{EXIT_WAIT, Groups};
 use crate::group::reset::stored_vote;
 use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader};
 use crate::replication::messages::{Failure, Kind, response_frame};
 use crate::snapshot::receive as snapshot;
 use crate::store::state_machine::write_completion;
 use crate::transport::{Frame, HandlerFuture, PeerTransition, Receiver};
-use crate::types::{AppendRequest, Entry, Raft, Vote, VoteResponse, has_later_commit, log_id};
+use crate::types::{AppendRequest, Entry, Raft, Vote, VoteResponse, log_id};
 
 /// Why a request is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +45,6 @@ pub(crate) enum Refused {
     BelowFloor,
     #[error("this member lost its log; remove it from the group and add it again")]
     Lost,
-    #[error("the request carries the commit position of a later leader")]
-    LaterCommit,
     #[error("the request carries the vote of server {0}, which is not its sender")]
     ForeignVote(NodeId),
     #[error("no such snapshot transfer")]
@@ -57,7 +55,7 @@ pub(crate) enum Refused {
 
 impl Receiver for Groups {
     fn receive(&self, from: NodeId, frame: Frame) -> HandlerFuture {
-        self.suspects.record_contact(from);
+        self.exits.record_contact(from);
         self.peers.record_contact(from);
         let (group, kind) = (frame.group, frame.kind);
         if kind == Kind::NodeHeartbeat as u8 {
@@ -78,7 +76,7 @@ impl Receiver for Groups {
 
     fn on_peer_transition(&self, peer: NodeId, sign: PeerTransition) {
         match sign {
-            PeerTransition::Up => self.suspects.clear(peer),
+            PeerTransition::Up => self.exits.clear(peer),
             PeerTransition::Died => self.peer_down(peer),
         }
     }
@@ -116,8 +114,8 @@ impl Groups {
         let kind = Kind::parse(frame.kind).ok_or(Refused::UnknownKind(frame.kind))?;
         match kind {
             Kind::Append => append(group, from, frame),
-            Kind::Vote => vote(group, from, &frame.head, &self.suspects),
-            Kind::PreVote => pre_vote(group, from, &frame.head, &self.suspects),
+            Kind::Vote => vote(group, from, &frame.head, &self.exits),
+            Kind::PreVote => pre_vote(group, from, &frame.head, &self.exits),
             Kind::Transfer => transfer(group, from, &frame.head),
             Kind::SnapshotBegin => snapshot::begin(group, from, &frame, &self.snapshots),
             Kind::SnapshotChunk => snapshot::chunk(group, from, frame, &self.snapshots),
@@ -144,10 +142,6 @@ pub(crate) fn check_sender(vote: &Vote, from: NodeId) -> Result<(), Refused> {
 fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerFuture, Refused> {
     let (request, leader) = codec::decode_append(&frame.head, frame.payloads)?;
     check_sender(&request.vote, from)?;
-    // Leaders of the first release do not check this.
-    if has_later_commit(&request) {
-        return Err(Refused::LaterCommit);
-    }
     if group.awaiting_first_append.load(Ordering::Acquire) {
         if leader.as_voter {
             tracing::error!(group = %group.id, leader = %from, "the leader counts this server as a voter, and its log is empty");
@@ -211,7 +205,7 @@ fn vote(
     group: &Arc<GroupCore>,
     from: NodeId,
     head: &[u8],
-    suspects: &Arc<Suspects>,
+    exits: &Arc<Exits>,
 ) -> Result<HandlerFuture, Refused> {
     let (mut request, view) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
@@ -221,13 +215,13 @@ fn vote(
     if !group.may_vote_for(request.last_log_id.as_ref()) {
         return Err(Refused::BelowFloor);
     }
-    let (id, suspects) = (group.id, Arc::clone(suspects));
+    let (id, exits) = (group.id, Arc::clone(exits));
     let leader = group.leadership.borrow().leader;
     let candidate = request.vote.leader_id().node_id;
     group.mark_leader_lost_if_candidate(&request.vote);
     let is_transfer = view.is_transfer || group.has_abandoned_leadership();
     if !is_transfer {
-        refuse_rivals(group, candidate, &suspects)?;
+        refuse_rivals(group, candidate, &exits)?;
     }
     let group = Arc::clone(group);
     Ok(Box::pin(async move {
@@ -237,8 +231,8 @@ fn vote(
         let mut is_lease_void =
             is_transfer || (leader != Some(group.node) && !group.election().has_heard_leader());
         if let Some(leader) = leader.filter(|leader| !is_lease_void && *leader != candidate) {
-            let limit = if view.suspects { SUSPICION_WAIT } else { std::time::Duration::ZERO };
-            is_lease_void = suspects.wait_for(leader, limit).await;
+            let limit = if view.saw_exit { EXIT_WAIT } else { std::time::Duration::ZERO };
+            is_lease_void = exits.wait_for(leader, limit).await;
         }
         let raft = match group.raft().await {
             Ok(raft) => raft,
@@ -261,8 +255,8 @@ fn vote(
 }
 
 /// Rejects a candidate during the grace period of another one. This voter's own campaign blocks no candidate.
-fn refuse_rivals(group: &GroupCore, candidate: NodeId, suspects: &Suspects) -> Result<(), Refused> {
-    let rival = group.protected_candidate(suspects).filter(|to| ![candidate, group.node].contains(to));
+fn refuse_rivals(group: &GroupCore, candidate: NodeId, exits: &Exits) -> Result<(), Refused> {
+    let rival = group.protected_candidate(exits).filter(|to| ![candidate, group.node].contains(to));
     rival.map_or(Ok(()), |rival| Err(Refused::RecentlyVoted(rival)))
 }
 
@@ -270,7 +264,7 @@ fn pre_vote(
     group: &Arc<GroupCore>,
     from: NodeId,
     head: &[u8],
-    suspects: &Arc<Suspects>,
+    exits: &Arc<Exits>,
 ) -> Result<HandlerFuture, Refused> {
     let (request, _) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
@@ -284,7 +278,7 @@ fn pre_vote(
     if group.mark_leader_lost_if_candidate(&request.vote) {
         group.release_leader_lease();
     }
-    refuse_rivals(group, candidate, suspects)?;
+    refuse_rivals(group, candidate, exits)?;
     if group.has_abandoned_leadership() {
         let last = group.log.last().map(log_id);
         // openraft would reject this because of this node's own lease as leader, although it accepts no more
@@ -297,9 +291,9 @@ fn pre_vote(
         // The candidate is evidently not receiving this leader's heartbeats.
         group.send_heartbeat();
     }
-    let (id, voter, suspects) = (group.id, Arc::clone(group), Arc::clone(suspects));
+    let (id, voter, exits) = (group.id, Arc::clone(group), Arc::clone(exits));
     Ok(respond_resumed(group, move |raft| async move {
-        let is_defended = voter.defends_leader(&suspects).await;
+        let is_defended = voter.defends_leader(&exits).await;
         match raft.pre_vote(request).await {
             Ok(response) if is_defended => {
                 let refusal = VoteResponse { vote_granted: false, ..response };
@@ -489,19 +483,6 @@ mod tests {
             groups.group(GROUP).unwrap().leadership().borrow().leader.filter(|node| node.0 == 3),
             None
         );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_old_vote_with_a_later_commit_position_commits_nothing() {
-        let groups = follower(&MemoryDisk::new()).await;
-        let later = LogId::new(LeaderId { term: LEADER.term + 2, ..LEADER }, 2);
-
-        let response = send_entries(&groups, 2, Some(later)).await;
-        // With the clock paused, this returns when the group has nothing left to do.
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-
-        assert!(Failure::of(&response).is_some());
-        assert_eq!(groups.group(GROUP).unwrap().applied_next(), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,8 +1,7 @@
 //! How far the other members of a node's groups have got.
 //!
 //! Followers need to know that as well as the leader, because any of them may lead when an absent member
-//! returns. So each node asks the others itself. The question is a payload of a node heartbeat, which earlier
-//! releases ignore.
+//! returns. So each node asks the others itself. The question is a payload of a node heartbeat.
 //!
 //! ```text
 //! question := group*

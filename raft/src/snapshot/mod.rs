@@ -5,25 +5,27 @@
 //! ```
 //!
 //! The leader attaches the snapshot's size to `begin`, and a follower that takes a snapshot by difference says so in its
-//! response. Earlier releases ignore both additions, so they exchange whole snapshots, and never see a `compare`.
+//! response.
 
 mod congestion;
-mod pacer;
 pub(crate) mod receive;
 pub(crate) mod send;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_runtime::pacer::Pacer;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use self::pacer::Pacer;
 use crate::group::Group;
 use crate::group::registry::Groups;
 
+/// How far transfers may be ahead of the rate. Small snapshots then do not wait, and late timers cost no bandwidth.
+const BURST: Duration = Duration::from_millis(50);
 /// Maximum concurrent snapshot transfers from this node to one other node. Each has a few chunks in flight.
 /// The chunks from all nodes must not fill the receiver's disk queue, which its log appends share.
 const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
@@ -74,7 +76,7 @@ impl Groups {
 
 /// What the transfers of all groups of a node share. The meta group is exempt from the limits, because only it tells a node
 /// which other groups to hold.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Snapshots {
     /// Limits concurrent transfers per target node: a node that returns empty needs a snapshot of each group. Small
     /// snapshots, flagged in the key, have separate permits.
@@ -84,6 +86,18 @@ pub(crate) struct Snapshots {
     received: Pacer,
     /// The last id assigned to an incoming transfer.
     last_transfer: AtomicU64,
+}
+
+impl Default for Snapshots {
+    fn default() -> Self {
+        Self {
+            permits: Mutex::default(),
+            rate: AtomicU64::new(0),
+            sent: Pacer::with_burst(BURST),
+            received: Pacer::with_burst(BURST),
+            last_transfer: AtomicU64::new(0),
+        }
+    }
 }
 
 impl Snapshots {

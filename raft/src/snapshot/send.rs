@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::ids::GroupId;
+use levee_runtime::backoff::Backoff;
 use levee_storage::{ExportStep, SnapshotReader, SnapshotSize};
 use openraft::RPCTypes;
 use openraft::errors::{NetworkError, Timeout, Unreachable};
@@ -29,26 +30,22 @@ use crate::types::{SnapshotMeta, TypeConfig, Vote};
 const UNREACHABLE_RETRY: Duration = Duration::from_millis(500);
 /// Interval between snapshot offers to a node that lacked the disk space.
 pub(crate) const NO_SPACE_RETRY: Duration = Duration::from_secs(5);
-/// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
-/// [`NO_SPACE_RETRY`].
-const REJECTED_RETRY: Duration = Duration::from_millis(50);
+/// The pauses after a node rejected a snapshot; its group may be about to open.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), NO_SPACE_RETRY);
 /// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
 /// that took.
 const READ_TIME_BACKOFF_FACTOR: u32 = 20;
 
 /// What a link keeps from one attempt to the next.
-#[derive(Default)]
 pub(crate) struct Attempts {
     /// A permit, held while openraft reads a fresh snapshot.
     permit: Option<OwnedSemaphorePermit>,
-    /// The backoff after the last failure.
-    backoff: Duration,
+    backoff: Backoff,
 }
 
-impl Attempts {
-    fn next_backoff(&mut self) -> Duration {
-        self.backoff = (2 * self.backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
-        self.backoff
+impl Default for Attempts {
+    fn default() -> Self {
+        Self { permit: None, backoff: BACKOFF }
     }
 }
 
@@ -104,14 +101,14 @@ impl Link {
                 if let Err(RpcError::Network(_)) = sent {
                     // The export may have met corruption. The next one fails too until that is repaired.
                     drop(permit);
-                    tokio::time::sleep(self.snapshot_attempts.next_backoff()).await;
+                    tokio::time::sleep(self.snapshot_attempts.backoff.next_delay()).await;
                 }
                 return sent;
             }
             Ok(None) => {
                 (NO_SPACE_RETRY, Unreachable::from_string("the server cannot accept a snapshot now").into())
             }
-            Err(error) => (self.snapshot_attempts.next_backoff(), error),
+            Err(error) => (self.snapshot_attempts.backoff.next_delay(), error),
         };
         // Until the node accepts a snapshot, retain little for it and release the permit to other groups.
         drop((permit, reader));

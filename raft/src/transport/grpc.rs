@@ -22,6 +22,7 @@ use futures::stream::FuturesUnordered;
 use http::header::{self, HeaderMap, HeaderValue};
 use levee_protocol::feature_level::LevelRange;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_runtime::backoff::Backoff;
 use levee_storage::BufferPool;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -136,8 +137,7 @@ const BATCH_FRAMES: usize = 1024;
 const PENDING_RESPONSES_MAX: usize = 8192;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Backoff after a peer has rejected this node as not belonging to its cluster.
 const BACKOFF_REFUSED: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
@@ -349,7 +349,7 @@ impl Dialer {
     /// Reconnects until the node at the peer's address rejects the handshake and there are no more calls, as
     /// after the peer was removed from the cluster. The next call starts a new dialer.
     async fn keep_connected(&mut self) {
-        let mut backoff = BACKOFF_FIRST;
+        let mut backoff = BACKOFF;
         let mut was_up = false;
         let mut complained = false;
         loop {
@@ -360,7 +360,7 @@ impl Dialer {
                     if !was_up || complained {
                         tracing::debug!(peer = %self.node, lane = ?self.purpose.lane(), "connected");
                     }
-                    (was_up, complained, backoff) = (true, false, BACKOFF_FIRST);
+                    (was_up, complained, backoff) = (true, false, BACKOFF);
                     self.shared.redial(self.node);
                     self.shared.report_transition(self.node, PeerTransition::Up);
                     self.peer.is_established.store(true, Ordering::Release);
@@ -378,7 +378,7 @@ impl Dialer {
             };
             self.peer.open.store(false, Ordering::Release);
             self.fail_queued();
-            let mut wait = backoff;
+            let mut wait = backoff.next_delay();
             match error {
                 DialError::Refused if was_up => {
                     was_up = false;
@@ -402,7 +402,6 @@ impl Dialer {
                     }
                 }
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
             let _ = tokio::time::timeout(wait, self.peer.redial.notified()).await;
         }
     }

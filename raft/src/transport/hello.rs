@@ -1,7 +1,7 @@
 //! The handshake of a gRPC connection between two nodes, which travels in the request's headers.
 
 use http::header::{self, HeaderValue};
-use levee_protocol::feature_level::LevelRange;
+use levee_protocol::feature_level::{LevelRange, UPGRADE_STEP};
 use levee_protocol::ids::NodeId;
 use tonic::body::Body;
 use tonic::metadata::errors::InvalidMetadataValue;
@@ -23,7 +23,6 @@ pub(super) struct Hello {
 }
 
 pub(super) const FORMAT: &str = "levee-format";
-/// The first release neither sends nor reads these two.
 pub(super) const MIN_LEVEL: &str = "levee-min-level";
 pub(super) const MAX_LEVEL: &str = "levee-max-level";
 const CLUSTER: &str = "levee-cluster";
@@ -110,7 +109,7 @@ pub(super) enum HelloError {
     )]
     OtherFormat { theirs: u32, ours: u32 },
     #[error(
-        "it supports feature levels {theirs} and this server {ours}, so they have none in common; upgrade one release at a time"
+        "it supports feature levels {theirs} and this server {ours}, so they have none in common; {UPGRADE_STEP}"
     )]
     NoSharedLevel { theirs: LevelRange, ours: LevelRange },
     #[error("it belongs to cluster {theirs:?}, this server to {ours:?}")]

@@ -44,7 +44,7 @@ fn a_node_is_accepted_only_if_it_shares_a_feature_level() {
     assert!(service.check(&too_new).unwrap_err().to_string().contains("none in common"));
     too_new.remove(MIN_LEVEL);
     too_new.remove(MAX_LEVEL);
-    assert_eq!(service.check(&too_new).unwrap().levels, LevelRange::default(), "the first release");
+    assert!(service.check(&too_new).unwrap_err().to_string().contains("none in common"));
 }
 
 struct Everywhere(String);

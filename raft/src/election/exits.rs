@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 /// Nodes whose process this node itself saw end, until they make contact again.
 ///
-/// A suspicion only lets elections skip the wait for a leader's lease. It never decides who leads: that takes
+/// An exit only lets elections skip the wait for a leader's lease. It never decides who leads: that takes
 /// a quorum of votes, and reads confirm leadership with a quorum.
 #[derive(Debug, Default)]
-pub(crate) struct Suspects {
+pub(crate) struct Exits {
     nodes: Mutex<HashMap<NodeId, Instant>>,
     changed: Notify,
     /// Holds a permit for the election task, which may be busy.
@@ -23,10 +23,10 @@ pub(crate) struct Suspects {
 
 /// How long frames from a process may still arrive after it has ended.
 const LATE: Duration = Duration::from_millis(100);
-/// Suspicions expire after this long, because elections have happened by timeout by then.
+/// Exits are forgotten after this long, because elections have happened by timeout by then.
 const EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
-impl Suspects {
+impl Exits {
     pub(crate) fn add(&self, node: NodeId) {
         self.nodes.lock().insert(node, Instant::now());
         self.changed.notify_waiters();
@@ -38,7 +38,7 @@ impl Suspects {
     }
 
     /// Records contact with the node. Frames that were in flight when its process ended arrive shortly after
-    /// the suspicion and do not clear it.
+    /// the exit and do not clear it.
     pub(crate) fn record_contact(&self, node: NodeId) {
         let mut nodes = self.nodes.lock();
         if nodes.get(&node).is_some_and(|since| since.elapsed() > LATE) {
@@ -54,7 +54,7 @@ impl Suspects {
         self.nodes.lock().values().any(|since| since.elapsed() < EXPIRE_AFTER)
     }
 
-    /// Waits until a node has become suspect since the last call. For a single caller.
+    /// Waits until a node has exited since the last call. For a single caller.
     pub(crate) async fn added(&self) {
         self.added.notified().await;
     }
