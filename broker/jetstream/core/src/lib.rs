@@ -16,6 +16,7 @@
 //! | [`feed`] | streaming to a mirror or standby in another site |
 //! | [`resource_copies`] | copying the event gateway's resources from another site |
 //! | [`rows`] | checkpoint rows: the on-disk form of the state machines |
+//! | `old_rules` | the apply rules of old feature levels, by which an old log is replayed |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod balance;
@@ -24,9 +25,12 @@ pub mod feed;
 pub mod invariants;
 pub mod meta;
 pub mod mirror;
+mod old_rules;
 pub mod resource_copies;
 pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod threshold;
+
+pub use old_rules::{takes_fewer_replicas, with_connector_mark};

@@ -15,7 +15,7 @@ use crate::meta::{MetaMachine, Resource};
 
 /// The collection of [`Receipt`]s, by stream. Stored from feature level 3 on, like [`COPY_PREFIX`].
 pub const RECEIPTS: &str = "receipts";
-/// The document of a copy starts with this instead of its opening brace. A change through the gateway drops the member.
+/// The document of a copy starts with this instead of its opening brace. A change through the event gateway drops the member.
 const COPY_PREFIX: &str = r#"{"copy":true,"#;
 const BUSES: &str = "buses";
 const HOOKS: &str = "hooks";
@@ -102,7 +102,7 @@ impl Resource {
         self.body.starts_with(COPY_PREFIX)
     }
 
-    /// Its document as the gateway wrote it, without the opening brace.
+    /// Its document as the event gateway wrote it, without the opening brace.
     pub(crate) fn members(&self) -> &str {
         self.body.strip_prefix(COPY_PREFIX).or_else(|| self.body.strip_prefix('{')).unwrap_or_default()
     }
@@ -326,7 +326,7 @@ impl<'a> Index<'a> {
     }
 }
 
-/// The members of the gateway's documents that tie a resource to a stream.
+/// The members of the event gateway's documents that tie a resource to a stream.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Spec {
@@ -344,7 +344,7 @@ impl Spec {
     }
 }
 
-/// The stream that a resource fails over with: that of its bus. `None` if it is not a resource of the gateway.
+/// The stream that a resource fails over with: that of its bus. `None` if it is not a resource of the event gateway.
 fn stream_of(path: &[String], body: &str, of_bus: impl Fn(&str) -> String) -> Option<String> {
     match path {
         [kind, bus] if kind == BUSES => Some(stream_of_bus(bus, Some(body))),

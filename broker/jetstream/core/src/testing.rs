@@ -352,7 +352,10 @@ impl Runner {
                 let _ = writeln!(out, "{count}");
             }
             "next" => {
-                let next = machine.next_match(&filters, from, view).expect("memory does not fail");
+                let next = machine
+                    .visible_with_expired()
+                    .next_match(&filters, from, view)
+                    .expect("memory does not fail");
                 let _ = writeln!(out, "{:?}", next.map(|record| record.seq.0));
             }
             "next-tick" => {

@@ -95,8 +95,6 @@ struct Server<'a> {
     capacity: Option<Capacity>,
     /// It has the tag `!jetstream`, and keeps the replicas that it has.
     is_excluded: bool,
-    /// It has JetStream only by default, so its lack of replicas is no imbalance.
-    is_last_resort: bool,
     groups: BTreeSet<GroupId>,
     file: Usage,
     memory: Usage,
@@ -126,8 +124,7 @@ impl<'a> Layout<'a> {
             let server = Server {
                 tags: &node.tags,
                 capacity: measured.capacities.get(&node.id).copied(),
-                is_excluded: meta.candidates(None, &[node.id]).excluded,
-                is_last_resort: meta.is_last_resort(node),
+                is_excluded: meta.is_drained(node.id) || meta.candidates(None, &[node.id]).excluded,
                 groups: BTreeSet::new(),
                 file: Usage::default(),
                 memory: Usage::default(),
@@ -168,8 +165,6 @@ impl<'a> Layout<'a> {
         let mut nodes: Vec<NodeId> = self.servers.keys().copied().collect();
         nodes.sort_by_key(|node| self.load(*node));
         let pairs = nodes.iter().rev().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
-        let pairs =
-            pairs.filter(|(from, to)| self.servers[from].is_last_resort || !self.servers[to].is_last_resort);
         let mut uneven = pairs.filter(|(from, to)| self.load(*from).0 > self.load(*to).0 + 1);
         let next = uneven.find_map(|(from, to)| self.best_move(from, to))?;
         self.remove_replica(next.group, next.from);

@@ -162,7 +162,7 @@ impl Backlog {
 
     /// Synchronizes the count and the read-ahead buffer with the stream. Call it before the other methods.
     pub(crate) fn sync(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
-        if self.has_skipped && !reading.stream.has_hidden() {
+        if self.has_skipped && !reading.stream.counts_hidden() {
             (self.has_skipped, self.stamp) = (false, None);
         }
         let now = Stamp::of(reading.stream);
@@ -229,7 +229,9 @@ impl Backlog {
 
     /// Whether this message may be the last one, which must not report that more are pending.
     pub(crate) fn needs_exact_count(&self, seq: Seq, stream: &StreamMachine) -> bool {
-        self.estimated_until.is_some_and(|last| seq >= last || !stream.is_kept(last))
+        self.estimated_until.is_some_and(|last| {
+            seq >= last || !stream.visible_with_expired().with_uncommitted().may_show(last)
+        })
     }
 
     /// Takes back a completed scan that no `sync` has used.
@@ -265,14 +267,14 @@ impl Backlog {
         self.read_to = self.read_to.max(marks.delivered.stream);
         let stable = reading.stream.stable_seq();
         self.has_unstable = stable < reading.stream.last_seq();
-        self.has_skipped |= reading.stream.has_hidden();
+        self.has_skipped |= reading.stream.counts_hidden();
         // The last message must not report that more are pending. While the count is too high, only a successor disproves that.
         let needed = 1 + usize::from(self.has_skipped);
         let appetite =
             usize::try_from(appetite).unwrap_or(usize::MAX).min(READ_RECORDS_MAX.get()).max(needed);
         let mut dropped = 0;
         loop {
-            dropped += self.drop_purged_successors(reading.stream);
+            dropped += self.drop_withdrawn_successors(reading.stream);
             if self.ahead.len() >= needed || self.read_to >= stable {
                 break;
             }
@@ -295,11 +297,11 @@ impl Backlog {
 
     /// Drops the purged messages that directly follow the next one in the read-ahead buffer, and returns their number.
     #[inline]
-    fn drop_purged_successors(&mut self, stream: &StreamMachine) -> usize {
+    fn drop_withdrawn_successors(&mut self, stream: &StreamMachine) -> usize {
         let before = self.ahead.len();
-        while self.has_skipped
-            && self.ahead.get(1).is_some_and(|next| stream.is_purged(next.seq, &next.subject))
-        {
+        let is_withdrawn =
+            |next: &Record| stream.visible_with_expired().withdrawn(next.seq, &next.borrowed()).is_some();
+        while self.has_skipped && self.ahead.get(1).is_some_and(is_withdrawn) {
             self.ahead.remove(1);
         }
         before - self.ahead.len()
@@ -458,11 +460,11 @@ impl Backlog {
 
     fn recount(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
         let stream = reading.stream;
-        self.ahead.retain(|record| stream.is_live(record.seq));
+        self.ahead.retain(|record| stream.stored().contains(record.seq));
         let position = marks.delivered.stream;
         let (chosen, from) = match &marks.selection {
             None => (0, position.next()),
-            Some(chosen) => (stream.count_live_among(&chosen.seqs), position.max(chosen.resume).next()),
+            Some(chosen) => (stream.stored().count_among(&chosen.seqs), position.max(chosen.resume).next()),
         };
         self.count = chosen + self.count_from(from, reading)?;
         self.settled.clear();
@@ -483,13 +485,13 @@ impl Backlog {
     ) -> Result<(), ReadFailed> {
         let Some(chosen) = &marks.selection else { return Ok(()) };
         let mut bytes = 0;
-        for seq in reading.stream.live_among(&chosen.seqs, self.read_to.next()) {
+        for seq in reading.stream.stored().among(&chosen.seqs, self.read_to.next()) {
             if self.ahead.len() == appetite || bytes >= READ_BYTES_MAX {
                 return Ok(());
             }
             if !marks.settled_early.contains(&seq) {
                 let record = reading.view.record(seq).inspect_err(|error| {
-                    let following = reading.stream.live_among(&chosen.seqs, seq.next());
+                    let following = reading.stream.stored().among(&chosen.seqs, seq.next());
                     reading.view.load_also(error, following.take(appetite - self.ahead.len() - 1));
                 });
                 let record = record?.ok_or_else(|| ReadFailed::missing(seq))?;
@@ -511,7 +513,9 @@ impl Backlog {
         let ReadContext { stream, view, filters } = reading;
         let from = self.read_to.next();
         let portion = view.budgeted(self.examined);
-        let first = stream.next_match(filters, from, &portion);
+        // The dispatch settles expired messages.
+        let visible = stream.visible_with_expired();
+        let first = visible.next_match(filters, from, &portion);
         // A search that is repeated needs the same budget to get further.
         if first.is_ok() {
             self.examined = portion.spent();
@@ -521,16 +525,17 @@ impl Backlog {
             (self.examined, self.is_interrupted) = (0, true);
         }
         let Some(first) = first? else {
-            self.read_to = self.read_to.max(stream.stable_seq());
+            self.read_to = self.read_to.max(visible.last_seq());
             return Ok(());
         };
         self.read_to = first.seq;
         // A distant match rarely has others nearby, unless the messages in between were removed.
-        let is_near = first.seq.0 - from.0 < MISSES_MAX.get() as u64 || !stream.is_kept(first.seq.previous());
+        let is_near =
+            first.seq.0 - from.0 < MISSES_MAX.get() as u64 || !visible.may_show(first.seq.previous());
         if !marks.settled_early.contains(&first.seq) {
             self.ahead.push_back(first);
         }
-        if is_near && self.ahead.len() < appetite && self.read_to < stream.stable_seq() {
+        if is_near && self.ahead.len() < appetite && self.read_to < visible.last_seq() {
             self.scan(appetite, reading, marks)?;
         }
         Ok(())
@@ -544,7 +549,8 @@ impl Backlog {
         marks: &AckState,
     ) -> Result<(), ReadFailed> {
         let ReadContext { stream, view, .. } = reading;
-        let last = stream.stable_seq();
+        let visible = stream.visible_with_expired();
+        let last = visible.last_seq();
         let mut found = ScanBuffer::default();
         let room = appetite - self.ahead.len();
         let (mut misses, mut passed) = (0, 0);
@@ -555,9 +561,8 @@ impl Backlog {
                 return ControlFlow::Break(());
             }
             read_to = seq;
-            if !stream.is_kept(seq)
-                || !reading.matches(record.subject)
-                || stream.is_purged(seq, record.subject)
+            if !reading.matches(record.subject)
+                || !visible.shows(seq, &record)
                 || marks.settled_early.contains(&seq)
             {
                 (misses, passed) = (misses + 1, passed + 1);
@@ -588,7 +593,7 @@ impl Backlog {
 
 /// Whether a message that was settled without being delivered is in the count.
 fn is_counted(seq: Seq, reading: ReadContext<'_>, marks: &AckState) -> Result<bool, ReadFailed> {
-    if !reading.stream.is_live(seq) {
+    if !reading.stream.stored().contains(seq) {
         return Ok(false);
     }
     Ok(match &marks.selection {

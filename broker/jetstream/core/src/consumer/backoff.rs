@@ -21,7 +21,7 @@ const WAIT_MIN: Nanos = Nanos::from_millis(1);
 /// Ack deadlines of messages.
 ///
 /// Deletion is lazy: an entry stays when its message is settled, and the caller validates each entry that it
-/// pops. Deadlines mostly arrive in ascending order, so insertion is O(1). Stale entries are swept when they
+/// pops. Deadlines mostly arrive in ascending order, so insertion is O(1). Stale entries are pruned when they
 /// outnumber the valid ones, which keeps memory within a small multiple of the unacked messages.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
@@ -50,7 +50,7 @@ impl Deadlines {
     }
 
     /// Drops stale entries if there are many.
-    pub(crate) fn sweep(&mut self, current: usize, holds: impl Fn(Timestamp, Seq) -> bool) {
+    pub(crate) fn prune(&mut self, current: usize, holds: impl Fn(Timestamp, Seq) -> bool) {
         if self.heap.len() > current * 2 + 256 {
             self.heap.retain(|Reverse((at, seq))| holds(*at, *seq));
         }
@@ -77,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn stale_deadlines_are_swept_when_they_outnumber_valid_ones() {
+    fn stale_deadlines_are_pruned_when_they_outnumber_valid_ones() {
         let mut deadlines = Deadlines::default();
         for seq in 0..1000 {
             deadlines.add(Timestamp(seq), Seq(seq.cast_unsigned()));
         }
 
-        deadlines.sweep(2, |_, seq| seq.0 >= 998);
+        deadlines.prune(2, |_, seq| seq.0 >= 998);
 
         assert_eq!(deadlines.heap.len(), 2);
         assert_eq!(deadlines.pop_due(Timestamp(998)), Some((Timestamp(998), Seq(998))));

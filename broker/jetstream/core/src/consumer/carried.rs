@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::consumer::dead_letter;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::settle::InheritedIds;
+use crate::old_rules::Rules;
 
 /// The document of one consumer. Field names are persisted.
 #[derive(Deserialize, Serialize)]
@@ -82,9 +83,7 @@ impl Identity {
         let undelivered = marks.delivered.stream.next()..=last;
         marks.settled_early =
             self.settled_early.into_iter().filter(|seq| undelivered.contains(seq)).collect();
-        for (seq, mark) in
-            self.returned.into_iter().filter(|(_, mark)| *mark > 0 && level >= FeatureLevel::V5)
-        {
+        for (seq, mark) in self.returned.into_iter().filter(|(_, mark)| *mark > 0 && level.has_returns()) {
             let seq = Seq(seq);
             // The archive format lists an undelivered message as pending without a time.
             if marks.unacked.get(&seq).is_some_and(|unacked| unacked.at.0 == 0 && unacked.attempt == 1) {
@@ -96,7 +95,7 @@ impl Identity {
                 marks.last_return = marks.last_return.max(mark);
             }
         }
-        let keeps_dead = level >= FeatureLevel::V6
+        let keeps_dead = level.keeps_dead_without_a_subject()
             || ledger.config.extensions().is_ok_and(|extensions| extensions.dead_letter.is_some());
         for (seq, (cause, detail)) in self.dead.into_iter().filter(|_| keeps_dead) {
             // A cause of a later release is no reason to deliver the message again.

@@ -131,10 +131,12 @@ pub(crate) fn detail(words: &[u8]) -> String {
 
 /// Builds the dead letter for a message that was delivered `deliveries` times.
 pub(crate) fn compose(
-    (stream, ledger): (&str, &Ledger),
+    stream: &str,
+    ledger: &Ledger,
     subject: &str,
     record: Record,
-    (death, deliveries): (&DeadLetterReason, u32),
+    death: &DeadLetterReason,
+    deliveries: u32,
 ) -> DeadLetter {
     let mut header = copied_headers(&record.header);
     header.push("Levee-Dead-Stream", stream);
@@ -228,7 +230,7 @@ mod tests {
             payload: Bytes::from_static(b"body"),
         };
         let death = DeadLetterReason { cause: DeathCause::Terminated, detail: detail.to_owned() };
-        let letter = compose(("S", &ledger()), "dead", record, (&death, 4));
+        let letter = compose("S", &ledger(), "dead", record, &death, 4);
         assert_eq!((&letter.subject[..], &letter.payload[..]), (&b"dead"[..], &b"body"[..]));
         String::from_utf8(letter.header.to_vec()).unwrap()
     }

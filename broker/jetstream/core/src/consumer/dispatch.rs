@@ -654,9 +654,6 @@ impl Dispatch {
                 self.deadlines.add(unacked.at.plus(wait_after(&self.config, unacked.attempt)), *seq);
             }
         }
-        if self.extensions.dead_letter.is_none() && !self.policy.keeps_dead {
-            self.end_dead(now);
-        }
         if old.max_deliver != self.config.max_deliver {
             self.enforce_max_deliver(now);
         }

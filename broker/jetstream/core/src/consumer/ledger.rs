@@ -192,12 +192,12 @@ impl Ledger {
         self.began = now;
     }
 
-    /// Leaves a gap in the consumer sequences. Every mirror and source takes that for a lost delivery, and attaches again.
+    /// Makes the consumer sequence jump. Every mirror and source takes that for a lost delivery, and attaches again.
     pub(crate) fn skip_consumer_seqs(&mut self, incarnation: u64) {
         // After a promotion or a recovery, the reader may have received more deliveries than this ledger knows of.
-        const GAP: u64 = 1 << 32;
+        const JUMP: u64 = 1 << 32;
         let delivered = &mut self.ack_state.delivered;
-        delivered.consumer = delivered.consumer.saturating_add(GAP);
+        delivered.consumer = delivered.consumer.saturating_add(JUMP);
         self.incarnation = incarnation;
     }
 

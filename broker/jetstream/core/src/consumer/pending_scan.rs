@@ -179,7 +179,7 @@ impl PendingScan {
                 return ControlFlow::Break(());
             }
             next = seq.next();
-            if stream.is_live(seq) {
+            if stream.stored().contains(seq) {
                 live += 1;
                 if self.filters.matches(record.subject) {
                     let (word, bit) = bit_position(run, seq);
@@ -221,7 +221,7 @@ impl ScannedPortion {
             let (word, bit) = bit_position(self.run, *seq);
             self.bits.get(word).is_some_and(|bits| bits & bit != 0)
         });
-        matched.filter(|seq| stream.is_live(*seq)).count() as u64
+        matched.filter(|seq| stream.stored().contains(*seq)).count() as u64
     }
 }
 

@@ -20,6 +20,7 @@ use levee_protocol::time::Timestamp;
 use prost::encoding::encode_varint;
 
 use crate::consumer::Ledger;
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::threshold::Threshold;
 
@@ -109,7 +110,7 @@ impl LedgerRows {
             let row = ledger_row(ledger);
             let bytes = row.value.as_ref().map_or(0, Vec::len);
             rows.push(row);
-            if level >= FeatureLevel::V4 && bytes >= LARGE_MIN.get() {
+            if level.stores_progress_rows() && bytes >= LARGE_MIN.get() {
                 self.tails.insert(name, Tail { rows: 0, next: Some(Vec::new()), budget: bytes as u64 });
             }
         }

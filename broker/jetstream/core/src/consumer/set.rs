@@ -18,6 +18,7 @@ use crate::consumer::Ledger;
 use crate::consumer::ledger::Settled;
 use crate::consumer::rows::{LedgerRows, ProgressContext, StoredProgress};
 use crate::invariants::{Checked, may_scan, require};
+use crate::old_rules::Rules;
 use crate::rows::StateRow;
 use crate::stream::retention::only_copies;
 use crate::threshold::Threshold;
@@ -108,7 +109,7 @@ impl Consumers {
 
     /// The number of consumers for which [`only_copies`] holds.
     pub(crate) fn count_copies(&self, level: FeatureLevel) -> usize {
-        self.direct + if level >= FeatureLevel::V2 { self.sourcing } else { 0 }
+        self.direct + if level.keeps_work_for_copies() { self.sourcing } else { 0 }
     }
 
     /// The consumers without filters.

@@ -152,8 +152,8 @@ struct Pull<L> {
     was_missed: bool,
     /// Until it is admitted, and before it ends for `no_wait`, a request tries the partitions in order, whatever is known of
     /// them. This is the first one, and how many it has tried.
-    sweep: (usize, usize),
-    sweep_at: Timestamp,
+    rotation: (usize, usize),
+    rotation_at: Timestamp,
 }
 
 #[derive(Debug)]
@@ -249,8 +249,8 @@ impl<L: Copy> Slicer<L> {
             slice: None,
             is_admitted: false,
             was_missed: false,
-            sweep: (self.turn, 0),
-            sweep_at: now,
+            rotation: (self.turn, 0),
+            rotation_at: now,
         });
         Ok(())
     }
@@ -477,7 +477,8 @@ impl<L: Copy> Slicer<L> {
                 return false;
             }
             Notice::request_timeout(pull.reply.clone(), pull.served.left_of(&pull.request))
-        } else if let Some(target) = self.with_messages(round).or_else(|| pull.next_in_sweep(round.view, now))
+        } else if let Some(target) =
+            self.with_messages(round).or_else(|| pull.next_in_rotation(round.view, now))
         {
             let has_client = self.check_client(pull, round.view);
             if has_client {
@@ -490,7 +491,7 @@ impl<L: Copy> Slicer<L> {
             return true;
         } else if pull.is_admitted
             && (pull.served.messages > 0
-                || (pull.sweep_at <= now && self.check_absence(round.view, now).is_none()))
+                || (pull.rotation_at <= now && self.check_absence(round.view, now).is_none()))
         {
             Notice::no_messages(pull.reply.clone())
         } else if !pull.is_admitted && (pull.was_missed || self.partitions.is_empty()) {
@@ -501,10 +502,10 @@ impl<L: Copy> Slicer<L> {
             return false;
         } else {
             // A partition that may have messages has no leader.
-            if pull.sweep_at <= now {
-                (pull.sweep, pull.sweep_at) = ((self.turn, 0), now.plus(RETRY_INTERVAL));
+            if pull.rotation_at <= now {
+                (pull.rotation, pull.rotation_at) = ((self.turn, 0), now.plus(RETRY_INTERVAL));
             }
-            round.wake = round.wake.min(pull.sweep_at);
+            round.wake = round.wake.min(pull.rotation_at);
             return true;
         };
         round.actions.push(SlicerAction::Notify(notice));
@@ -646,13 +647,13 @@ impl<L> Pull<L> {
         self.served.fills(&self.request)
     }
 
-    fn next_in_sweep<V: PartitionView<Leader = L>>(
+    fn next_in_rotation<V: PartitionView<Leader = L>>(
         &mut self,
         view: &V,
         now: Timestamp,
     ) -> Option<(usize, L)> {
-        let ((first, tried), count) = (&mut self.sweep, view.count());
-        while *tried < count && self.sweep_at <= now && (self.request.no_wait || !self.is_admitted) {
+        let ((first, tried), count) = (&mut self.rotation, view.count());
+        while *tried < count && self.rotation_at <= now && (self.request.no_wait || !self.is_admitted) {
             let index = (*first + *tried) % count;
             *tried += 1;
             if let Some(leader) = view.leader(index) {

@@ -7,10 +7,11 @@ use levee_protocol::time::Timestamp;
 
 use crate::consumer::update::{check_changes, check_extensions, check_work_queue};
 use crate::consumer::{Consumers, Ledger};
+use crate::old_rules::Rules;
 
 /// The state of a consumer that is a part. The mark means nothing in another stream, which may be restored from a partition.
 pub(crate) fn state_of(ledger: &Ledger, stream: &StreamConfig, level: FeatureLevel) -> Option<SpanState> {
-    ledger.config.span().filter(|_| level >= FeatureLevel::V4 && stream.partition().is_some())
+    ledger.config.span().filter(|_| level.has_spanning_consumers() && stream.partition().is_some())
 }
 
 /// What a request makes of an existing part. A request with the mark has named the whole stream. One without it has named this
@@ -37,7 +38,8 @@ pub(super) fn requested(
 /// The part for another partition's configuration. Limits and the stream's configuration are not checked again: they may have
 /// changed since, and a new partition must still get every consumer.
 pub(crate) fn copied(
-    (name, original): (&ConsumerName, &ConsumerConfig),
+    name: &ConsumerName,
+    original: &ConsumerConfig,
     consumers: &Consumers,
     stream: &StreamConfig,
     level: FeatureLevel,

@@ -29,7 +29,7 @@ pub(crate) fn initial_ack_state(
             None => Seq::NONE,
         },
         // Only if all subjects match: a few messages among many are cheaper to list than to search for.
-        DeliverPolicy::LastPerSubject if stream.wants_all(filters) && has_only_newest(stream) => Seq::NONE,
+        DeliverPolicy::LastPerSubject if stream.wants_all(filters) && stream.has_only_newest() => Seq::NONE,
         DeliverPolicy::LastPerSubject => {
             let seqs = stream.select_lasts(filters, view)?;
             let first = seqs.first().unwrap_or(after_last);
@@ -39,7 +39,7 @@ pub(crate) fn initial_ack_state(
             first
         }
     };
-    let lowest = stream.first_present().max(Seq(1));
+    let lowest = stream.visible_with_expired().first_seq().max(Seq(1));
     Ok(AckState::starting_after(first_wanted.max(lowest).previous(), chosen))
 }
 
@@ -50,7 +50,7 @@ impl StreamMachine {
         let filters = parse_filters(config);
         let examines_subjects = match config.deliver_policy {
             DeliverPolicy::Last => !self.wants_all(&filters),
-            DeliverPolicy::LastPerSubject => !(self.wants_all(&filters) && has_only_newest(self)),
+            DeliverPolicy::LastPerSubject => !(self.wants_all(&filters) && self.has_only_newest()),
             DeliverPolicy::All
             | DeliverPolicy::New
             | DeliverPolicy::ByStartSequence
@@ -62,14 +62,6 @@ impl StreamMachine {
             None
         }
     }
-}
-
-/// Whether the stream keeps only the newest message of each subject, like a KV bucket without history. The
-/// messages then need not be listed: raising the limit later does not affect the existing ones.
-fn has_only_newest(stream: &StreamMachine) -> bool {
-    let state = stream.state();
-    let keeps_one = stream.config().is_some_and(|config| config.max_msgs_per_subject == 1);
-    keeps_one && state.messages == state.num_subjects && !stream.has_purges()
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! subject changes only while unbound) are checked by the leader before it proposes.
 
 use levee_protocol::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
-use levee_protocol::api::options::Scope;
 use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
@@ -15,6 +14,7 @@ use levee_protocol::time::Timestamp;
 use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::start::initial_ack_state;
 use crate::consumer::{Consumers, span};
+use crate::old_rules::{self, Rules};
 use crate::stream::retention::only_copies;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -108,12 +108,13 @@ pub(crate) fn check(
     // The leader checked its server limits before proposing. The checks here give the same result on every
     // replica.
     config.apply_defaults_and_validate(stream_config, &ServerLimits::default(), Adjust::Silently)?;
-    // A restore or a promotion can bring an option that a replica on an earlier release refuses as unknown.
-    let options = Scope::Consumer.options();
-    if let Some(option) = options.iter().find(|it| it.level > level && config.metadata.contains_key(it.key)) {
-        return Err(ApiError::feature_level_too_low(option.key, option.level.0, level.0));
+    if (1..stream_config.num_replicas).contains(&config.num_replicas)
+        && !old_rules::takes_fewer_replicas(stream_config, level)
+    {
+        return Err(ApiError::consumer_replicas_not_retention());
     }
-    if level < FeatureLevel::V3 && find_collision(&config.filter_subjects).is_some() {
+    old_rules::check_options(&config, level)?;
+    if !level.allows_overlapping_filters() && find_collision(&config.filter_subjects).is_some() {
         return Err(ApiError::filter_subjects_overlap());
     }
     // This stream's leader creates sourcing consumers for its own bookkeeping; nothing is delivered to them.
@@ -208,7 +209,7 @@ pub(super) fn check_extensions(
     }
     let waiting = existing.ack_state.num_dead();
     // Dead letters that wait for the stream's default subject must not keep an application from starting.
-    let is_own = old.dead_letter.is_some() || level < FeatureLevel::V6;
+    let is_own = old.dead_letter.is_some() || !level.keeps_dead_without_a_subject();
     if is_own && new.dead_letter.is_none() && waiting > 0 {
         return Err(ApiError::consumer_extension_invalid(format_args!(
             "metadata levee.dead_letter can not be removed while {waiting} dead letters wait to be stored: give them a \

@@ -349,12 +349,22 @@ impl Waiting {
 
     /// Ends `no_wait` requests because no messages are left. Those under backpressure stay and may still be
     /// served.
-    pub(crate) fn nothing_left(&mut self, mut notify: impl FnMut(Notice)) {
+    pub(crate) fn nothing_left(&mut self, notify: impl FnMut(Notice)) {
+        self.end_no_wait(|waiter| waiter.is_one_shot() || waiter.served > 0, notify);
+    }
+
+    /// Ends `no_wait` requests because `max_ack_pending` is reached. nats-server ends only those that have got a message,
+    /// and only when a heartbeat is due.
+    pub(crate) fn no_room(&mut self, notify: impl FnMut(Notice)) {
+        self.end_no_wait(|waiter| waiter.has_heartbeats() && waiter.served > 0, notify);
+    }
+
+    fn end_no_wait(&mut self, is_done: impl Fn(&Waiter) -> bool, mut notify: impl FnMut(Notice)) {
         if !self.queue.iter().any(Waiter::no_wait) {
             return;
         }
         self.retain(|waiter, _| {
-            let ends = waiter.has_capacity && (waiter.is_one_shot() || (waiter.no_wait && waiter.served > 0));
+            let ends = waiter.no_wait && waiter.has_capacity && is_done(waiter);
             if ends {
                 notify(waiter.end(Notice::no_messages));
             }

@@ -40,8 +40,6 @@ pub(super) struct ChangeTracker {
     /// The last term that was sent.
     term: Option<Term>,
     pub(super) cuts: Cuts,
-    /// Whether the standby is sent the batches of removed records.
-    pub(super) takes_batches: bool,
     /// The last mark that was taken, and whether it has been sent.
     schedules: Option<(ScheduleMark, bool)>,
     due: Timestamp,
@@ -56,9 +54,14 @@ impl ChangeTracker {
         standby: RemoteStream,
         position: &StandbyPosition,
     ) -> Result<Self, ApiError> {
+        if !position.takes_state {
+            // A stream on 0.7.0 may subscribe before it has adopted its cluster's level, and would ignore parts of the cuts.
+            return Err(ApiError::not_available());
+        }
         super::standby::check_position(machine, position)?;
         let journal = machine.site().journal();
-        let has_lineage = position.lineage == Some(machine.site().lineage());
+        let has_lineage =
+            position.lineage.as_ref().is_some_and(|own| own.has_history_of(&machine.site().lineage()));
         Ok(Self {
             standby,
             generation: journal.generation,
@@ -69,18 +72,18 @@ impl ChangeTracker {
             mirrored: None,
             term: None,
             cuts: Cuts::new(machine, position),
-            takes_batches: position.takes_state,
             schedules: None,
             due: Timestamp::ZERO,
         })
     }
 
-    /// Whether the feed waits for a sweep, which the standby would not continue after a promotion.
+    /// Whether the feed waits for a sweep, which a standby below feature level 8 would not continue after a promotion.
     ///
     /// In zero-loss mode publishes would fail meanwhile, so that standby gets each step. Its feed only waits to begin while the
     /// stream exceeds a limit, because the standby may have no earlier limit to keep.
     pub(super) fn awaits_sweep(&self, machine: &StreamMachine) -> bool {
-        machine.is_sweeping()
+        !self.cuts.sends_sweeps()
+            && machine.is_sweeping()
             && (!self.is_zero_loss(machine) || (self.state.is_none() && machine.is_shrinking()))
     }
 
@@ -154,7 +157,7 @@ impl ChangeTracker {
     fn schedules(&mut self, machine: &StreamMachine, next_seq: u64, changes: &mut Changes) -> bool {
         let Some(current) = machine.schedule_mark() else { return true };
         if self.schedules.is_none() {
-            // An empty mark claims nothing. Without any, a promotion would skip missed occurrences, as for an earlier release.
+            // An empty mark claims nothing. Without any, a promotion would skip missed occurrences.
             changes.schedules = Some(ScheduleMark::default());
         }
         self.schedules.take_if(|(mark, is_sent)| *is_sent && mark.due != current.due);

@@ -7,11 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use levee_protocol::api::ApiError;
 use levee_protocol::api::site::Role;
-use levee_protocol::feed::{
-    Changes, Cut, CutState, Removals, Runs, StandbyPosition, TransactionTable, Update,
-};
+use levee_protocol::feed::{Changes, Cut, CutState, StandbyPosition, Sweep, TransactionTable, Update};
 
 use super::removals::RemovalTracker;
 use super::retained::{CopyBudget, Retained};
@@ -25,13 +22,15 @@ pub(super) struct Cuts {
     target: Target,
     /// The current update has only removals, and more may follow.
     holds_messages: bool,
-    mode: Mode,
+    /// How many secure deletes the standby has been sent.
+    erasures: u64,
     /// The last [`Cut::origin_removed`] that was sent.
     removed: u64,
     /// `None` if the cuts have no state.
     state: Option<SentState>,
-    /// `None` if the standby does not take them.
-    transactions: Option<SentTransactions>,
+    transactions: SentTransactions,
+    /// Those of the last cut that was picked. `None` if the standby does not take them.
+    sweeps: Option<Vec<Sweep>>,
     pub(super) budget: Arc<CopyBudget>,
 }
 
@@ -101,61 +100,49 @@ enum Target {
     Ahead(Arc<Retained>),
 }
 
-#[derive(Debug)]
-enum Mode {
-    /// The standby defers removals itself. It has been sent this many secure deletes.
-    Deferred { erasures: u64 },
-    /// The standby is below feature level 3 and applies removals at once, so these are held back until the cut.
-    Held(Option<Removals>),
-}
-
 impl Cuts {
     pub(super) fn new(machine: &StreamMachine, position: &StandbyPosition) -> Self {
-        let mode = match position.confirmed_seq {
-            Some(_) => Mode::Deferred { erasures: position.erasures },
-            None => Mode::Held(None),
-        };
         Self {
             removals: RemovalTracker::new(machine, position),
             target: Target::Open,
             holds_messages: false,
-            mode,
+            erasures: position.erasures,
             removed: 0,
             // A standby that is between cuts itself has no state that matches its messages.
-            state: (position.takes_state && machine.site().role() != Role::Standby).then(SentState::default),
-            transactions: position.takes_state.then(SentTransactions::default),
+            state: (machine.site().role() != Role::Standby).then(SentState::default),
+            transactions: SentTransactions::default(),
+            sweeps: position.takes_sweeps.then(Vec::new),
             budget: Arc::default(),
         }
     }
 
     /// Whether the feed can go on now. A standby between two cuts does not know which of its records are committed, so its
     /// own standbys wait until it is at one.
-    pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> Result<bool, ApiError> {
-        if self.transactions.is_none() && machine.transactions_version() > 0 {
-            return Err(ApiError::replication_refused(
-                "the origin has transactions, for which the standby's site needs feature level 4",
-            ));
-        }
-        Ok(machine.site().transactions_known_through().is_none() || self.ahead().is_some())
+    pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> bool {
+        machine.site().transactions_known_through().is_none() || self.ahead().is_some()
     }
 
     /// Decides whether the messages from `next_seq` on wait for a backlog of removals. If they overtook those that made room
     /// for them, a promotion would evict other messages.
     pub(super) fn hold_messages(&mut self, machine: &StreamMachine, next_seq: u64) -> bool {
-        self.holds_messages = matches!(self.mode, Mode::Deferred { .. })
-            && self.ahead().is_none()
+        self.holds_messages = self.ahead().is_none()
             && machine.site().evicts_by_size()
             && self.removals.exceed_update(machine, next_seq);
         self.holds_messages
     }
 
     fn lacks_transactions(&self, machine: &StreamMachine) -> bool {
-        self.transactions.as_ref().is_some_and(|sent| !sent.are_current(machine))
+        !self.transactions.are_current(machine)
     }
 
     /// Whether the cuts carry the positions in the sources.
     pub(super) fn sends_state(&self) -> bool {
         self.state.is_some()
+    }
+
+    /// Whether the cuts carry the unfinished sweeps.
+    pub(super) fn sends_sweeps(&self) -> bool {
+        self.sweeps.is_some()
     }
 
     /// The unsent part of the cut, and its last sequence. A cut that can no longer be reached is abandoned.
@@ -175,7 +162,7 @@ impl Cuts {
 
     /// Whether the standby has been sent every removal, and is at a cut.
     pub(super) fn is_complete(&self, machine: &StreamMachine) -> bool {
-        matches!((&self.target, &self.mode), (Target::Reached, Mode::Deferred { .. } | Mode::Held(None)))
+        self.is_reached()
             && !(self.removals.has_acked(machine) || self.removals.has_removed(machine))
             && !self.lacks_transactions(machine)
     }
@@ -203,50 +190,39 @@ impl Cuts {
         let is_due = (is_due && !machine.has_pending_markers())
             || self.lacks_transactions(machine)
             || self.holds_messages;
-        match &mut self.mode {
-            Mode::Deferred { .. } if is_reached && through < from && !is_due => return,
-            Mode::Deferred { erasures } => {
-                let (acked, mut removals) = (self.removals.acked(machine, from), None);
-                if ahead.is_none() {
-                    removals = self.removals.removed(machine, from);
-                    changes.erasures = machine
-                        .site()
-                        .erasures_since(std::mem::replace(erasures, machine.site().erasure_count()))
-                        .map(Box::new);
-                    if self.holds_messages || self.removals.has_removed(machine) {
-                        seq = Cut::OPEN;
-                    }
-                }
-                // Plain appends lead from one cut to the next implicitly.
-                let has_gaps = update.answer.seqs.len() as u64 != (through + 1).saturating_sub(from);
-                let is_plain = is_reached && seq <= through && !has_gaps;
-                // Acked messages are not kept for a cut, so a gap can be a removal of which the standby has not been told.
-                let origin_removed = machine.removed();
-                let continues = ahead.is_some() && !(has_gaps && origin_removed > self.removed);
-                let state = self.state.as_mut().map(|sent| sent.next(machine, ahead.is_none()));
-                let sent = self.transactions.as_mut().filter(|_| ahead.is_none());
-                let changed = sent.and_then(|sent| sent.pick(machine));
-                let has_moved =
-                    changed.is_some() || state.as_ref().is_some_and(|state| !state.sources.is_empty());
-                if has_moved || !((continues || is_plain) && removals.is_none() && acked.is_empty()) {
-                    let removals = removals.unwrap_or_default();
-                    let transactions =
-                        changed.or_else(|| self.transactions.as_ref()?.table.clone()).map(Box::new);
-                    update.cut = Some(Cut { seq, removals, acked, origin_removed, state, transactions });
-                    self.removed = origin_removed;
-                }
+        if is_reached && through < from && !is_due {
+            return;
+        }
+        let (acked, mut removals) = (self.removals.acked(machine, from), None);
+        if ahead.is_none() {
+            removals = self.removals.removed(machine, from);
+            changes.erasures = machine
+                .site()
+                .erasures_since(std::mem::replace(&mut self.erasures, machine.site().erasure_count()))
+                .map(Box::new);
+            if self.holds_messages || self.removals.has_removed(machine) {
+                seq = Cut::OPEN;
             }
-            Mode::Held(held) => {
-                changes.removals = held.take_if(|_| is_reached);
-                let acked = if is_due { self.removals.acked(machine, from) } else { Runs::default() };
-                if !acked.is_empty() {
-                    let runs = &mut changes.removals.get_or_insert_default().runs;
-                    *runs = runs.iter().chain(acked.iter()).collect();
-                }
-                if is_due && ahead.is_none() && held.is_none() {
-                    *held = self.removals.removed(machine, from);
-                }
-            }
+        }
+        // Plain appends lead from one cut to the next implicitly.
+        let has_gaps = update.answer.seqs.len() as u64 != (through + 1).saturating_sub(from);
+        let is_plain = is_reached && seq <= through && !has_gaps;
+        // Acked messages are not kept for a cut, so a gap can be a removal of which the standby has not been told.
+        let origin_removed = machine.removed();
+        let continues = ahead.is_some() && !(has_gaps && origin_removed > self.removed);
+        let state = self.state.as_mut().map(|sent| sent.next(machine, ahead.is_none()));
+        let changed = if ahead.is_none() { self.transactions.pick(machine) } else { None };
+        let sent = self.sweeps.as_mut().filter(|_| ahead.is_none());
+        let has_other_sweeps = sent.is_some_and(|sent| std::mem::replace(sent, machine.sweeps()) != *sent);
+        let has_moved = changed.is_some()
+            || has_other_sweeps
+            || state.as_ref().is_some_and(|state| !state.sources.is_empty());
+        if has_moved || !((continues || is_plain) && removals.is_none() && acked.is_empty()) {
+            let removals = removals.unwrap_or_default();
+            let transactions = changed.or_else(|| self.transactions.table.clone()).map(Box::new);
+            let sweeps = self.sweeps.clone().unwrap_or_default();
+            update.cut = Some(Cut { seq, removals, acked, origin_removed, state, transactions, sweeps });
+            self.removed = origin_removed;
         }
         self.target = match ahead {
             _ if seq == Cut::OPEN => Target::Open,

@@ -7,7 +7,7 @@
 //! | `cuts`, `removals` | the states of the origin that a standby passes through, and the removals that lead to each |
 //! | `lease` | how far the origin may send, and when it renews a standby's lease |
 //! | `retained` | copies of the messages of a cut that the origin removes before they are sent |
-//! | `reader` | the reader's end: order, credit, and merging small updates |
+//! | `reader` | the reader's end: order, credit, merging small updates, and its delay |
 //! | [`standby`] | what a standby subscribes with, and the blocks that it makes of an update |
 //! | [`seed`] | how a rejoined standby copies locally what it had before |
 //! | [`rejoin`] | whether a stream can rejoin in place |
@@ -31,7 +31,7 @@ mod tests;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::stop_reason::{RECREATED, REJOIN};
 
-pub use reader::{FeedReader, OutOfOrder};
+pub use reader::{Delay, FeedReader, OutOfOrder};
 pub use retained::CopyBudget;
 pub use sender::{FeedSender, Next};
 

@@ -1,8 +1,8 @@
 //! The reader's end of a feed.
 
 use levee_protocol::feed::{Cut, Progress, Update};
-use levee_protocol::record::{BlockBuilder, RecordFlags};
-use levee_protocol::time::Timestamp;
+use levee_protocol::record::{Block, BlockBuilder, RecordFlags};
+use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::mirror::server::MESSAGES_MAX;
 
@@ -20,6 +20,38 @@ pub struct FeedReader {
 /// An update was lost or overtaken. The reader must subscribe again.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct OutOfOrder;
+
+/// How far a reader is behind its origin in time, as of the last update.
+#[derive(Debug, Default)]
+pub struct Delay {
+    time: Nanos,
+    last_update: Option<Timestamp>,
+}
+
+impl Delay {
+    /// Takes an update that has arrived at `now`, before it is stored.
+    pub fn on_update(&mut self, update: &Update, now: Timestamp) {
+        let answer = &update.answer;
+        let waited =
+            self.last_update.replace(now).map_or(Nanos::ZERO, |last| now.since(last).max(Nanos::ZERO));
+        // The checksum is compared when the messages are stored.
+        let block = Block::parse_compared(answer.block.clone()).ok().filter(|block| block.count() > 0);
+        self.time = match block {
+            Some(block) => Timestamp(update.last_time).since(block.record(0).timestamp).max(Nanos::ZERO),
+            None if answer.pending.map_or(answer.through >= answer.last_seq, |count| count == 0) => {
+                Nanos::ZERO
+            }
+            // What the reader lacks has no known time, and has grown older.
+            None => Nanos(self.time.0.saturating_add(waited.0)),
+        };
+    }
+
+    /// How much newer the origin's last message is than the first of the last update. It grows while the updates bring none.
+    #[must_use]
+    pub fn time(&self) -> Nanos {
+        self.time
+    }
+}
 
 impl FeedReader {
     /// Takes an update of so many encoded bytes. False if it is a duplicate.

@@ -80,8 +80,8 @@ pub fn witnesses_around(machine: &StreamMachine, view: &dyn MessageView, seq: u6
     let stamp = |seq: Seq| Some((seq.0, time_of(seq, view)?.0));
     let last = machine.last_seq().0;
     Witnesses {
-        at_or_before: machine.live_through(seq).and_then(stamp),
-        at_or_after: machine.next_live(Seq(seq.min(last + 1))).and_then(stamp),
+        at_or_before: machine.stored().last_through(seq).and_then(stamp),
+        at_or_after: machine.stored().first_from(Seq(seq.min(last + 1))).and_then(stamp),
         latest: machine.site().inherited_time(seq),
     }
 }

@@ -27,7 +27,7 @@ const SCANNED_MIN: Threshold<u64> = Threshold::new("seed.scanned", if cfg!(test)
 /// The messages of a seed in `after + 1..=through`.
 #[must_use]
 pub fn available(seed: &StreamMachine, after: u64, through: u64) -> Runs {
-    seed.live_runs(after + 1, through).take(RUNS_MAX).collect()
+    seed.stored().runs(after + 1, through).take(RUNS_MAX).collect()
 }
 
 /// At the origin: what a standby's seed has.
@@ -71,7 +71,7 @@ impl Seeded {
         let mut answer = empty_response(machine, request.from);
         answer.through = answer.through.min(until).min(self.0.last().map_or(0, |(_, last)| *last));
         let (mut block, mut listed) = (BlockBuilder::timed(0), Vec::new());
-        let live = machine.live_runs(request.from, answer.through).flat_map(|(first, last)| first..=last);
+        let live = machine.stored().runs(request.from, answer.through).flat_map(|(first, last)| first..=last);
         for (count, seq) in live.enumerate() {
             if count == LISTED_MAX.get() || is_full(&answer, &block) {
                 answer.through = seq - 1;
@@ -86,8 +86,10 @@ impl Seeded {
                         break;
                     }
                     Err(error) => {
-                        let rest =
-                            machine.live_runs(seq + 1, answer.through).flat_map(|(first, last)| first..=last);
+                        let rest = machine
+                            .stored()
+                            .runs(seq + 1, answer.through)
+                            .flat_map(|(first, last)| first..=last);
                         let unseeded = rest.take(LISTED_MAX.get() - count).filter(|seq| !self.contains(*seq));
                         view.load_also(
                             &error,
@@ -113,7 +115,8 @@ pub fn resolve(
     update: &Update,
     sent: Option<&Block>,
     from: u64,
-    (seed, view): (&StreamMachine, &dyn MessageView),
+    seed: &StreamMachine,
+    view: &dyn MessageView,
 ) -> Result<Update, ReadFailed> {
     let mut answer = FetchAnswer { from, through: update.answer.through, ..FetchAnswer::default() };
     let mut block = BlockBuilder::timed(0);
@@ -125,7 +128,7 @@ pub fn resolve(
         let scanned = view.scan(Seq(first), &mut |seq, record| {
             match listed.peek() {
                 Some(wanted) if seq.0 < *wanted => return ControlFlow::Continue(()),
-                Some(wanted) if seq.0 == *wanted && seed.is_live(seq) => listed.next(),
+                Some(wanted) if seq.0 == *wanted && seed.stored().contains(seq) => listed.next(),
                 Some(_) | None => return ControlFlow::Break(()),
             };
             while let Some((earlier, record)) = sent.next_if(|(sent, _)| *sent < seq.0) {

@@ -147,7 +147,7 @@ impl FeedSender {
             return Ok(Next::Wait(HEARTBEAT));
         }
         if let Some((tracker, _)) = &mut self.standby
-            && !tracker.cuts.may_advance(machine)?
+            && !tracker.cuts.may_advance(machine)
         {
             return Ok(Next::Wait(ChangeTracker::INTERVAL));
         }
@@ -252,10 +252,10 @@ impl FeedSender {
         ahead.iter().for_each(|(retained, _)| retained.complete(update, machine.clock()));
         let FetchAnswer { seqs, through, .. } = &update.answer;
         let is_sent = |seq: u64| {
-            seqs.binary_search(&seq).is_ok() || (seeded.contains(seq) && machine.is_live(Seq(seq)))
+            seqs.binary_search(&seq).is_ok() || (seeded.contains(seq) && machine.stored().contains(Seq(seq)))
         };
         // Finding the batches takes a pass over all producers, so it is skipped unless a message is missing.
-        let with_batches = tracker.takes_batches && (seqs.len() as u64) < (through + 1).saturating_sub(from);
+        let with_batches = (seqs.len() as u64) < (through + 1).saturating_sub(from);
         update.removed_ids = machine.carried().removed_ids(from..=*through, is_sent, with_batches);
         Ok(())
     }

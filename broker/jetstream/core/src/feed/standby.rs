@@ -8,14 +8,13 @@ use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::command::site::RemoteStream;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Changes, Lineage, MessageStamp, Runs, StandbyPosition, Update};
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags};
 use levee_protocol::time::Timestamp;
 
-use crate::mirror::copier::{ABSENT, GAP_RECORDS_MAX, messages_in_one_block, mirroring};
+use crate::mirror::copier::{ABSENT, ABSENT_RUN_MAX, messages_in_one_block, mirroring};
 use crate::stream::{MessageView, SEQ_MAX, StreamMachine};
 
 /// What a standby subscribes with.
@@ -27,20 +26,21 @@ pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
         last_seq,
         messages,
         seeded,
-        confirmed_seq: confirmed_seq(machine).filter(|_| machine.level() >= FeatureLevel::V3),
+        confirmed_seq: confirmed_seq(machine),
         erasures: machine.site().erasure_count(),
         newest: None,
         origin_removed: machine.site().origin_removed(),
-        takes_state: machine.level() >= FeatureLevel::V4,
+        takes_state: true,
         promotion_seq: Some(machine.site().promotion_point()),
         committed_at: machine.last_commit().0,
+        takes_sweeps: machine.follows_sweeps(),
     }
 }
 
 /// The stamp of the newest live message, for [`StandbyPosition::newest`].
 #[must_use]
 pub fn newest(machine: &StreamMachine, view: &dyn MessageView) -> Option<MessageStamp> {
-    let seq = machine.last_live_seq()?;
+    let seq = machine.stored().last()?;
     Some(MessageStamp { seq: seq.0, at: time_of(seq, view)?.0 })
 }
 
@@ -63,11 +63,11 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
     let is_valid = standby.position().is_some_and(|position| lineage.locate(&position) == Verdict::Valid)
         && standby.lineage.as_ref().is_some_and(|followed| !lineage.is_behind(followed))
         && standby.before_missed_commits(&lineage).is_none()
-        && !predates_restore(origin, &lineage, standby);
+        && !predates_restore(&lineage, standby);
     let has_missed_commit = standby.committed_at > origin.last_commit().0
         && standby.promotion_seq.is_some_and(|seq| seq > origin.committed_seq().0);
     let is_another = |MessageStamp { seq, at }| {
-        if origin.is_live(Seq(seq)) {
+        if origin.stored().contains(Seq(seq)) {
             return time_of(Seq(seq), view).is_some_and(|time| time.0 != at);
         }
         // Timestamps ascend, so in the same history no message before it is later.
@@ -97,7 +97,7 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
         None => {
             origin.site().role() == Role::Origin
                 && origin.site().terms().never_had(standby.last_seq)
-                && standby.lineage == Some(origin.site().lineage())
+                && standby.lineage.as_ref().is_some_and(|own| own.has_history_of(&origin.site().lineage()))
         }
     };
     last_term != 0 && differs && check_position(origin, standby).is_ok()
@@ -109,7 +109,8 @@ pub fn is_of_other_term(origin: &StreamMachine, standby: &StandbyPosition, last_
 pub fn doubt(
     origin: &StreamMachine,
     view: &dyn MessageView,
-    (standby, last_term): (&StandbyPosition, i64),
+    standby: &StandbyPosition,
+    last_term: i64,
     name: &RemoteStream,
 ) -> Option<&'static str> {
     // A standby without terms may have copied its messages as an ordinary mirror.
@@ -117,11 +118,11 @@ pub fn doubt(
         return None;
     }
     if origin.site().terms().has_forgotten(standby.last_seq)
-        && standby.newest.is_some_and(|newest| !origin.is_live(Seq(newest.seq)))
+        && standby.newest.is_some_and(|newest| !origin.stored().contains(Seq(newest.seq)))
     {
         return Some("has changed its leader too often since to tell");
     }
-    contradicts_lease(origin, view, (standby.newest, standby.last_seq), name)
+    contradicts_lease(origin, view, standby.newest, standby.last_seq, name)
         .then_some("has no record of sending its latest sequences")
 }
 
@@ -130,12 +131,14 @@ pub fn doubt(
 pub fn contradicts_lease(
     origin: &StreamMachine,
     view: &dyn MessageView,
-    (newest, last_seq): (Option<MessageStamp>, u64),
+    newest: Option<MessageStamp>,
+    last_seq: u64,
     name: &RemoteStream,
 ) -> bool {
-    let is_shared =
-        |MessageStamp { seq, at }| origin.is_live(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at));
-    let own_newest = origin.live_through(last_seq);
+    let is_shared = |MessageStamp { seq, at }| {
+        origin.stored().contains(Seq(seq)) && time_of(Seq(seq), view) == Some(Timestamp(at))
+    };
+    let own_newest = origin.stored().last_through(last_seq);
     let lacked = own_newest.filter(|own| newest.is_none_or(|newest| newest.seq < own.0));
     newest.is_some_and(|newest| origin.site().never_sent(name, newest) && !is_shared(newest))
         || lacked.is_some_and(|seq| origin.site().is_since_contact(name, seq.0))
@@ -147,7 +150,7 @@ pub fn contradicts_lease(
 pub fn shared_seq(origin: &StreamMachine, view: &dyn MessageView, standby: &StandbyPosition) -> u64 {
     let Some(MessageStamp { seq, at }) = standby.newest else { return 0 };
     let Ok(later) = origin.first_since(Timestamp(at.saturating_add(1)), view) else { return 0 };
-    let shared = origin.live_before(later).filter(|shared| match shared.0.cmp(&seq) {
+    let shared = origin.stored().last_before(later).filter(|shared| match shared.0.cmp(&seq) {
         Ordering::Less => true,
         Ordering::Equal => time_of(*shared, view) == Some(Timestamp(at)),
         // The clock has gone back too, or a block of messages has one time.
@@ -173,7 +176,7 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
     if let Some((followed, position)) = standby.lineage.as_ref().zip(standby.position()) {
         match lineage.locate(&position) {
             Verdict::Unrelated => return Err(super::another_stream()),
-            verdict if predates_restore(origin, &lineage, standby) => {
+            verdict if predates_restore(&lineage, standby) => {
                 return refuse(format!(
                     "this standby has diverged from its origin after sequence {}, because of a restore from a backup; run `{REJOIN}`",
                     verdict.resume_after(last)
@@ -220,10 +223,9 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
 }
 
 /// Whether a standby must be rebuilt because its origin was restored. A restore can undo some removals and add others, so no count
-/// shows whether the two are equal. Below feature level 5, the other site may run a release whose rejoin would not rebuild it.
-fn predates_restore(origin: &StreamMachine, lineage: &Lineage, standby: &StandbyPosition) -> bool {
-    origin.level() >= FeatureLevel::V5
-        && standby.last_seq > 0
+/// shows whether the two are equal.
+fn predates_restore(lineage: &Lineage, standby: &StandbyPosition) -> bool {
+    standby.last_seq > 0
         && standby.lineage.as_ref().is_some_and(|followed| lineage.is_restored_since(followed))
 }
 
@@ -269,7 +271,7 @@ pub fn next_block(
     let seqs = &rest[..messages_in_one_block(rest)];
     let skipped_to = seqs.first().map_or(answer.through, |first| first - 1);
     let end = match seqs.last() {
-        Some(last) if seqs.len() < rest.len() || answer.through - last > GAP_RECORDS_MAX.get() => *last,
+        Some(last) if seqs.len() < rest.len() || answer.through - last > ABSENT_RUN_MAX.get() => *last,
         Some(_) | None => answer.through,
     };
     let removed_ids =

@@ -11,12 +11,13 @@ use levee_protocol::record::{BlockBuilder, RecordFlags};
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{FeedSender, Next, rejoin, seed, standby};
-use crate::meta::recovery::REVISION_GAP;
+use crate::meta::recovery::REVISION_JUMP;
 use crate::stream::{PublishReply, Reply};
 use crate::testing::Bench;
 
 mod gaps;
 mod leases;
+mod old_levels;
 mod promotion;
 mod sweeps;
 
@@ -100,7 +101,7 @@ fn drain(
         while standby.machine.last_seq().0 < update.answer.through {
             let (from, block) = (standby.machine.last_seq().0 + 1, update.answer.messages().unwrap());
             let part: Update =
-                seed::resolve(&update, block.as_ref(), from, (&seed.machine, &seed.view)).unwrap();
+                seed::resolve(&update, block.as_ref(), from, &seed.machine, &seed.view).unwrap();
             let block = part.answer.messages().unwrap();
             let next = standby::next_block(&standby.machine, &part, block.as_ref(), NOW).unwrap();
             standby.apply(&StreamCommand::Publish(next.unwrap()));
@@ -116,7 +117,7 @@ fn follow(origin: &Bench, standby: &mut Bench) -> FeedSender {
 }
 
 fn live(stream: &Bench) -> (Vec<(u64, u64)>, Seq) {
-    (stream.machine.live_runs(0, u64::MAX).collect(), stream.machine.last_seq())
+    (stream.machine.stored().runs(0, u64::MAX).collect(), stream.machine.last_seq())
 }
 
 #[test]
@@ -219,7 +220,7 @@ fn level_1_takes_the_standby_key_for_ordinary_metadata() {
     configure(&mut stream, standby_config(&config(), "east", 1), NOW);
     assert_eq!(stream.machine.site().role(), Role::Mirror);
 
-    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(2) });
 
     assert_eq!(stream.machine.site().role(), Role::Standby);
 }
@@ -247,7 +248,7 @@ fn a_recovered_origin_refuses_a_standby_that_has_seen_more() {
         stream.apply(&StreamCommand::Configure {
             now: NOW,
             created: NOW,
-            revision: REVISION_GAP + 1,
+            revision: REVISION_JUMP + 1,
             config,
         });
         (101..110).for_each(|id| drop(publish(&mut stream, id)));
@@ -279,7 +280,7 @@ fn a_recovered_origin_refuses_a_lagging_standby_that_got_its_messages_as_gaps() 
     let position = standby::position(&standby.machine, Runs::default());
     assert!(standby::is_rolled_back(&survivor.machine, &survivor.view, &position), "as with an older disk");
 
-    let (revision, config) = (REVISION_GAP + 1, Box::new(config()));
+    let (revision, config) = (REVISION_JUMP + 1, Box::new(config()));
     survivor.apply(&StreamCommand::Configure { now: NOW, created: NOW, revision, config });
 
     let refusal = subscribe(&survivor, &standby, Runs::default()).unwrap_err().description;
@@ -334,9 +335,9 @@ fn a_new_consumer_arrives_no_later_than_the_next_message() {
 #[test]
 fn a_standby_below_level_3_stores_only_the_fields_of_a_promotion_that_older_replicas_know() {
     let (mut origin, mut standby) = (origin(3), Bench::default());
-    standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(2) });
     configure(&mut standby, standby_config(&config(), "east", 1), NOW.plus(Nanos(1)));
-    let revision = origin.machine.revision() + REVISION_GAP;
+    let revision = origin.machine.revision() + REVISION_JUMP;
     origin.apply(&StreamCommand::Configure { now: NOW, created: NOW, revision, config: Box::new(config()) });
 
     follow(&origin, &mut standby);

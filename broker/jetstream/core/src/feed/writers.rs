@@ -58,7 +58,7 @@ impl Holding {
 
     /// Compares this site, which is called `here`, with another.
     #[must_use]
-    pub fn standing(&self, here: &str, (other, there): (&Self, &str)) -> Standing {
+    pub fn standing(&self, here: &str, other: &Self, there: &str) -> Standing {
         let names = |holding: &Self, site: &str| holding.records().any(|record| record.peers.contains(site));
         let are_peers = names(self, there) || names(other, here);
         // Two standbys of a third site are no peers, but both may have been promoted.
@@ -174,9 +174,9 @@ mod tests {
             (&Holding { is_mirror: true, ..new("c") }, &promoted, [Alone, Alone]),
             (&Holding { is_from_archive: true, ..new("c") }, &promoted, [Yields(2), Wins]),
         ] {
-            let found = [east.standing("east", (west, "west")), west.standing("west", (east, "east"))];
+            let found = [east.standing("east", west, "west"), west.standing("west", east, "east")];
             assert_eq!(found, expected, "{east:?} and {west:?}");
         }
-        assert_eq!(new("c").standing("north", (&promoted, "west")), Alone);
+        assert_eq!(new("c").standing("north", &promoted, "west"), Alone);
     }
 }

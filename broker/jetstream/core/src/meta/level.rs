@@ -7,6 +7,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::GroupId;
 
 use super::{MetaMachine, MetaReply};
+use crate::old_rules;
 
 impl MetaMachine {
     /// The cluster's feature level.
@@ -21,10 +22,10 @@ impl MetaMachine {
         self.nodes.is_empty() && self.removed.is_empty() && self.next_group == GroupId::FIRST_STREAM
     }
 
-    /// Whether the level is yet to be set: the first meta leader raises it before it registers any node.
+    /// Whether the level is too low to serve at. The meta leader raises it before it does anything else.
     #[must_use]
     pub fn is_level_pending(&self) -> bool {
-        self.level < FeatureLevel::LATEST && self.is_new()
+        self.level < FeatureLevel::FLOOR
     }
 
     /// Rejects `feature` until the cluster is at the level that it needs, with an error that explains how to
@@ -43,10 +44,10 @@ impl MetaMachine {
         if level > self.level {
             self.level = level;
             self.dirty_counters = true;
-            let raised = |stream: &StreamAssignment| StreamAssignment { level, ..stream.clone() };
-            let streams: Vec<StreamAssignment> = self.all_streams().map(raised).collect();
-            for stream in streams {
-                self.replace_stream(stream);
+            let streams: Vec<StreamAssignment> = self.all_streams().cloned().collect();
+            for mut stream in streams {
+                old_rules::migrate_assignment(self, &mut stream, level);
+                self.replace_stream(StreamAssignment { level, ..stream });
             }
         }
         MetaReply::LevelRaised

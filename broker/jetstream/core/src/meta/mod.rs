@@ -9,6 +9,7 @@
 //! | [`state`](self) | the replicated state, its invariants and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
 //! | `unchanged` | the reply to a create or an update that would change nothing |
+//! | `default_replicas` | the streams whose count of replicas nobody chose, and their growth |
 //! | `usage` | the number of streams and their reservations, by account and by node |
 //! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
@@ -27,6 +28,7 @@
 //! | `offline` | the offline nodes that get a replica when too few are online |
 
 pub mod backups;
+mod default_replicas;
 mod document_rows;
 mod level;
 mod moves;
@@ -53,9 +55,10 @@ mod tests;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
+
+use crate::old_rules::Rules;
 
 pub use offline::TooFewOnline;
 pub use partitions::PartitionedStream;
@@ -80,6 +83,8 @@ pub enum MetaReply {
     Removed,
     /// All replicas that could be moved off the node were reassigned.
     Evacuated,
+    /// The node may get replicas again.
+    DrainUndone,
     /// The stream's move is complete, or its target has changed meanwhile.
     MoveEnded,
     /// Under-replicated streams were assigned the replicas that are available.
@@ -131,7 +136,7 @@ impl MetaMachine {
             }
             MetaCommand::MoveStream { now, account, name, from, tags, alive } => {
                 let now = self.advance_clock(*now);
-                self.move_stream(now, (account, name), *from, tags, alive)
+                self.move_stream(now, account, name, *from, tags, alive)
             }
             MetaCommand::CancelMove { now, account, name } => {
                 self.advance_clock(*now);
@@ -149,21 +154,41 @@ impl MetaMachine {
                 let now = self.advance_clock(*now);
                 Ok(self.add_missing_replicas(now, alive))
             }
-            MetaCommand::CreateStream { now, account, config, alive, limits, restoring } => {
+            MetaCommand::UndoDrain { node } => {
+                self.set_drained(*node, false);
+                Ok(MetaReply::DrainUndone)
+            }
+            MetaCommand::GrowStream { now, account, name, alive } => {
                 let now = self.advance_clock(*now);
-                match self.is_for_partitions(account, config) {
-                    true if *restoring => Err(ApiError::stream_is_partitioned(&config.name)),
-                    true => self.create_partitions(account, config, (alive, limits)),
-                    false => self.create_single(now, account, config, (alive, limits), *restoring),
-                }
+                Ok(self.grow_stream(now, account, name, alive))
+            }
+            MetaCommand::CreateStream {
+                now,
+                account,
+                config,
+                alive,
+                limits,
+                restoring,
+                has_default_replicas,
+            } => {
+                let now = self.advance_clock(*now);
+                self.create_with_count(account, config, *has_default_replicas, |meta, config| {
+                    match meta.is_for_partitions(account, config) {
+                        true if *restoring => Err(ApiError::stream_is_partitioned(&config.name)),
+                        true => meta.create_partitions(account, config, alive, limits),
+                        false => meta.create_single(now, account, config, alive, limits, *restoring),
+                    }
+                })
             }
             MetaCommand::UpdateStream { now, account, config, alive, limits, leader } => {
                 let now = self.advance_clock(*now);
-                if self.is_for_partitions(account, config) {
-                    self.update_partitions(now, account, config, (alive, limits))
-                } else {
-                    self.update_single(now, account, config, (alive, *leader, limits))
-                }
+                self.update_with_count(account, config, |meta, config| {
+                    if meta.is_for_partitions(account, config) {
+                        meta.update_partitions(now, account, config, alive, limits)
+                    } else {
+                        meta.update_single(now, account, config, alive, *leader, limits)
+                    }
+                })
             }
             MetaCommand::DeleteStream { now, account, name } => {
                 self.advance_clock(*now);
@@ -180,21 +205,21 @@ impl MetaMachine {
             MetaCommand::RaiseLevel { level } => Ok(self.raise_level(*level)),
             MetaCommand::ChangeRole { now, account, config, revision, limits, change } => {
                 let now = self.advance_clock(*now);
-                self.change_role(now, (account, limits), (config, *revision), change)
+                self.change_role(now, account, limits, config, *revision, change)
             }
             MetaCommand::FencePartitions { seen, site } => self.fence_partitions(*seen, site),
             MetaCommand::ChangePartitionRoles { now, account, config, steps, alive, limits } => {
                 self.advance_clock(*now);
-                self.change_partition_roles((account, limits), config, steps, alive)
+                self.change_partition_roles(account, limits, config, steps, alive)
             }
             MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
             MetaCommand::ChangeProtectedName(change) if self.keeps_names() => {
                 self.protected.change(log_index, change)
             }
-            MetaCommand::ChangeSiteRecord(change) if self.level >= FeatureLevel::V6 => {
+            MetaCommand::ChangeSiteRecord(change) if self.level.has_site_records() => {
                 self.site_records.change(log_index, change)
             }
-            // Below those levels, a replica may be of a release that decodes these commands as changes of resources.
+            // The releases of older levels decoded these commands as changes of resources.
             MetaCommand::ChangeProtectedName(change) => {
                 self.resources.change(log_index, &change.to_resource_change())
             }
@@ -202,9 +227,9 @@ impl MetaMachine {
                 self.resources.change(log_index, &change.to_resource_change())
             }
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
-            MetaCommand::Recover { now, lost, holders } => {
+            MetaCommand::Recover { now, lost, holders, gaps } => {
                 let now = self.advance_clock(*now);
-                Ok(self.recover(now, lost, holders))
+                Ok(self.recover(now, lost, holders, gaps))
             }
         };
         self.number_nodes();

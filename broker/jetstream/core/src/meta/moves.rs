@@ -4,13 +4,14 @@
 //! A stream moves only while a quorum of its current or target nodes is alive, because they copy its data to
 //! the new node. Otherwise it stays on the nodes that have its messages.
 
-use levee_protocol::api::ApiError;
+use levee_protocol::api::{ApiError, StorageType};
 use levee_protocol::command::meta::{Move, MoveOrigin, StreamAssignment};
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::time::Timestamp;
 
 use super::streams::no_suitable_peers;
 use super::{MetaMachine, MetaReply, placement};
+use crate::old_rules::Rules;
 
 impl MetaMachine {
     pub(super) fn move_replica(
@@ -33,7 +34,8 @@ impl MetaMachine {
     pub(super) fn move_stream(
         &mut self,
         now: Timestamp,
-        (account, name): (&AccountName, &StreamName),
+        account: &AccountName,
+        name: &StreamName,
         from: Option<NodeId>,
         tags: &[String],
         alive: &[NodeId],
@@ -86,12 +88,30 @@ impl MetaMachine {
     }
 
     pub(super) fn evacuate(&mut self, now: Timestamp, node: NodeId, alive: &[NodeId]) -> MetaReply {
+        if self.level.drains_last() && self.node(node).is_some() {
+            self.set_drained(node, true);
+        }
         for assignment in self.held_by(node) {
             if let Some(replicas) = self.replacement(&assignment, node, alive) {
                 self.place(now, assignment, replicas);
             }
         }
         MetaReply::Evacuated
+    }
+
+    /// The streams whose messages only this node has, and which its removal would not bring to another.
+    #[must_use]
+    pub fn lost_with(&self, node: NodeId, alive: &[NodeId]) -> Vec<&StreamAssignment> {
+        let is_lost = |stream: &&StreamAssignment| {
+            if alive.contains(&node) {
+                stream.replicas == [node] && self.replacement(stream, node, alive).is_none()
+            } else {
+                // The messages of a memory stream have gone with the process.
+                stream.config.storage == StorageType::File
+            }
+        };
+        let only_there = self.all_streams().filter(|stream| holders(stream) == [node] && !stream.restoring);
+        only_there.filter(is_lost).collect()
     }
 
     /// Removes a node. A stream without a replacement node loses one replica, but never its last: that one

@@ -1,10 +1,10 @@
 //! Node registration and address changes.
 
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 
 use super::{MetaMachine, MetaReply};
+use crate::old_rules::Rules;
 
 impl MetaMachine {
     /// A small number for a node, from 1, which no other node ever gets. Feature level 3.
@@ -16,7 +16,7 @@ impl MetaMachine {
     /// Numbers the new nodes, in the order of their names.
     pub(super) fn number_nodes(&mut self) {
         let is_new = |node: &&NodeRegistration| {
-            self.level >= FeatureLevel::V3 && !self.node_numbers.contains_key(&node.id)
+            self.level.numbers_nodes() && !self.node_numbers.contains_key(&node.id)
         };
         let mut new: Vec<&NodeRegistration> = self.nodes.values().filter(is_new).collect();
         new.sort_by_key(|node| &node.name);

@@ -5,7 +5,6 @@
 
 use levee_protocol::api::StreamConfig;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 
 use super::{MetaMachine, placement};
@@ -32,7 +31,8 @@ impl MetaMachine {
     /// quorum is as large as that of all: two of three, or four of five.
     pub fn offline_for_update(
         &self,
-        (existing, config): (&StreamAssignment, &StreamConfig),
+        existing: &StreamAssignment,
+        config: &StreamConfig,
         online: &[NodeId],
         offline: &[NodeId],
     ) -> Result<Vec<NodeId>, TooFewOnline> {
@@ -40,8 +40,7 @@ impl MetaMachine {
         let only_grows = config.replica_count() > existing.config.replica_count()
             && existing.moving.is_none()
             && existing.replicas.iter().all(|node| self.has_tags(*node, tags));
-        // A stream leader of an earlier release gives no added replica a vote until all have caught up.
-        if !only_grows || self.level < FeatureLevel::V3 {
+        if !only_grows {
             return Ok(Vec::new());
         }
         let chosen = self.choose_offline(config, &existing.replicas, online, offline);

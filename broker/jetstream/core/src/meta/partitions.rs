@@ -8,7 +8,6 @@ mod tests;
 
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig, StreamSource};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{self, KeyRule};
@@ -17,13 +16,14 @@ pub use self::record::PartitionedStream;
 pub(super) use self::record::Records;
 use super::streams::parse_name;
 use super::{MetaMachine, MetaReply};
+use crate::old_rules::{Rules, partition_of};
 
 impl MetaMachine {
     /// Whether a create or an update with this configuration concerns all partitions of a stream.
     #[must_use]
     pub fn is_for_partitions(&self, account: &AccountName, config: &StreamConfig) -> bool {
         let count = |config: &StreamConfig| config.partition_count();
-        self.level >= FeatureLevel::V3
+        self.level.has_partitions()
             && match parse_name(config).ok().and_then(|name| self.stream(account, &name)) {
                 // An earlier release stored the count as ordinary metadata.
                 Some(plain) => config.is_partitioned() && count(&plain.config) != count(config),
@@ -38,7 +38,7 @@ impl MetaMachine {
         config: &StreamConfig,
         other: &StreamName,
     ) -> bool {
-        let others = || self.stream(account, other)?.partition();
+        let others = || partition_of(self.stream(account, other)?);
         config.partition().is_some_and(|own| others().is_some_and(|other| other.stream == own.stream))
     }
 
@@ -52,7 +52,7 @@ impl MetaMachine {
     ) -> Option<&PartitionedStream> {
         let partition = self.visible_stream(account, &parse_name(config).ok()?).ok()?;
         let stays_origin = partition.config.mirror.is_none() && config.mirror.is_none();
-        self.partitioned_of(partition).filter(|_| stays_origin && self.level >= FeatureLevel::V4)
+        self.partitioned_of(partition).filter(|_| stays_origin && self.level.partitions_share_config())
     }
 
     /// Creates a plain stream, or one partition by its own name.
@@ -61,17 +61,20 @@ impl MetaMachine {
         now: Timestamp,
         account: &AccountName,
         config: &StreamConfig,
-        placing: (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
         restoring: bool,
     ) -> Result<MetaReply, ApiError> {
         self.check_partition(account, config)?;
         // An archive and another site have the configuration of their time, and a difference is then reported.
-        let is_new_origin = self.level >= FeatureLevel::V4 && !restoring && config.mirror.is_none();
+        let is_new_origin = self.level.partitions_share_config() && !restoring && config.mirror.is_none();
         let whole = config
             .partition()
             .filter(|_| is_new_origin)
             .and_then(|own| self.partitioned(account, own.stream));
-        let Some(whole) = whole else { return self.create_stream(now, account, config, placing, restoring) };
+        let Some(whole) = whole else {
+            return self.create_stream(now, account, config, alive, limits, restoring);
+        };
         let config = self.as_stored(account, config);
         if config.whole() != whole.config && self.stream(account, &parse_name(&config)?).is_none() {
             return Err(ApiError::stream_invalid_config(format_args!(
@@ -79,7 +82,7 @@ impl MetaMachine {
                 whole.name()
             )));
         }
-        self.create_partition(account, &config, placing)
+        self.create_partition(account, &config, alive, limits)
     }
 
     /// Updates a plain stream, or a partitioned one through the name of a partition.
@@ -88,15 +91,17 @@ impl MetaMachine {
         now: Timestamp,
         account: &AccountName,
         config: &StreamConfig,
-        (alive, leader, limits): (&[NodeId], Option<NodeId>, &AccountLimits),
+        alive: &[NodeId],
+        leader: Option<NodeId>,
+        limits: &AccountLimits,
     ) -> Result<MetaReply, ApiError> {
         self.check_partition(account, config)?;
         let Some(whole) = self.updated_through(account, config) else {
-            return self.update_stream(now, account, config, (alive, leader, limits));
+            return self.update_stream(now, account, config, alive, leader, limits);
         };
         let config = self.as_stored(account, config);
         if self.whole_config(account, &config.name) == Some(&config) {
-            return self.update_stream(now, account, &config, (alive, leader, limits));
+            return self.update_stream(now, account, &config, alive, leader, limits);
         }
         if !whole.differing.is_empty() {
             // The request is based on one partition, and might shorten the retention of the others.
@@ -107,7 +112,7 @@ impl MetaMachine {
         }
         self.change_partitions(account, &config.whole(), |meta, name, partition| {
             match meta.visible_stream(account, name).is_ok() {
-                true => meta.update_stream(now, account, partition, (alive, None, limits)).map(drop),
+                true => meta.update_stream(now, account, partition, alive, None, limits).map(drop),
                 false => Ok(()),
             }
         })
@@ -117,7 +122,7 @@ impl MetaMachine {
     fn as_stored(&self, account: &AccountName, config: &StreamConfig) -> StreamConfig {
         let mut stored = config.clone();
         stored.store_metadata();
-        if self.level >= FeatureLevel::V4 {
+        if self.level.stores_partitioned_streams() {
             let whole = self.partitioned(account, config.whole_name());
             stored.set_topic_born(whole.and_then(|whole| whole.config.topic_born()));
         }
@@ -126,8 +131,8 @@ impl MetaMachine {
 
     /// Refuses a single partition that would route differently from the others, or hide behind a stream of their name.
     fn check_partition(&self, account: &AccountName, config: &StreamConfig) -> Result<(), ApiError> {
-        let existing = self.stream(account, &parse_name(config)?).and_then(StreamAssignment::partition);
-        let Some(own) = existing.or_else(|| config.partition()).filter(|_| self.level >= FeatureLevel::V3)
+        let existing = self.stream(account, &parse_name(config)?).and_then(partition_of);
+        let Some(own) = existing.or_else(|| config.partition()).filter(|_| self.level.has_partitions())
         else {
             return Ok(());
         };
@@ -154,18 +159,19 @@ impl MetaMachine {
         &mut self,
         account: &AccountName,
         config: &StreamConfig,
-        placing: (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
     ) -> Result<MetaReply, ApiError> {
         if !config.is_partitioned() || self.stream(account, &parse_name(config)?).is_some() {
             return Err(ApiError::stream_name_exists());
         }
         let mut config = self.as_stored(account, config);
-        if self.level >= FeatureLevel::V5 && self.partitioned(account, &config.name).is_none() {
+        if self.level.stamps_new_topics() && self.partitioned(account, &config.name).is_none() {
             // The first partition is about to be created at this time.
             config.set_topic_born(Some(self.clock.0));
         }
         self.change_partitions(account, &config, |meta, _, partition| {
-            meta.create_partition(account, partition, placing).map(drop)
+            meta.create_partition(account, partition, alive, limits).map(drop)
         })
     }
 
@@ -174,9 +180,10 @@ impl MetaMachine {
         &mut self,
         account: &AccountName,
         config: &StreamConfig,
-        placing: (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
     ) -> Result<MetaReply, ApiError> {
-        self.create_stream(self.clock, account, config, placing, false)
+        self.create_stream(self.clock, account, config, alive, limits, false)
     }
 
     /// Updates the partitions that exist, and creates the others. A plain stream becomes the first.
@@ -185,7 +192,8 @@ impl MetaMachine {
         now: Timestamp,
         account: &AccountName,
         config: &StreamConfig,
-        (alive, limits): (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
     ) -> Result<MetaReply, ApiError> {
         let name = parse_name(config)?;
         self.check_growth(account, &name, config)?;
@@ -198,8 +206,8 @@ impl MetaMachine {
                     meta.put_stream(plain, partition_name);
                 }
                 match meta.stream(account, partition_name) {
-                    Some(_) => meta.update_stream(now, account, partition, (alive, None, limits)).map(drop),
-                    None => meta.create_partition(account, partition, (alive, limits)).map(drop),
+                    Some(_) => meta.update_stream(now, account, partition, alive, None, limits).map(drop),
+                    None => meta.create_partition(account, partition, alive, limits).map(drop),
                 }
             },
         )
@@ -261,7 +269,7 @@ impl MetaMachine {
             names.iter().filter_map(|name| meta.stream(account, name).cloned()).collect::<Vec<_>>()
         };
         let (plain, before) = (self.stream(account, &parse_name(config)?).cloned(), current(self));
-        if before.iter().any(|one| plain.is_some() || one.partition().is_none()) {
+        if before.iter().any(|one| plain.is_some() || partition_of(one).is_none()) {
             return Err(ApiError::stream_name_exists());
         }
         let changed = names.iter().try_for_each(|name| {

@@ -71,6 +71,8 @@ pub(crate) struct Candidates {
     pub(crate) unmatched: BTreeSet<String>,
     /// Whether some nodes are excluded from all placement.
     pub(crate) excluded: bool,
+    /// Whether some nodes are drained.
+    pub(crate) drained: bool,
 }
 
 /// Chooses `count` of the candidates, the preferred leader first; `None` when there are not enough.
@@ -85,7 +87,8 @@ pub(crate) fn choose(count: usize, candidates: &Candidates, load: &Load) -> Opti
 /// alive are dropped first, then last resorts, and the leader last. `None` when there are not enough nodes.
 #[must_use]
 pub(crate) fn resize(
-    (current, leader): (&[NodeId], Option<NodeId>),
+    current: &[NodeId],
+    leader: Option<NodeId>,
     count: usize,
     candidates: &Candidates,
     load: &Load,
@@ -225,7 +228,7 @@ mod tests {
 
         assert_eq!(choose(3, &all, &load), Some(ids(&[2, 3, 5])));
         assert_eq!(choose(4, &all, &load), None);
-        assert_eq!(resize((&ids(&[1]), None), 3, &all, &load), Some(ids(&[1, 3, 5])));
+        assert_eq!(resize(&ids(&[1]), None, 3, &all, &load), Some(ids(&[1, 3, 5])));
         assert_eq!(replace(&ids(&[2, 3, 5]), NodeId(2), all.clone(), &load), Some(ids(&[3, 5, 1])));
         assert_eq!(replace(&ids(&[2, 3, 5]), NodeId(5), all, &load), None);
     }
@@ -235,12 +238,11 @@ mod tests {
         let load = Load::default();
         let all = candidates(&[1, 2, 3, 4]);
 
-        assert_eq!(resize((&ids(&[3]), None), 3, &all, &load), Some(ids(&[3, 1, 2])));
-        assert_eq!(resize((&ids(&[3, 1, 2]), None), 1, &all, &load), Some(ids(&[3])));
-        let led_by_one = (&ids(&[3, 1, 2])[..], Some(NodeId(1)));
-        assert_eq!(resize(led_by_one, 1, &all, &load), Some(ids(&[1])));
-        assert_eq!(resize(led_by_one, 2, &all, &load), Some(ids(&[3, 1])));
-        assert_eq!(resize((&ids(&[9, 1, 2]), None), 2, &all, &load), Some(ids(&[1, 2])), "9 is not alive");
-        assert_eq!(resize((&ids(&[1]), None), 5, &all, &load), None);
+        assert_eq!(resize(&ids(&[3]), None, 3, &all, &load), Some(ids(&[3, 1, 2])));
+        assert_eq!(resize(&ids(&[3, 1, 2]), None, 1, &all, &load), Some(ids(&[3])));
+        assert_eq!(resize(&ids(&[3, 1, 2])[..], Some(NodeId(1)), 1, &all, &load), Some(ids(&[1])));
+        assert_eq!(resize(&ids(&[3, 1, 2])[..], Some(NodeId(1)), 2, &all, &load), Some(ids(&[3, 1])));
+        assert_eq!(resize(&ids(&[9, 1, 2]), None, 2, &all, &load), Some(ids(&[1, 2])), "9 is not alive");
+        assert_eq!(resize(&ids(&[1]), None, 5, &all, &load), None);
     }
 }

@@ -8,12 +8,12 @@ use levee_protocol::api::site::{IMPORT_SITE, Replication, Role};
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::codec::meta::DocumentKey;
 use levee_protocol::command::meta::{MetaCommand, ProtectedNameChange, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
 use super::{MetaMachine, MetaReply, document_rows};
+use crate::old_rules::Rules;
 use crate::rows::StateRow;
 
 /// The limit on the records of an account. Those of deleted streams pile up while another site is unreachable.
@@ -142,7 +142,7 @@ impl MetaMachine {
     }
 
     pub(super) fn keeps_names(&self) -> bool {
-        self.level >= FeatureLevel::V5
+        self.level.has_protected_names()
     }
 }
 
@@ -222,6 +222,7 @@ fn to_document(record: &ProtectedName) -> String {
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::StreamConfig;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::feed::Promotion;
     use levee_protocol::ids::StreamName;
 
@@ -248,9 +249,9 @@ mod tests {
         let mut meta = MetaMachine::new();
         let tenure =
             |meta: &MetaMachine| Some(meta.protected_name(&AccountName::global(), "S")?.tenure?.epoch);
-        meta.level = FeatureLevel::V4;
+        meta.level = FeatureLevel(4);
         assert!(!record(&mut meta, "S", &promoted("a", 3, "east")));
-        meta.level = FeatureLevel::V5;
+        meta.level = FeatureLevel(5);
 
         assert!(record(&mut meta, "S", &promoted("a", 3, "east")));
         assert!(!record(&mut meta, "S", &promoted("created again", 1, "")));
@@ -266,7 +267,7 @@ mod tests {
     fn records_are_limited_and_a_changed_one_is_not_forgotten() {
         let (mut meta, account, state) =
             (MetaMachine::new(), AccountName::global(), promoted("a", 2, "east"));
-        meta.level = FeatureLevel::V5;
+        meta.level = FeatureLevel(5);
         assert_eq!(["A", "B", "C"].map(|name| record(&mut meta, name, &state)), [true, true, false]);
         let commands = ["A", "B"].map(|name| meta.forget_name(&account, name));
 

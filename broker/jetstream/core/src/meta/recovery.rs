@@ -1,16 +1,19 @@
 //! Applies a recovery from a lost quorum: the lost nodes leave, and their streams continue on the survivors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::command::meta::{Move, StreamAssignment};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::time::Timestamp;
 
 use super::{MetaMachine, MetaReply};
+use crate::old_rules::Rules;
 
 /// Added to every revision. A stream's log may have adopted revisions that only the lost nodes' meta logs had, and ignores an
 /// assignment below them.
-pub(crate) const REVISION_GAP: u64 = 1 << 20;
+pub(crate) const REVISION_JUMP: u64 = 1 << 20;
+/// Added instead to the revision of a stream that is to leave a gap. So the entry that begins its new history also leaves the gap.
+pub(crate) const REVISION_JUMP_WITH_GAP: u64 = 1 << 36;
 
 impl MetaMachine {
     /// A stream that has no holder stays assigned to the lost nodes, so that it is never silently replaced by an empty one.
@@ -19,6 +22,7 @@ impl MetaMachine {
         now: Timestamp,
         lost: &[NodeId],
         holders: &BTreeMap<GroupId, Vec<NodeId>>,
+        gaps: &BTreeSet<GroupId>,
     ) -> MetaReply {
         for node in lost {
             self.take_node(*node);
@@ -34,7 +38,8 @@ impl MetaMachine {
                 }
                 stream.moving = Some(Move { since: now, origin: None, held_by: held_by.clone() });
             }
-            stream.revision += REVISION_GAP;
+            let has_gap = stream.level.recovers_with_gaps() && gaps.contains(&stream.group);
+            stream.revision += if has_gap { REVISION_JUMP_WITH_GAP } else { REVISION_JUMP };
             self.replace_stream(stream);
         }
         MetaReply::Removed

@@ -73,7 +73,8 @@ impl MetaMachine {
         let name = parse_name(&stream.config).expect("the name was checked when the stream was created");
         let (group, created) = (self.allocate_group(), self.stamp(self.clock));
         let founded = StreamAssignment::founded(stream.account, group, stream.config, created, vec![node]);
-        self.put_stream(StreamAssignment { level: self.level, ..founded }, &name);
+        let has_default_replicas = stream.has_default_replicas;
+        self.put_stream(StreamAssignment { level: self.level, has_default_replicas, ..founded }, &name);
     }
 }
 

@@ -9,7 +9,6 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::site::records::{RecordKind, SiteRecord, UnreadableRecord};
 use levee_protocol::command::codec::meta::DocumentKey;
 use levee_protocol::command::meta::SiteRecordChange;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 
 use super::resources::check_capacity;
@@ -83,7 +82,6 @@ impl MetaMachine {
         if self.site_record::<T>(account, name).is_ok_and(|stored| stored.as_ref() == wanted) {
             return Ok(None);
         }
-        self.require_level("this setting between sites", FeatureLevel::V6)?;
         let key = (account.clone(), T::KIND, name.to_owned());
         let revision = self.site_records.revision(&key);
         let document = wanted.map(serde_json::to_string).transpose().map_err(ApiError::stream_general)?;
@@ -162,6 +160,7 @@ mod tests {
     use levee_protocol::api::site::protection::{Exclusions, Notice, Policy};
     use levee_protocol::api::site::records::Stopped;
     use levee_protocol::command::MetaCommand;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::ids::StreamName;
 
     use super::*;
@@ -174,7 +173,7 @@ mod tests {
     /// A machine that has restarted with a record about `east` that does not parse.
     fn with_unreadable(account: &AccountName, kind: RecordKind) -> MetaMachine {
         let (mut meta, document) = (MetaMachine::new(), Some("[1".to_owned()));
-        meta.level = FeatureLevel::V6;
+        meta.level = FeatureLevel(6);
         let change =
             SiteRecordChange { account: account.clone(), kind, name: "east".into(), revision: 0, document };
         assert_eq!(apply(&mut meta, 1, change), MetaReply::ResourceChanged);
@@ -182,11 +181,9 @@ mod tests {
     }
 
     #[test]
-    fn a_record_needs_level_6_survives_a_checkpoint_and_is_no_resource() {
+    fn a_record_survives_a_checkpoint_and_is_no_resource() {
         let (mut meta, account, mark) = (MetaMachine::new(), AccountName::global(), Some(&Stopped::MARK));
-        meta.level = FeatureLevel::V5;
-        assert!(meta.set_site_record(&account, "west", mark).is_err());
-        meta.level = FeatureLevel::V6;
+        meta.level = FeatureLevel(6);
         let change = meta.set_site_record(&account, "west", mark).unwrap().unwrap();
         assert_eq!(change.document.as_deref(), Some("true"));
 

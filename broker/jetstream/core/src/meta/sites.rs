@@ -62,6 +62,7 @@ impl MetaMachine {
     pub fn copy_with_nodes(&self, account: &AccountName) -> Self {
         let mut copy = Self::new();
         copy.removed.clone_from(&self.removed);
+        copy.drained.clone_from(&self.drained);
         copy.nodes.clone_from(&self.nodes);
         copy.node_numbers.clone_from(&self.node_numbers);
         self.copy_into(copy, account)
@@ -96,8 +97,10 @@ impl MetaMachine {
     /// Why a change of role would be refused.
     pub fn check_role_change(
         &self,
-        (account, limits): (&AccountName, &AccountLimits),
-        (config, revision): (&StreamConfig, u64),
+        account: &AccountName,
+        limits: &AccountLimits,
+        config: &StreamConfig,
+        revision: u64,
         change: &RoleChange,
     ) -> Result<(), ApiError> {
         let name = parse_name(config)?;
@@ -137,11 +140,13 @@ impl MetaMachine {
     pub(super) fn change_role(
         &mut self,
         now: Timestamp,
-        (account, limits): (&AccountName, &AccountLimits),
-        (config, revision): (&StreamConfig, u64),
+        account: &AccountName,
+        limits: &AccountLimits,
+        config: &StreamConfig,
+        revision: u64,
         change: &RoleChange,
     ) -> Result<MetaReply, ApiError> {
-        self.check_role_change((account, limits), (config, revision), change)?;
+        self.check_role_change(account, limits, config, revision, change)?;
         let name = parse_name(config)?;
         let existing = self.visible_stream(account, &name)?.clone();
         let (diverged, common_seq) = match change {
@@ -157,7 +162,8 @@ impl MetaMachine {
         let replicas = existing.replicas.clone();
         let founded = StreamAssignment::founded(account.clone(), group, config.clone(), created, replicas);
         let seed = Some(Seed { group: existing.group, through: common_seq });
-        let standby = StreamAssignment { level: self.level, seed, ..founded };
+        let has_default_replicas = existing.has_default_replicas;
+        let standby = StreamAssignment { level: self.level, seed, has_default_replicas, ..founded };
         // Replaces the old stream under its name.
         self.put_stream(standby.clone(), &name);
         let set_aside =

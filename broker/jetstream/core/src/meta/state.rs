@@ -38,6 +38,8 @@ pub struct MetaMachine {
     pub(super) nodes: BTreeMap<NodeId, NodeRegistration>,
     /// Removed nodes. Removal is permanent.
     pub(super) removed: BTreeSet<NodeId>,
+    /// Nodes that get no new replicas. Feature level 8.
+    pub(super) drained: BTreeSet<NodeId>,
     pub(super) protect_rules: Vec<(AccountName, ProtectRule)>,
     /// Including those of removed nodes.
     pub(super) node_numbers: BTreeMap<NodeId, u32>,
@@ -87,6 +89,8 @@ struct Counters {
     protect_rules: Vec<(AccountName, ProtectRule)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     node_numbers: Vec<(NodeId, u32)>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    drained: BTreeSet<NodeId>,
 }
 
 impl Default for MetaMachine {
@@ -100,11 +104,12 @@ impl MetaMachine {
     #[must_use]
     pub fn new() -> Self {
         Self {
-            level: FeatureLevel::V1,
+            level: FeatureLevel::default(),
             clock: Timestamp::ZERO,
             next_group: GroupId::FIRST_STREAM,
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
+            drained: BTreeSet::new(),
             protect_rules: Vec::new(),
             node_numbers: BTreeMap::new(),
             resources: Resources::default(),
@@ -223,6 +228,16 @@ impl MetaMachine {
         self.removed.contains(&id)
     }
 
+    /// Whether the node gets no new replicas because it was drained.
+    #[must_use]
+    pub fn is_drained(&self, id: NodeId) -> bool {
+        self.drained.contains(&id)
+    }
+
+    pub(super) fn set_drained(&mut self, id: NodeId, is_drained: bool) {
+        self.dirty_counters |= if is_drained { self.drained.insert(id) } else { self.drained.remove(&id) };
+    }
+
     /// Whether this group id was ever allocated. If it has no stream now, that stream was deleted.
     #[must_use]
     pub fn was_allocated(&self, group: GroupId) -> bool {
@@ -311,6 +326,7 @@ impl MetaMachine {
         if known {
             self.dirty_nodes.insert(id);
             self.removed.insert(id);
+            self.drained.remove(&id);
             self.dirty_counters = true;
         }
         known
@@ -376,6 +392,7 @@ impl MetaMachine {
                     machine.clock = Timestamp(counters.clock);
                     machine.next_group = counters.next_group;
                     machine.removed = counters.removed;
+                    machine.drained = counters.drained;
                     machine.protect_rules = counters.protect_rules;
                     machine.node_numbers = counters.node_numbers.into_iter().collect();
                 }
@@ -456,6 +473,7 @@ impl MetaMachine {
             clock: self.clock.0,
             next_group: self.next_group,
             removed: self.removed.clone(),
+            drained: self.drained.clone(),
             protect_rules: self.protect_rules.clone(),
             node_numbers: self.node_numbers.clone().into_iter().collect(),
         };

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use levee_protocol::api::{AccountLimits, ApiError, Placement, StreamConfig};
 use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
@@ -14,6 +13,7 @@ use super::moves::{check_not_moving, has_live_quorum, requested_move};
 use super::placement::{self, Candidates, Load};
 use super::usage::reserved_bytes;
 use super::{MetaMachine, MetaReply};
+use crate::old_rules::Rules;
 use crate::stream::check_update;
 
 /// A node with this tag keeps its replicas and gets no new ones, as on nats-server.
@@ -27,7 +27,8 @@ impl MetaMachine {
         now: Timestamp,
         account: &AccountName,
         config: &StreamConfig,
-        (alive, limits): (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
         restoring: bool,
     ) -> Result<MetaReply, ApiError> {
         let name = parse_name(config)?;
@@ -64,12 +65,20 @@ impl MetaMachine {
         now: Timestamp,
         account: &AccountName,
         config: &StreamConfig,
-        (alive, leader, limits): (&[NodeId], Option<NodeId>, &AccountLimits),
+        alive: &[NodeId],
+        leader: Option<NodeId>,
+        limits: &AccountLimits,
     ) -> Result<MetaReply, ApiError> {
         let name = parse_name(config)?;
         let existing = self.visible_stream(account, &name)?;
         let mut config = config.clone();
-        check_update(&existing.config, &mut config)?;
+        if existing.has_default_replicas {
+            // Whoever moves it may not know that it has more than one replica.
+            let old = StreamConfig { num_replicas: config.num_replicas, ..existing.config.clone() };
+            check_update(&old, &mut config)?;
+        } else {
+            check_update(&existing.config, &mut config)?;
+        }
         config.store_metadata();
         self.check_cycle(account, &config, "")?;
         self.check_overlap(account, &name, &config)?;
@@ -89,7 +98,7 @@ impl MetaMachine {
             let tags = config.placement.as_ref().map_or(&[][..], |placement| &placement.tags);
             let fits = |id: &NodeId| !self.nodes.contains_key(id) || self.has_tags(*id, tags);
             let stay: Vec<NodeId> = replicas_before.iter().copied().filter(fits).collect();
-            let resized = placement::resize((&stay, leader), count, &candidates, &self.placement_load());
+            let resized = placement::resize(&stay, leader, count, &candidates, &self.placement_load());
             assignment.replicas = resized.ok_or_else(|| no_suitable_peers(&candidates))?;
             check_not_moving(existing)?;
         }
@@ -231,14 +240,19 @@ impl MetaMachine {
     /// Whether the cluster has enough nodes, online or not, for a stream's replicas and tags.
     #[must_use]
     pub fn can_place(&self, config: &StreamConfig) -> bool {
-        let nodes: Vec<NodeId> = self.nodes().map(|node| node.id).collect();
-        let candidates = self.candidates(config.placement.as_ref(), &nodes);
+        self.can_place_on(config, &self.nodes().map(|node| node.id).collect::<Vec<_>>())
+    }
+
+    /// Whether these nodes are enough for a stream's replicas and tags.
+    #[must_use]
+    pub fn can_place_on(&self, config: &StreamConfig, nodes: &[NodeId]) -> bool {
+        let candidates = self.candidates(config.placement.as_ref(), nodes);
         placement::choose(config.replica_count(), &candidates, &self.placement_load()).is_some()
     }
 
     /// Whether a node gets a replica only if no other node can take it.
-    pub(crate) fn is_last_resort(&self, node: &NodeRegistration) -> bool {
-        self.level >= FeatureLevel::V7 && node.tags.iter().any(|tag| tag == LAST_RESORT_TAG)
+    fn is_last_resort(&self, node: &NodeRegistration) -> bool {
+        self.level.spares_last_resorts() && node.tags.iter().any(|tag| tag == LAST_RESORT_TAG)
     }
 
     /// What ranks the candidates for a replica.
@@ -253,6 +267,10 @@ impl MetaMachine {
         for node in alive.iter().filter_map(|id| self.nodes.get(id)) {
             if !is_alone(node) && node.tags.iter().any(|tag| tag == EXCLUDED) {
                 candidates.excluded = true;
+                continue;
+            }
+            if !is_alone(node) && self.is_drained(node.id) {
+                candidates.drained = true;
                 continue;
             }
             match unmatched(node, tags) {
@@ -336,6 +354,9 @@ pub(super) fn no_suitable_peers(candidates: &Candidates) -> ApiError {
     let mut error = "no suitable peers for placement".to_owned();
     if candidates.excluded {
         error.push_str(", exclude tag set");
+    }
+    if candidates.drained {
+        error.push_str(", a server is drained (see `levee server drain --undo`)");
     }
     let (unwanted, lacking): (Vec<&str>, Vec<&str>) =
         candidates.unmatched.iter().map(String::as_str).partition(|tag| tag.starts_with('!'));

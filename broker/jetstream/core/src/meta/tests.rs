@@ -1,16 +1,18 @@
 //! Tests of the meta machine through its public interface.
 
+use levee_protocol::api::confirmation::BUS_MARK;
 use levee_protocol::api::{
     AccountLimits, ExternalStream, Placement, StorageType, StreamConfig, StreamSource,
 };
 use levee_protocol::command::MetaCommand;
-use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, StreamAssignment};
+use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration, ResourceChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::time::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
+use crate::old_rules::tests::changes_at;
 
 const NOW: Timestamp = Timestamp(1_000_000_000);
 
@@ -53,6 +55,7 @@ pub(super) fn create(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64
             alive: alive(nodes),
             limits: AccountLimits::default(),
             restoring: false,
+            has_default_replicas: false,
         },
     )
 }
@@ -66,6 +69,7 @@ fn restore(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> Meta
         alive: alive(nodes),
         limits: AccountLimits::default(),
         restoring: true,
+        has_default_replicas: false,
     };
     meta.apply(9, &command)
 }
@@ -322,11 +326,8 @@ fn a_stream_grows_onto_an_offline_node_only_if_the_online_ones_give_it_a_full_qu
     let one = created(create(&mut meta, &config("A", &["a"], 1), &[1]));
     let check = |meta: &MetaMachine, count, online: &[u64]| {
         let offline: Vec<u64> = (1..=5).filter(|node| !online.contains(node)).collect();
-        meta.offline_for_update((&one, &config("A", &["a"], count)), &alive(online), &alive(&offline))
+        meta.offline_for_update(&one, &config("A", &["a"], count), &alive(online), &alive(&offline))
     };
-    assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[])), "its leader may be of an earlier release");
-
-    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
 
     assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[3])));
     assert_eq!(check(&meta, 3, &[1, 4, 5]), Ok(alive(&[])));
@@ -389,7 +390,7 @@ fn a_last_resort_gets_only_the_replicas_that_no_other_node_can_take() {
     meta.apply(4, &MetaCommand::RegisterNode { now, node });
     created(create(&mut meta, &config("OLD", &["old"], 1), &all));
     assert_eq!(replicas(&meta, "OLD"), [1], "the rule of earlier levels");
-    meta.apply(5, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
+    meta.apply(5, &MetaCommand::RaiseLevel { level: FeatureLevel(7) });
 
     for name in ["A", "B", "C"] {
         assert!(!created(create(&mut meta, &config(name, &[name], 2), &all)).replicas.contains(&NodeId(1)));
@@ -407,7 +408,7 @@ fn a_node_reserves_the_max_bytes_of_its_streams() {
         created(create(&mut meta, &limited(name, max_bytes), &[1, 2]));
     }
     let promised =
-        |node, storage, but_for| meta.reserved_on(NodeId(node), storage, (&AccountName::global(), but_for));
+        |node, storage, but_for| meta.reserved_on(NodeId(node), storage, &AccountName::global(), but_for);
 
     assert_eq!((replicas(&meta, "a"), replicas(&meta, "b")), (vec![1], vec![2]));
     assert_eq!((promised(1, StorageType::File, ""), promised(2, StorageType::File, "")), (100, 11));
@@ -690,6 +691,60 @@ fn a_stream_without_a_live_replica_is_neither_scaled_nor_moved() {
     assert_eq!(replicas(&meta, "A"), [1, 2, 3]);
 }
 
+fn cluster_at(level: FeatureLevel, nodes: u64) -> MetaMachine {
+    let mut meta = cluster(nodes);
+    meta.apply(9, &MetaCommand::RaiseLevel { level });
+    meta
+}
+
+fn grow(meta: &mut MetaMachine, name: &str, nodes: &[u64]) -> usize {
+    let (account, stream) = (AccountName::global(), StreamName::parse(name).unwrap());
+    meta.apply(9, &MetaCommand::GrowStream { now: NOW, account, name: stream, alive: alive(nodes) });
+    replicas(meta, name).len()
+}
+
+#[test]
+fn an_evacuated_node_got_new_replicas() {
+    changes_at(8, [true, false], |level| {
+        let mut meta = cluster_at(level, 2);
+        evacuate(&mut meta, 1, &[1, 2]);
+        let mut meta = MetaMachine::load(meta.all_rows().into_iter()).unwrap();
+        created(create(&mut meta, &config("A", &["a"], 1), &[1, 2])).replicas == [NodeId(1)]
+    });
+}
+
+#[test]
+fn an_update_without_a_count_did_not_keep_it() {
+    changes_at(8, [1, 3], |level| {
+        let mut meta = cluster_at(level, 3);
+        created(create(&mut meta, &config("A", &["a"], 3), &[1, 2, 3]));
+        update(&mut meta, &config("A", &["a"], 0), &[1, 2, 3]);
+        replicas(&meta, "A").len()
+    });
+}
+
+#[test]
+fn of_the_stored_streams_only_levees_own_grow_and_only_to_three() {
+    let mut meta = cluster_at(FeatureLevel(7), 3);
+    for (bus, spec) in [("open", "{}"), ("single", r#"{"replicas":1}"#)] {
+        let (path, body) = (vec!["buses".to_owned(), bus.to_owned()], Some(format!(r#"{{"spec":{spec}}}"#)));
+        let change = ResourceChange { account: AccountName::global(), path, revision: 0, body };
+        meta.apply(9, &MetaCommand::ChangeResource(change));
+        let metadata = [(BUS_MARK.to_owned(), bus.to_owned())].into();
+        created(create(&mut meta, &StreamConfig { metadata, ..config(bus, &[bus], 1) }, &[1]));
+    }
+    for name in ["$KAFKA_groups", "ORDERS"] {
+        created(create(&mut meta, &config(name, &[name], 1), &[1]));
+    }
+    let names = ["$KAFKA_groups", "open", "single", "ORDERS"];
+    assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2, 3])), [1; 4]);
+
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V8 });
+
+    assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2])), [1; 4]);
+    assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2, 3])), [3, 3, 1, 1]);
+}
+
 #[test]
 fn a_move_whose_target_dies_gets_another_target() {
     let mut meta = cluster(3);
@@ -715,7 +770,7 @@ proptest! {
         steps in prop::collection::vec((0_u8..18, 0_usize..5, 1_u64..7, 1_i32..4, 1_u32..4, 0_u8..3), 0..60),
     ) {
         let mut meta = cluster(4);
-        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(3) });
         for (step, stream, node, replicas, partitions, subject) in steps {
             let (name, now) = (["A", "A", "A~0", "A~2", "B"][stream], NOW);
             let mut config = config(name, &[&format!("s.{subject}")], replicas);
@@ -726,7 +781,7 @@ proptest! {
                 let left = moves::holders(stream).iter().find(|holder| up.contains(&holder.0))?;
                 Some((stream.group, vec![*left]))
             });
-            let recover = MetaCommand::Recover { now, lost: alive(&[node]), holders: holders.collect() };
+            let recover = MetaCommand::Recover { now, lost: alive(&[node]), holders: holders.collect(), gaps: [].into() };
 
             match (step, one, meta.node(NodeId(node)).cloned()) {
                 (0..=2, ..) => update(&mut meta, &config, &up),
@@ -736,7 +791,7 @@ proptest! {
                 (6, ..) => meta.apply(9, &recover),
                 (7, ..) => meta.apply(9, &register(node + 4, &format!("n{node}"), "127.0.0.1:1")),
                 (8, ..) => meta.apply(9, &MetaCommand::FillUp { now, alive: alive(&up) }),
-                (9, ..) => meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 }),
+                (9, ..) => meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(4) }),
                 (10, Some(one), _) => move_stream(&mut meta, &one.config.name, None, &up),
                 (11, Some(one), _) => cancel_move(&mut meta, &one.config.name),
                 (12, Some(StreamAssignment { group, replicas, .. }), _) => {
@@ -964,7 +1019,15 @@ fn an_account_reserves_no_more_than_its_limit() {
         let alive = alive(&[1, 2, 3]);
         match meta.apply(
             9,
-            &MetaCommand::CreateStream { now: NOW, account, config, alive, limits, restoring: false },
+            &MetaCommand::CreateStream {
+                now: NOW,
+                account,
+                config,
+                alive,
+                limits,
+                restoring: false,
+                has_default_replicas: false,
+            },
         ) {
             MetaReply::Rejected(error) => Some(error.err_code),
             _ => None,
@@ -1009,34 +1072,52 @@ fn a_raised_level_reaches_old_and_new_streams_survives_a_checkpoint_and_never_fa
     create(&mut meta, &config("OLD", &["old"], 1), &[1]);
     let stored = meta.dirty_rows().into_iter().filter_map(|row| row.value).collect::<Vec<_>>().concat();
     assert!(!String::from_utf8_lossy(&stored).contains("\"level\""), "rows are those of the first release");
-    let refused = meta.require_level("a standby mirror", FeatureLevel::V2).unwrap_err();
-    assert!(refused.description.contains("`levee upgrade finalize`"), "{refused}");
 
-    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
-    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V1 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(2) });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(1) });
     create(&mut meta, &config("NEW", &["new"], 1), &[1]);
 
     let loaded = MetaMachine::load(meta.dirty_rows().into_iter()).unwrap();
-    assert_eq!(loaded.require_level("a standby mirror", FeatureLevel::V2), Ok(()));
+    assert_eq!(loaded.level(), FeatureLevel(2));
     let levels: Vec<FeatureLevel> = loaded.all_streams().map(|stream| stream.level).collect();
-    assert_eq!(levels, [FeatureLevel::V2; 2]);
+    assert_eq!(levels, [FeatureLevel(2); 2]);
 }
 
 #[test]
-fn a_cluster_whose_level_is_not_set_yet_does_not_ask_for_an_upgrade() {
+fn the_raise_to_level_8_marks_the_buckets_of_connectors() {
+    let mut meta = cluster(1);
+    let description = levee_protocol::api::bucket::CONNECTORS_DESCRIPTION.to_owned();
+    let before = created(create(&mut meta, &StreamConfig { description, ..config("KV_a", &["a"], 1) }, &[1]));
+    create(&mut meta, &config("KV_b", &["b"], 1), &[1]);
+    let mut raised = |level| {
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(level) });
+        let marked = meta.all_streams().filter(|stream| stream.config.is_connector_bucket());
+        marked.map(|stream| (stream.group, stream.revision)).collect::<Vec<_>>()
+    };
+
+    assert_eq!(raised(7), []);
+    assert_eq!(raised(8), [(before.group, before.revision + 1)]);
+}
+
+#[test]
+fn only_a_cluster_that_has_reached_the_floor_asks_for_an_upgrade() {
     let mut meta = MetaMachine::new();
-    assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Err(ApiError::not_available()));
+    assert_eq!(meta.require_level("it", FeatureLevel::LATEST), Err(ApiError::not_available()));
+
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::FLOOR });
+    let refused = meta.require_level("it", FeatureLevel::LATEST).unwrap_err();
+    assert!(refused.description.contains("`levee upgrade finalize`"), "{refused}");
 
     meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::LATEST });
 
     assert!(!meta.is_level_pending());
-    assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Ok(()));
+    assert_eq!(meta.require_level("it", FeatureLevel::LATEST), Ok(()));
 }
 
 #[test]
 fn partitions_are_created_grown_and_deleted_together_or_not_at_all() {
     let (mut meta, account) = (MetaMachine::new(), AccountName::global());
-    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel(3) });
     (1..=3).for_each(|id| drop(meta.apply(2, &register(id, &format!("n{id}"), "address"))));
     let with = |name: &str, count: &str| StreamConfig {
         metadata: [("levee.partitions".into(), count.into())].into(),

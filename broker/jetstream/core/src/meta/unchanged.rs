@@ -69,7 +69,15 @@ mod tests {
         let (now, account, limits) = (Timestamp(1), AccountName::global(), AccountLimits::default());
         let (config, alive) = (Box::new(config), vec![NodeId(1), NodeId(2), NodeId(3)]);
         match action {
-            0..4 => MetaCommand::CreateStream { now, account, config, alive, limits, restoring: false },
+            0..4 => MetaCommand::CreateStream {
+                now,
+                account,
+                config,
+                alive,
+                limits,
+                restoring: false,
+                has_default_replicas: false,
+            },
             4..8 => MetaCommand::UpdateStream { now, account, config, alive, limits, leader: None },
             _ => MetaCommand::DeleteStream { now, account, name: StreamName::parse(&config.name).unwrap() },
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use levee_protocol::api::{StorageType, StreamConfig};
+use levee_protocol::api::{AccountLimits, StorageType, StreamConfig};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_protocol::topic::PartitionName;
@@ -51,15 +51,35 @@ impl MetaMachine {
         AccountUsage { streams: streams as usize, reserved: i64::try_from(reserved).unwrap_or(i64::MAX) }
     }
 
+    /// Whether these limits admit a stream with all its partitions, in the place of what has its name now.
+    #[must_use]
+    pub fn is_within_limits(
+        &self,
+        account: &AccountName,
+        config: &StreamConfig,
+        limits: &AccountLimits,
+        is_counted: impl Fn(usize) -> bool,
+    ) -> bool {
+        let mut others = self.usage_besides(account, config, &is_counted);
+        for own in self.partitions(account, &config.name).filter(|own| is_counted(own.config.replica_count()))
+        {
+            others.streams = others.streams.saturating_sub(1);
+            others.reserved = others.reserved.saturating_sub(reserved_bytes(&own.config));
+        }
+        let siblings = if config.is_partitioned() { config.partition_count() - 1 } else { 0 };
+        let of_siblings = reserved_bytes(config).saturating_mul(siblings.into());
+        limits.check_stream(config).is_ok()
+            && limits.check_consumers(config).is_ok()
+            && limits.check_count(others.streams + siblings as usize).is_ok()
+            && limits
+                .check_reserved(config.storage, others.reserved_with(config).saturating_add(of_siblings))
+                .is_ok()
+    }
+
     /// Bytes that the streams of this storage type reserve on a node with `max_bytes`, excluding the named
     /// stream and its partitions.
     #[must_use]
-    pub fn reserved_on(
-        &self,
-        node: NodeId,
-        storage: StorageType,
-        (account, name): (&AccountName, &str),
-    ) -> u64 {
+    pub fn reserved_on(&self, node: NodeId, storage: StorageType, account: &AccountName, name: &str) -> u64 {
         let named = self
             .stream_named(account, name)
             .into_iter()

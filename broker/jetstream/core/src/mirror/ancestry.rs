@@ -11,6 +11,8 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Lineage;
 use levee_protocol::history::{Fork, History};
 
+use crate::old_rules::Rules;
+
 /// What a stored position says of its history.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub enum Ancestry {
@@ -28,7 +30,7 @@ impl Ancestry {
     pub(crate) fn of(history: &History, level: FeatureLevel) -> Self {
         // A reader copies no removals.
         let of_reader = |fork: &Fork| Fork { removed: 0, ..*fork };
-        if level < FeatureLevel::V4 {
+        if !level.stores_whole_histories() {
             return Self::LastFork(of_reader(&history.last_fork()));
         }
         Self::Whole(history.forks.iter().map(of_reader).collect())

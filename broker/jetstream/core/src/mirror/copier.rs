@@ -6,7 +6,6 @@ use std::borrow::Cow;
 use levee_protocol::api::stream_source::SourceHeader;
 use levee_protocol::api::{ApiError, PublishIntent, StreamSource};
 use levee_protocol::command::OriginClaim;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::mirror::FetchAnswer;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::subject::{InvalidTransform, Transform};
@@ -23,7 +22,7 @@ use crate::threshold::Threshold;
 const ABSENT_MAX: Threshold<u64> =
     Threshold::new("mirror.absent", if cfg!(test) { 200 } else { 32 * 1024 }, 4);
 /// A longer gap costs more as records than a block of its own.
-pub(crate) const GAP_RECORDS_MAX: Threshold<u64> =
+pub(crate) const ABSENT_RUN_MAX: Threshold<u64> =
     Threshold::new("mirror.gap", if cfg!(test) { 150 } else { 1024 }, 2);
 /// Size limit of a block of aggregated counters, where each record may carry the totals of many sources.
 const COUNTED_BYTES_MAX: usize = if cfg!(test) { 500 } else { 4 << 20 };
@@ -162,7 +161,8 @@ impl Copier {
     /// cover them all, so call it again for the rest.
     pub fn block(
         &self,
-        (machine, view): (&StreamMachine, &dyn MessageView),
+        machine: &StreamMachine,
+        view: &dyn MessageView,
         copied: &Copied<'_>,
         now: Timestamp,
         draw: &mut dyn FnMut() -> u64,
@@ -170,7 +170,7 @@ impl Copier {
         if self.mirrors() {
             return Ok(Ok(self.mirrored(machine, copied, now, draw)));
         }
-        self.sourced((machine, view), copied, now, draw)
+        self.sourced(machine, view, copied, now, draw)
     }
 
     fn mirrored(
@@ -187,7 +187,7 @@ impl Copier {
         let messages = messages_in_one_block(&copied.seqs[first..]);
         let positions = (0..copied.block.count()).zip(copied.seqs).skip(first).take(messages);
         let times = positions.clone().map(|(position, _)| copied.block.record(position).timestamp.0);
-        let witness = if machine.level() >= FeatureLevel::V4 { times.max().unwrap_or(0) } else { 0 };
+        let witness = times.max().unwrap_or(0);
         let claim = OriginClaim { identity, born, after, skipped_to, witness, ..OriginClaim::default() };
         let bytes = positions.clone().map(|(position, _)| copied.block.record(position).framed_bytes()).sum();
         let mut block = mirroring(&claim, bytes);
@@ -208,7 +208,8 @@ impl Copier {
 
     fn sourced(
         &self,
-        (machine, view): (&StreamMachine, &dyn MessageView),
+        machine: &StreamMachine,
+        view: &dyn MessageView,
         copied: &Copied<'_>,
         now: Timestamp,
         draw: &mut dyn FnMut() -> u64,
@@ -242,7 +243,8 @@ impl Copier {
             let arrived = RecordRef { subject: &subject, header: &header, ..record };
             match machine.aggregate_counter(
                 &mut sums,
-                (self.header.origin(), record.subject),
+                self.header.origin(),
+                record.subject,
                 &arrived,
                 view,
             )? {
@@ -276,7 +278,7 @@ impl Copier {
             born: copied.born,
             skipped_to: 0,
             restored_to: copied.restored_to,
-            witness: if machine.level() >= FeatureLevel::V4 { witness } else { 0 },
+            witness,
             ..OriginClaim::default()
         };
         let mut block = BlockBuilder::with_capacity(copied.block.as_bytes().len());
@@ -332,7 +334,7 @@ pub(crate) fn messages_in_one_block(seqs: &[u64]) -> usize {
     let gaps = seqs.windows(2).map(|pair| pair[1] - pair[0] - 1);
     let following = gaps.take_while(|gap| {
         absent = absent.saturating_add(*gap);
-        *gap <= GAP_RECORDS_MAX.get() && absent <= ABSENT_MAX.get()
+        *gap <= ABSENT_RUN_MAX.get() && absent <= ABSENT_MAX.get()
     });
     seqs.len().min(1 + following.count())
 }

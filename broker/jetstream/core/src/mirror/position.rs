@@ -80,7 +80,7 @@ impl OriginLineage {
     /// restart or another promotion does not place it differently.
     #[must_use]
     pub fn migrated(&self, has: &Origin, level: FeatureLevel) -> Option<Origin> {
-        if level < FeatureLevel::V4 || has.seq == 0 || matches!(has.ancestry, Ancestry::Whole(_)) {
+        if has.seq == 0 || matches!(has.ancestry, Ancestry::Whole(_)) {
             return None;
         }
         let lineage = self.lineage.as_ref()?;
@@ -116,7 +116,7 @@ impl OriginLineage {
         let start_seq =
             mirror.config().and_then(|config| config.mirror.as_ref()).map_or(0, |of| of.opt_start_seq);
         // The mirror may have skipped to its last sequence.
-        let has_last = mirror.is_live(mirror.last_seq());
+        let has_last = mirror.stored().contains(mirror.last_seq());
         if has.label().is_empty() {
             has.identity.clone_from(&lineage.identity);
         }
@@ -124,7 +124,7 @@ impl OriginLineage {
             && self.history_of(&has).is_some_and(|history| has_lost(&history, mirror.last_time(), lineage));
         let shared = self.valid_seq(&has).min(has.seq.saturating_sub(u64::from(is_replaced)));
         let is_placed = has.ancestry != Ancestry::Unknown || has_last;
-        let skipped = gap::skipped(lineage, self.last_seq, (shared, has.seq));
+        let skipped = gap::skipped(lineage, self.last_seq, shared, has.seq);
         if !is_placed || shared + skipped == has.seq || has.seq < start_seq {
             return Ok(());
         }
@@ -260,7 +260,7 @@ pub(super) fn stored_of(reader: &Reader, identity: &str, restored_to: u64) -> u6
 mod tests {
     use super::*;
 
-    const V4: FeatureLevel = FeatureLevel::V4;
+    const LEVEL: FeatureLevel = FeatureLevel::LATEST;
 
     /// From an origin that was promoted after sequence 10 at time 100, and after sequence 20 at time 200.
     fn answer() -> FetchAnswer {
@@ -299,7 +299,7 @@ mod tests {
             assert_eq!(origin.on_response(&answer(), &has, Timestamp(400)), expected == 25, "{label}");
             assert!(origin.on_response(&answer(), &has, Timestamp(400)));
 
-            let next = origin.incarnation_at(&answer(), &has, V4);
+            let next = origin.incarnation_at(&answer(), &has, LEVEL);
             assert_eq!(
                 (origin.position(&has).seq, has.seq_of(&next.label(), next.seq)),
                 (expected, expected)
@@ -316,24 +316,23 @@ mod tests {
             let answer = FetchAnswer { last_seq, ..answer() };
 
             assert_eq!(origin.on_response(&answer, &has, Timestamp(400)), continues, "{last_seq}");
-            assert_eq!((origin.position(&has).seq, origin.incarnation_at(&answer, &has, V4).seq), (seq, seq));
+            assert_eq!(
+                (origin.position(&has).seq, origin.incarnation_at(&answer, &has, LEVEL).seq),
+                (seq, seq)
+            );
         }
     }
 
     #[test]
-    fn a_position_gets_its_whole_history_at_level_4_and_the_released_form_below() {
+    fn a_position_gets_its_whole_history() {
         let mut origin = OriginLineage::new(Timestamp(150));
         assert!(origin.on_response(&answer(), &Origin::default(), Timestamp(400)));
-        let migrated = |label, level| origin.migrated(&at_25(label), level).map(|origin| origin.label());
+        let migrated = |label| origin.migrated(&at_25(label), LEVEL).map(|origin| origin.label());
 
-        assert_eq!(migrated("id", V4).as_deref(), Some("id/~2.100.10"));
-        assert_eq!(migrated("id/1.0.0", V4).as_deref(), Some("id/"));
-        assert_eq!(migrated("", V4).as_deref(), Some("id/~2.100.10~3.200.20"));
-        assert_eq!(
-            [migrated("id/", V4), migrated("other", V4), migrated("id", FeatureLevel::V3)],
-            [None, None, None]
-        );
-        assert_eq!(origin.incarnation_at(&answer(), &at_25("id"), FeatureLevel::V3).label(), "id/3.200.20");
+        assert_eq!(migrated("id").as_deref(), Some("id/~2.100.10"));
+        assert_eq!(migrated("id/1.0.0").as_deref(), Some("id/"));
+        assert_eq!(migrated("").as_deref(), Some("id/~2.100.10~3.200.20"));
+        assert_eq!([migrated("id/"), migrated("other")], [None, None]);
         assert_eq!(origin.reported(&at_25("id/~2.100.10")).0, "id/2.100.10");
     }
 
@@ -351,7 +350,7 @@ mod tests {
     fn a_source_follows_an_older_stream_that_a_restore_has_brought_back() {
         let (has, origin) = (at_25("newer/"), OriginLineage::new(Timestamp::ZERO));
 
-        let next = origin.incarnation_at(&FetchAnswer { born: has.created - 1, ..answer() }, &has, V4);
+        let next = origin.incarnation_at(&FetchAnswer { born: has.created - 1, ..answer() }, &has, LEVEL);
 
         assert_eq!((next.created > has.created, next.seq), (true, 0));
     }
@@ -364,6 +363,6 @@ mod tests {
         assert!(origin.on_response(&answer, &has, Timestamp(400)));
 
         assert_eq!(origin.reported(&has), ("id".to_owned(), None));
-        assert_eq!(origin.incarnation_at(&answer, &has, V4), Origin::labeled("id", 8, 25));
+        assert_eq!(origin.incarnation_at(&answer, &has, LEVEL), Origin::labeled("id", 8, 25));
     }
 }

@@ -9,7 +9,7 @@ pub const PUSHED_KEY: &str = "_levee.reader.pushed";
 pub const CANNOT_REPLY_KEY: &str = "_levee.reader.cannot_reply";
 
 /// In a heartbeat to a reader: the number of undelivered messages. Present if there are any, or if a flow control reply is
-/// outstanding. nats-server and releases up to 0.6.0 omit it.
+/// outstanding. nats-server omits it.
 pub(crate) const PENDING_HEADER: &str = "Levee-Pending";
 
 /// Marks the heartbeats of a reader's consumer until the reader has attached to the present leader. That leader may run on another
@@ -19,7 +19,7 @@ pub(crate) const NEW_LEADER_HEADER: &str = "Levee-New-Leader";
 /// In a flow control reply: the nanoseconds that the reader took to store its last block, if that was slow.
 pub(crate) const STORE_TIME_HEADER: &str = "Levee-Store-Time";
 
-/// In a flow control reply: the nanoseconds of a round trip over the idle link. nats-server and releases up to 0.5.0 omit it.
+/// In a flow control reply: the nanoseconds of a round trip over the idle link. nats-server omits it.
 pub(crate) const DISTANCE_HEADER: &str = "Levee-Distance";
 
 /// Whether a consumer delivers to a mirror or source that reads through the client protocol.

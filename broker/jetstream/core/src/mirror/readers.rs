@@ -114,7 +114,7 @@ pub fn tracking_command(
             (_, 1..) => server::first_wanted(machine, view, &from_its_start(request), &identity)?,
             (has, 0) => Seq(has).next(),
         };
-        return Ok(Some(create(machine, (request, reader), name, from, now)));
+        return Ok(Some(create(machine, request, reader, name, from, now)));
     };
     match compare_owner(known, reader) {
         Ordering::Less => return Ok(Some(replace_reader(retention, known, reader, name, now))),
@@ -210,19 +210,20 @@ pub fn preregister_command(
         return Ok(None);
     }
     let from = server::first_wanted(machine, view, question, &server::identity(machine))?;
-    Ok(Some(create(machine, (question, reader), name, from, now)))
+    Ok(Some(create(machine, question, reader, name, from, now)))
 }
 
 /// Returns the command that creates a reader's consumer, starting at `from`.
 fn create(
     machine: &StreamMachine,
-    (request, reader): (&FetchRequest, &Reader),
+    request: &FetchRequest,
+    reader: &Reader,
     name: ConsumerName,
     from: Seq,
     now: Timestamp,
 ) -> StreamCommand {
     let start = (from > machine.first_seq().max(Seq(1))).then_some(from);
-    let config = Box::new(config(request, (reader, &name), start));
+    let config = Box::new(config(request, reader, &name, start));
     StreamCommand::CreateConsumer { now, name, config, action: ConsumerCreateAction::Create, default_max: 0 }
 }
 
@@ -373,7 +374,8 @@ pub fn is_orphan<'a>(
 
 fn config(
     request: &FetchRequest,
-    (reader, name): (&Reader, &ConsumerName),
+    reader: &Reader,
+    name: &ConsumerName,
     start: Option<Seq>,
 ) -> ConsumerConfig {
     let (letter, kind) = if reader.mirrors { ('M', "mirror") } else { ('S', "src") };

@@ -33,7 +33,7 @@ pub fn respond_at(
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
-    respond_within(machine, view, request, machine.stable_seq(), (now, 0))
+    respond_within(machine, view, request, machine.stable_seq(), now, 0)
 }
 
 /// Like [`respond_at`], for a standby. It also gets messages that have expired and are not removed yet, because a longer
@@ -44,7 +44,7 @@ pub(crate) fn respond_to_standby(
     view: &dyn MessageView,
     request: &FetchRequest,
 ) -> Result<FetchAnswer, ReadFailed> {
-    respond_within(machine, view, request, machine.last_seq(), (Timestamp(0), WHOLE_BATCH_BYTES_MAX))
+    respond_within(machine, view, request, machine.last_seq(), Timestamp(0), WHOLE_BATCH_BYTES_MAX)
 }
 
 /// Whether a stored message is part of an atomic batch, and not its last.
@@ -59,7 +59,8 @@ fn respond_within(
     view: &dyn MessageView,
     request: &FetchRequest,
     Seq(last_seq): Seq,
-    (now, batch_bytes_max): (Timestamp, usize),
+    now: Timestamp,
+    batch_bytes_max: usize,
 ) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
     let mut answer = FetchAnswer { last_seq, through: last_seq, ..empty_response(machine, 0) };
@@ -69,10 +70,15 @@ fn respond_within(
     if request.until > 0 {
         answer.through = answer.through.min(request.until);
     }
-    let span = machine.span_of(&filters, from, SKIPPED_MAX.get());
+    // A standby has no filters, and gets purged messages too.
+    let span = if batch_bytes_max > 0 {
+        machine.stored().first_from(from).map(|first| (first, Seq(last_seq)))
+    } else {
+        machine.span_of(&filters, from, SKIPPED_MAX.get())
+    };
     if let Some((first, last)) = span.filter(|(first, _)| first.0 <= answer.through) {
         let span = (first, last.min(Seq(answer.through)));
-        fill(&mut answer, machine, view, &filters, (span, request.bytes_max, batch_bytes_max), now)?;
+        fill(&mut answer, machine, view, &filters, span, request.bytes_max, batch_bytes_max, now)?;
     }
     if request.count {
         answer.pending = Some(pending(machine, view, &filters, Seq(answer.through).next())?);
@@ -208,20 +214,24 @@ fn fill(
     machine: &StreamMachine,
     view: &dyn MessageView,
     filters: &Filters,
-    ((first, last), bytes_max, batch_bytes_max): ((Seq, Seq), u64, usize),
+    (first, last): (Seq, Seq),
+    bytes_max: u64,
+    batch_bytes_max: usize,
     now: Timestamp,
 ) -> Result<(), ReadFailed> {
     let mut block = BlockBuilder::timed(0);
     let (mut stepped_over, mut stepped_over_bytes) = (0, 0);
-    // A standby gets aborted records too, and later their removal.
+    // A standby gets aborted, expired and purged records too, and later their removal.
     let is_for_standby = batch_bytes_max > 0;
+    let visible = machine.visible(now);
     let scanned = view.scan(first, &mut |seq, record| {
         if seq > last {
             return ControlFlow::Break(());
         }
         let is_wanted = filters.is_empty() || filters.matches(record.subject);
-        let is_sent = if is_for_standby { machine.is_live(seq) } else { machine.is_kept(seq) };
-        if is_wanted && is_sent && !machine.is_gone(seq, &record, now) {
+        let is_sent =
+            if is_for_standby { machine.stored().contains(seq) } else { visible.shows(seq, &record) };
+        if is_wanted && is_sent {
             answer.seqs.push(seq.0);
             block.push_timed(RecordFlags::COPIED, &record);
         } else {

@@ -8,7 +8,6 @@ use levee_protocol::api::site::IMPORT_SITE;
 pub use levee_protocol::api::site::terms::{LATEST, PAGE_KEY};
 use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
 use levee_protocol::command::OriginClaim;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::history::Fork;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::record::{Block, BlockBuilder};
@@ -100,8 +99,7 @@ pub(crate) fn is_key(key: &str) -> bool {
 /// Whether an origin offers its terms. A mirror does not, because on any store it gives a sequence to the same message.
 #[must_use]
 pub fn are_offered(origin: &StreamMachine) -> bool {
-    origin.level() >= FeatureLevel::V5
-        && origin.site().origin_config().is_some_and(|config| config.mirror.is_none())
+    origin.site().origin_config().is_some_and(|config| config.mirror.is_none())
 }
 
 /// Whether a restore may yet bring the sequences in question, so that a reader must ask again.

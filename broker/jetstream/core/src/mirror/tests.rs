@@ -82,8 +82,10 @@ impl Stream {
             seqs: &answer.seqs,
             through: answer.through,
         };
-        let view = (&self.bench.machine, &self.bench.view as _);
-        copier.block(view, &copied, Timestamp(self.now + 1000), &mut || 0).unwrap().unwrap()
+        copier
+            .block(&self.bench.machine, &self.bench.view as _, &copied, Timestamp(self.now + 1000), &mut || 0)
+            .unwrap()
+            .unwrap()
     }
 
     /// Copies everything from the origin, and returns the blocks.
@@ -556,12 +558,14 @@ fn restored(from: &Stream, config: StreamConfig, last: u64, created: i64) -> Str
         let (config, state) = (ledger.config().clone(), ledger.archived(Seq(last)));
         (name.clone(), ArchivedConsumer { config, state })
     });
-    restored_with(from, (config, last, created), consumers.collect())
+    restored_with(from, config, last, created, consumers.collect())
 }
 
 fn restored_with(
     from: &Stream,
-    (config, last, created): (StreamConfig, u64, i64),
+    config: StreamConfig,
+    last: u64,
+    created: i64,
     consumers: Vec<(ConsumerName, ArchivedConsumer)>,
 ) -> Stream {
     let mut stream = Stream { bench: Bench::default(), now: 5000 };
@@ -932,7 +936,7 @@ fn a_readers_consumer_from_nats_server_is_restored_only_under_interest_retention
         let before = keeping(retention, &["1", "2"]);
         let config = before.bench.machine.config().unwrap().clone();
 
-        let origin = restored_with(&before, (config, 2, 30), archived.to_vec());
+        let origin = restored_with(&before, config, 2, 30, archived.to_vec());
 
         let names: Vec<&str> = origin.bench.machine.consumers().map(|(name, _)| name.as_str()).collect();
         assert_eq!((names, origin.bodies()), (consumers, owned(&["1", "2"])), "{retention:?}");

@@ -24,7 +24,8 @@ pub fn start(
     witness: i64,
 ) -> Result<u64, ReadFailed> {
     let last = Seq(from.saturating_sub(1));
-    let is_known = || origin.is_live(last) && time_of(last, view).is_some_and(|time| time.0 <= witness);
+    let is_known =
+        || origin.stored().contains(last) && time_of(last, view).is_some_and(|time| time.0 <= witness);
     if from <= 1 || !is_of_stream(witness, origin.site().born()) || is_known() {
         return Ok(from);
     }

@@ -74,7 +74,7 @@ impl StreamMachine {
             deleted: _,
             // The open ones are sent with each cut (`site/transactions.rs`). The ended ones only refuse this site's late batches.
             transactions: _,
-            // Never sent. Copies wait for their end, a fence completes them, and a zero-loss standby gets each step as removals.
+            // Sent with each cut as their rules (`retention/sweep/copies.rs`), and their steps as removals.
             sweeps: _,
             // Derived from the live messages.
             count: _,
@@ -117,7 +117,7 @@ impl StreamMachine {
 
 impl Carried<'_> {
     /// What a copy must know of the sequences in a range whose messages it does not get, in order. For the others, it reads the
-    /// headers. Below feature level 4 it must not be sent batches.
+    /// headers.
     pub(crate) fn removed_ids(
         &self,
         range: RangeInclusive<u64>,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::{ConsumerDefaults, TRIGGER_PREFIX};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, SpanState};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
@@ -16,6 +15,7 @@ use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use super::{StreamMachine, retention};
 use crate::consumer::{CreateRequest, Creation, Ledger, span, update};
+use crate::old_rules::Rules;
 
 impl StreamMachine {
     /// The state of a consumer, if it is a part of one that spans partitions.
@@ -64,13 +64,14 @@ impl StreamMachine {
     pub(super) fn copy_consumer(
         &mut self,
         settings: &Settings,
-        (name, config): (&ConsumerName, &ConsumerConfig),
+        name: &ConsumerName,
+        config: &ConsumerConfig,
         log_index: u64,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let action = ConsumerCreateAction::CreateOrUpdate;
         let request = CreateRequest { name, config, action, default_max: 0, log_index, now: self.clock };
-        let checked = span::copied((name, config), &self.consumers, &settings.config, self.level);
+        let checked = span::copied(name, config, &self.consumers, &settings.config, self.level);
         let creation = update::creation(request, checked, self, view)?;
         self.store_consumer(settings, name.clone(), creation, view)
     }
@@ -113,9 +114,14 @@ impl StreamMachine {
             }
             Creation::Updated(config) => {
                 if let Some(before) = self.consumers.update(&name, *config) {
-                    let store = (&mut self.messages, &reads, &mut removals);
+                    let store = retention::Store {
+                        messages: &mut self.messages,
+                        reads: &reads,
+                        removals: &mut removals,
+                    };
                     retention::released(
-                        (settings.config.retention, self.level),
+                        settings.config.retention,
+                        self.level,
                         &self.consumers,
                         &before,
                         store,
@@ -139,7 +145,8 @@ impl StreamMachine {
     pub(super) fn delete_consumer(
         &mut self,
         settings: &Settings,
-        (name, incarnation): (&ConsumerName, Option<u64>),
+        name: &ConsumerName,
+        incarnation: Option<u64>,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let reads = Reads::stored_only(view);
@@ -156,8 +163,8 @@ impl StreamMachine {
             return Ok(Outcome::reply(Reply::Rejected(ApiError::consumer_not_found())));
         }
         let ledger = self.consumers.remove(name).expect("the consumer was looked up above");
-        let store = (&mut self.messages, &reads, &mut removals);
-        retention::released((settings.config.retention, self.level), &self.consumers, &ledger, store)?;
+        let store = retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
+        retention::released(settings.config.retention, self.level, &self.consumers, &ledger, store)?;
         self.messages.resolve_bounds(&reads)?;
         let mut outcome = Outcome::removed(removals, Reply::ConsumerDeleted);
         let config = Box::new(ledger.config().clone());
@@ -181,7 +188,8 @@ impl StreamMachine {
         &mut self,
         settings: &Settings,
         name: &ConsumerName,
-        (seq, log_index): (Seq, u64),
+        seq: Seq,
+        log_index: u64,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let reads = Reads::stored_only(view);
@@ -196,15 +204,15 @@ impl StreamMachine {
         ledger.reset(seq, log_index, self.clock);
         let seq = ledger.ack_state().floor().stream.next();
         // An idle trigger moves its consumer forward at any time, which must not undo a redrive.
-        if self.level >= FeatureLevel::V6
+        if self.level.trigger_keeps_returns()
             && name.as_str().starts_with(TRIGGER_PREFIX)
             && seq > before.ack_state.delivered.stream
         {
             ledger.ack_state.keep_returns(&before.ack_state);
         }
         let mut removals = Removals::default();
-        let store = (&mut self.messages, &reads, &mut removals);
-        retention::released((settings.config.retention, self.level), &self.consumers, &before, store)?;
+        let store = retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
+        retention::released(settings.config.retention, self.level, &self.consumers, &before, store)?;
         self.messages.resolve_bounds(&reads)?;
         let mut outcome = Outcome::removed(removals, Reply::Reset { seq });
         outcome.events.push(Event::ConsumerUpdated { name: name.clone() });

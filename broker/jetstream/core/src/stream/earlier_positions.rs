@@ -10,6 +10,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use super::StreamMachine;
 use super::mirror::{Origin, Sources};
 use crate::mirror::terms;
+use crate::old_rules::Rules;
 
 /// How many a source keeps. It repeats the messages of a history that it has left before those.
 const EARLIER_MAX: usize = 8;
@@ -28,7 +29,7 @@ pub(super) fn source_of(key: &str) -> &str {
 /// Whether a key is that of an earlier position of one of the sources, or of its recorded terms.
 pub(super) fn is_earlier_position(key: &str, level: FeatureLevel, is_source: impl Fn(&str) -> bool) -> bool {
     let source = source_of(key);
-    level >= FeatureLevel::V5
+    level.keeps_earlier_positions()
         && is_source(source)
         && keys(source).chain(terms::keys(source)).any(|earlier| earlier == key)
 }
@@ -64,7 +65,7 @@ impl StreamMachine {
 
     /// Keeps the position that a claim is about to give up.
     pub(super) fn keep_position(&mut self, claim: &OriginClaim) {
-        let is_given_up = |has: &&Origin| self.level >= FeatureLevel::V5 && claim.after < has.seq;
+        let is_given_up = |has: &&Origin| self.level.keeps_earlier_positions() && claim.after < has.seq;
         let Some(left) = self.sources.get(&claim.source).filter(is_given_up).cloned() else { return };
         self.sources.add_earlier(&claim.source, vec![left]);
     }

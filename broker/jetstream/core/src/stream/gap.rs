@@ -3,11 +3,13 @@
 //!
 //! This module leaves gaps and finds them. Whether a history needs one, and where it ends, is for the caller to decide.
 
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Lineage, gap};
 use levee_protocol::ids::Seq;
 
 use super::messages::Messages;
 use super::{Event, SEQ_MAX};
+use crate::old_rules::Rules;
 
 /// Skips the sequences up to `end`, and returns the event that tells the consumers. `None` if the stream has reached `end`, or
 /// would have no sequence left.
@@ -22,14 +24,17 @@ pub(super) fn leave(messages: &mut Messages, end: u64) -> Option<Event> {
 
 /// Whether a sequence is in the gap behind one of the lineage's forks.
 pub(super) fn contains(messages: &Messages, lineage: &Lineage, Seq(seq): Seq) -> bool {
-    gap::skipped(lineage, messages.last, (seq.saturating_sub(1), seq)) > 0 && !messages.is_live(seq)
+    gap::skipped(lineage, messages.last, seq.saturating_sub(1), seq) > 0 && !messages.is_live(seq)
 }
 
 /// The first sequence, or the start of the gaps that directly precede it. A reader in those has missed nothing.
-pub(super) fn first_with_gaps(messages: &Messages, lineage: &Lineage) -> u64 {
+pub(super) fn first_with_gaps(messages: &Messages, lineage: &Lineage, level: FeatureLevel) -> u64 {
     let mut first = messages.first;
+    if level.records_gap_ends() {
+        return gap::last_before_gaps(lineage, first.saturating_sub(1)) + 1;
+    }
     for fork in lineage.promotions.iter().rev() {
-        if gap::end(lineage, fork).checked_add(1) == Some(first) {
+        if gap::end_by_epoch(lineage, fork).checked_add(1) == Some(first) {
             first = fork.after_seq + 1;
         }
     }

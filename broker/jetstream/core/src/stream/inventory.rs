@@ -42,7 +42,7 @@ impl StreamMachine {
     #[must_use]
     pub fn range_digest(&self, first: u64, last: u64, view: &dyn MessageView) -> RangeDigest {
         let (mut hasher, mut messages, mut newest) = (SipHasher13::new(), 0, None);
-        for (from, to) in self.live_runs(first.min(self.messages.last + 1), last) {
+        for (from, to) in self.stored().runs(first.min(self.messages.last + 1), last) {
             hasher.write(&from.to_le_bytes());
             hasher.write(&to.to_le_bytes());
             (messages, newest) = (messages + to - from + 1, Some(to));

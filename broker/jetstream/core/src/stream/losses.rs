@@ -97,7 +97,7 @@ impl Batch {
 }
 
 impl ConsumerLosses {
-    fn suspect(&mut self, seqs: Range<u64>, count: u64, now: Timestamp) {
+    fn note_possible_loss(&mut self, seqs: Range<u64>, count: u64, now: Timestamp) {
         if let Some(last) = self.unconfirmed.back_mut().filter(|last| now.since(last.began) < BATCH_SPAN) {
             last.seqs = last.seqs.start.min(seqs.start)..last.seqs.end.max(seqs.end);
             last.count += count;

@@ -163,36 +163,36 @@ pub(crate) struct Appended {
 }
 
 impl Messages {
-    pub(crate) fn is_live(&self, seq: u64) -> bool {
+    pub(super) fn is_live(&self, seq: u64) -> bool {
         self.count > 0 && self.first <= seq && seq <= self.last && !self.deleted.contains(seq)
     }
 
     /// The first live sequence not below `from`.
-    pub(crate) fn next_live(&self, from: u64) -> Option<u64> {
+    pub(super) fn next_live(&self, from: u64) -> Option<u64> {
         let seq = self.deleted.next_outside(from.max(self.first));
         (self.count > 0 && seq <= self.last).then_some(seq)
     }
 
     /// The last live sequence.
-    pub(crate) fn last_live(&self) -> Option<u64> {
+    pub(super) fn last_live(&self) -> Option<u64> {
         (self.count > 0).then(|| self.deleted.previous_outside(self.last))
     }
 
     /// The last live message below `seq`.
-    pub(crate) fn live_before(&self, seq: Seq) -> Option<Seq> {
+    pub(super) fn live_before(&self, seq: Seq) -> Option<Seq> {
         let before = self.deleted.previous_outside(seq.0.checked_sub(1)?);
         self.is_live(before).then_some(Seq(before))
     }
 
     /// The last live message up to `seq`, which may be beyond the stream's end.
-    pub(crate) fn live_through(&self, seq: u64) -> Option<Seq> {
+    pub(super) fn live_through(&self, seq: u64) -> Option<Seq> {
         self.live_before(Seq(seq.min(self.last) + 1))
     }
 
     /// The runs of live messages within `first..=last`, in order.
-    pub(crate) fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+    pub(super) fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
         let last = if self.count == 0 { 0 } else { last.min(self.last) };
-        self.deleted.gaps(first.max(self.first).max(1), last)
+        self.deleted.runs_outside(first.max(self.first).max(1), last)
     }
 
     /// How many live messages have a sequence of at least `from`.
@@ -264,7 +264,7 @@ impl Messages {
         }
         self.count += 1;
         self.bytes += bytes;
-        self.times.append((self.first, seq), record);
+        self.times.append(self.first, seq, record);
         let held = IndexedMessage { seq, bytes: indexed_bytes(bytes) };
         let (subject, before, only_before) = self.subjects.stored(record.subject, held, self.keep_history);
         Appended { seq, subject, before, only_before }
@@ -422,7 +422,7 @@ impl Messages {
         if remaining > self.count - remaining {
             return self.evict_while(&mut |messages, _, _| messages.first < target, reads, removals);
         }
-        for (first, last) in self.deleted.gaps(self.first, self.last.min(target - 1)) {
+        for (first, last) in self.deleted.runs_outside(self.first, self.last.min(target - 1)) {
             removals.push(first, last);
         }
         self.advance_to(target.min(self.last + 1));

@@ -32,6 +32,7 @@ use super::reads::Reads;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use crate::mirror::{Ancestry, terms};
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::publish::counter;
 use crate::stream::publish::dedup::MsgId;
@@ -159,20 +160,20 @@ impl Sources {
 
     /// Sets the position of a source. Without a history, it is for whichever incarnation of its origin answers first.
     pub(super) fn set_position(&mut self, position: &SourcePosition, level: FeatureLevel) {
-        let bytes_max = if terms::is_key(&position.key) && level >= FeatureLevel::V5 {
+        let bytes_max = if terms::is_key(&position.key) && level.records_origin_terms() {
             terms::RECORD_BYTES_MAX
         } else {
             IDENTITY_BYTES_MAX
         };
         let is_kept = |history: &&History| {
-            level >= FeatureLevel::V4
+            level.stores_whole_histories()
                 && history.forks.len() <= FORKS_MAX
                 && history.identity.len() <= bytes_max
         };
         let history = position.history.as_ref().filter(is_kept);
         let label = history.map(|history| Ancestry::of(history, level).label(&history.identity));
         let origin = Origin::labeled(&label.unwrap_or_default(), 0, position.seq.min(SEQ_MAX));
-        let witness = if level >= FeatureLevel::V4 { position.witness } else { 0 };
+        let witness = if level.stores_whole_histories() { position.witness } else { 0 };
         self.origins.insert(position.key.clone(), Origin { witness, ..origin });
         self.dirty.insert(position.key.clone());
     }
@@ -402,7 +403,7 @@ impl StreamMachine {
     }
 
     fn has_tiered_positions(&self) -> bool {
-        self.level >= FeatureLevel::V3 && self.tier().last() > Seq::NONE
+        self.level.tiers_streams_with_sources() && self.tier().last() > Seq::NONE
     }
 
     /// Rescans copied messages when a new configuration gives effect to their headers: TTLs, schedules and,
@@ -434,7 +435,7 @@ impl StreamMachine {
         } else {
             let mut unknown = self.sources.unknown(settings);
             // A source that has never delivered was searched for when it was added. Each update would read the stream again.
-            unknown.retain(|key| self.level < FeatureLevel::V6 || !before.sources.contains(key));
+            unknown.retain(|key| !self.level.searches_a_source_once() || !before.sources.contains(key));
             unknown
         };
         let last = if expire || schedule { self.messages.last } else { unknown_to };
@@ -472,7 +473,7 @@ impl StreamMachine {
     ) -> Result<Outcome, ReadFailed> {
         let claim = OriginClaim::decode(block.record(0).payload).ok();
         if let Some(claim) = claim.as_ref().filter(|claim| terms::is_key(&claim.source))
-            && self.level >= FeatureLevel::V5
+            && self.level.records_origin_terms()
             && !settings.is_frozen
         {
             // No source has that key, so nothing else happens. A backup would leave out a position of 0.
@@ -509,7 +510,7 @@ impl StreamMachine {
         if settings.config.mirror.is_none() {
             self.keep_position(&claim);
             self.sources.advance(&claim, reached);
-        } else if !(settings.is_frozen && self.level >= FeatureLevel::V4) {
+        } else if !(settings.is_frozen && self.level.hands_over_mirror_positions()) {
             // The standby of a mirror keeps that mirror's origin instead.
             self.sources.set_mirror_origin(&claim);
         }
@@ -538,7 +539,7 @@ impl StreamMachine {
     /// Takes the removed messages below `seq` off the front of `ids`, into the duplicate window and the producers' batches.
     fn remember_removed(&mut self, settings: &Settings, ids: &mut &[RemovedId], seq: u64) {
         while let Some((id, rest)) = ids.split_first().filter(|(id, _)| id.seq < seq) {
-            let batch = id.batch.filter(|_| self.level >= FeatureLevel::V4);
+            let batch = id.batch.filter(|_| self.level.follows_removed_messages());
             if let Some(RunClaim { count, producer: Some(producer), .. }) = batch {
                 self.follow_batch(producer, count, id.seq);
             }
@@ -563,7 +564,7 @@ impl StreamMachine {
         let first = claim.seqs.first().copied().unwrap_or(claim.through);
         let last = claim.seqs.last().copied().unwrap_or(claim.through);
         // A claim without messages records the history of the position, or moves it back.
-        let advances = claim.after < first || (self.level >= FeatureLevel::V4 && claim.seqs.is_empty());
+        let advances = claim.after < first || (self.level.takes_empty_claims() && claim.seqs.is_empty());
         if !settings.sources.contains(&claim.source)
             || claim.seqs.len() + 1 != block.count() as usize
             || !(is_ascending && advances && last <= claim.through)
@@ -651,7 +652,7 @@ impl StreamMachine {
         }
         // A mirror stores everything that its origin has, even messages with duplicate ids.
         let id = id.filter(|id| self.window.find(*id).is_none());
-        Ok(Ok(Admitted::copied(bytes, (intent.msg_id, id), ttl, rollup)))
+        Ok(Ok(Admitted::copied(bytes, intent.msg_id, id, ttl, rollup)))
     }
 
     /// Checks that a sum follows from the previous message. If not, the leader must rewrite it.

@@ -7,6 +7,7 @@
 //! | file | contents |
 //! |---|---|
 //! | [`view`], `reads` | read access to stored messages |
+//! | `visible`, `stored` | the messages that readers see, and the larger set that copies get |
 //! | [`outcome`] | changes, replies, events |
 //! | `state` | replicated state and its checkpoint rows |
 //! | `messages`, `messages/` | counters, live sequences and all removal paths |
@@ -58,6 +59,8 @@ use self::topic::Producers;
 use self::transactions::Hold;
 use crate::consumer::rows::ProgressContext;
 use crate::consumer::{Consumers, CreateRequest};
+use crate::meta::recovery::REVISION_JUMP_WITH_GAP;
+use crate::old_rules::{self, Rules};
 use crate::stream::retention::purge;
 
 mod carried;
@@ -84,12 +87,14 @@ pub(crate) mod site;
 mod site_commands;
 mod site_queries;
 mod state;
+mod stored;
 mod subject_spans;
 pub mod tier;
 pub mod topic;
 mod transactions;
 pub mod update;
 pub mod view;
+mod visible;
 
 #[cfg(test)]
 mod tests;
@@ -105,10 +110,12 @@ pub use retention::growth::Growth;
 pub(crate) use retention::purge::SEQ_MAX;
 pub use site::{LateArrivals, Site};
 pub use state::Loading;
+pub use stored::Stored;
 pub(crate) use subject_spans::{Sought, Stretch};
 pub use subject_spans::{SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
 pub use update::{check_consumer_limits, check_update};
 pub use view::{MessageView, ReadFailed};
+pub use visible::{Scanned, Visible, Withdrawn};
 
 /// The minimum interval between ticks for `max_age`. In between, publishes expire messages themselves.
 const TICK_INTERVAL: Nanos = Nanos::from_millis(250);
@@ -247,25 +254,12 @@ impl StreamMachine {
         (self.messages.count_before, self.messages.bytes_before) = (self.messages.count, self.messages.bytes);
         let settings = match (command, &self.settings) {
             (StreamCommand::RaiseLevel { level }, _) => {
-                if self.level < FeatureLevel::V3 && *level >= FeatureLevel::V3 {
-                    // Earlier levels do not store it, so replicas may differ.
-                    self.messages.log_start = topic::LogStart::at(self.messages.first);
-                    self.messages.times.is_enabled = true;
-                }
-                if self.level < FeatureLevel::V5 && *level >= FeatureLevel::V5 {
-                    self.messages.log_start.align_steps(self.clock);
-                    self.messages.transactions.holds.is_enabled = true;
-                    self.site_mut().grant_leases();
-                }
-                if self.level < FeatureLevel::V7 && *level >= FeatureLevel::V7 {
-                    // Earlier levels do not store it, so replicas may differ.
-                    self.messages.derive_last_used();
-                }
+                old_rules::migrate(&mut self.site_mut(), *level);
                 self.level = self.level.max(*level);
                 self.messages.enable_sweeps(self.level);
                 self.dirty_level = true;
                 if self.config().is_some_and(|config| config.standby_of().is_some()) {
-                    // Level 1 treated the key as ordinary metadata.
+                    // The key may have been ordinary metadata until now.
                     return self.reconfigure(log_index, view);
                 }
                 return Ok(Outcome::reply(Reply::None));
@@ -279,8 +273,10 @@ impl StreamMachine {
             }
             (StreamCommand::Configure { created, revision, config, .. }, _) => {
                 if self.missed_recovery(*revision) {
-                    let last = self.messages.last;
-                    self.site_mut().begin_rollback(last);
+                    // The rest of an archive would not fit behind a gap.
+                    let wants_gap = !self.restoring
+                        && revision / REVISION_JUMP_WITH_GAP > self.revision / REVISION_JUMP_WITH_GAP;
+                    self.site_mut().recover(wants_gap);
                 }
                 self.revision = *revision;
                 let (effects, deleted) = self.site_mut().change_role(config);
@@ -355,13 +351,13 @@ impl StreamMachine {
                 self.create_consumer(&settings, request, view)
             }
             StreamCommand::CopyConsumer { name, config, .. } => {
-                self.copy_consumer(&settings, (name, config), log_index, view)
+                self.copy_consumer(&settings, name, config, log_index, view)
             }
             StreamCommand::AdvanceConsumer { name, incarnation, state, .. } => {
                 Ok(self.advance_consumer(name, *incarnation, *state))
             }
             StreamCommand::DeleteConsumer { name, incarnation, .. } => {
-                self.delete_consumer(&settings, (name, *incarnation), view)
+                self.delete_consumer(&settings, name, *incarnation, view)
             }
             StreamCommand::Progress(progress) => self.progress(&settings, progress, view),
             StreamCommand::Return { name, incarnation, seq, .. } => {
@@ -373,7 +369,7 @@ impl StreamMachine {
             | StreamCommand::RestoreConsumer { .. }
             | StreamCommand::RestoreEnd { .. } => Ok(restore::not_begun()),
             StreamCommand::ResetConsumer { name, seq, .. } => {
-                self.reset_consumer(&settings, name, (*seq, log_index), view)
+                self.reset_consumer(&settings, name, *seq, log_index, view)
             }
         }
     }
@@ -384,10 +380,10 @@ impl StreamMachine {
         self.level
     }
 
-    /// The codec for new blocks. Below level 3, a replica may run a release that cannot read compressed ones.
+    /// The codec for new blocks.
     #[must_use]
     pub fn codec(&self) -> Option<Codec> {
-        self.settings.as_ref()?.codec.filter(|_| self.level >= FeatureLevel::V3)
+        self.settings.as_ref()?.codec
     }
 
     /// By republish destination, the first acknowledged message whose copy it has not confirmed.
@@ -466,10 +462,12 @@ impl StreamMachine {
         };
         // Set even if the stream is empty: a message on an old subject may be in flight from another node.
         self.has_foreign_subjects |= before.may_leave_foreign_subjects(&settings);
-        // A standby has no sweeps, and purged messages must not return.
-        self.reclaim(&settings, |_| settings.is_frozen, &reads, &mut removals)?;
-        self.messages.sweeps.call_off(&before, &settings);
-        if self.level < FeatureLevel::V6 && self.messages.keep_history && !settings.limits.keep_history() {
+        if !(before.is_frozen && self.follows_sweeps()) {
+            // A stream that freezes drops its sweeps, and purged messages must not return.
+            self.reclaim(&settings, |_| settings.is_frozen, &reads, &mut removals)?;
+            self.messages.sweeps.call_off(&before, &settings);
+        }
+        if !self.level.has_sweeps() && self.messages.keep_history && !settings.limits.keep_history() {
             self.messages.keep_history = false;
             self.messages.subjects.drop_history();
         }
@@ -488,14 +486,15 @@ impl StreamMachine {
         }
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
         if interest(&settings) && !interest(&before) && !settings.is_frozen {
-            let store = (&mut self.messages, &reads, &mut removals);
+            let store =
+                retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
             retention::interest_begins(self.level, &self.consumers, store)?;
         }
-        if self.level >= FeatureLevel::V5 {
+        if self.level.keeps_earlier_positions() {
             self.sources.keep_redirected(&before, &settings);
         }
         self.rescan_copied(&before, &settings, view)?;
-        self.adopt_subject_limit((before.limits.per_subject, &settings), &reads, &mut removals)?;
+        self.adopt_subject_limit(before.limits.per_subject, &settings, &reads, &mut removals)?;
         self.enforce(&settings, &reads, &mut removals)?;
         self.window.expire(self.clock, settings.duplicate_window);
         if before.config.mirror.is_some() && config.mirror.is_none() && self.window.len() == 0 {
@@ -542,12 +541,14 @@ impl StreamMachine {
         request: &PurgeRequest,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let checked = Purge::check(&settings.config, &self.messages, request);
-        let purge = match checked.and_then(|purge| self.check_object_purge(request).map(|()| purge)) {
+        let purge = match Purge::check(&settings.config, &self.messages, request) {
             Ok(purge) => purge,
             Err(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
         };
         let reads = Reads::stored_only(view);
+        if let Some(error) = self.object_purge_refusal(settings, request, &reads)? {
+            return Ok(Outcome::reply(Reply::Rejected(error)));
+        }
         let mut removals = Removals::default();
         let bounds = (self.messages.first, self.messages.last);
         purge.resolved(self, settings, &reads)?.run(&mut self.messages, &reads, &mut removals)?;
@@ -635,14 +636,9 @@ impl StreamMachine {
             let context =
                 ProgressContext { now: self.clock, first_live: Seq(self.messages.first), retention };
             let Some(settled) = self.consumers.apply_progress(row, context) else { continue };
-            let store = (&mut self.messages, &reads, &mut removals);
-            retention::settled(
-                (retention, may_hold, self.level),
-                &self.consumers,
-                &row.name,
-                &settled,
-                store,
-            )?;
+            let store =
+                retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
+            retention::settled(retention, may_hold, self.level, &self.consumers, &row.name, &settled, store)?;
         }
         self.messages.resolve_bounds(&reads)?;
         // A fence has parked the consumers without these acks, so the leader must not confirm them.

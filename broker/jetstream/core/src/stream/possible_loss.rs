@@ -4,13 +4,14 @@
 //! It skips every sequence that those can have had, and remembers that. This begins no history: no sequence gets a second
 //! message, so the position of a reader that has some of the lost ones stays valid.
 
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::fsync;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 use prost::Message;
 
 use super::state::Settings;
 use super::{Outcome, Reply, StreamMachine, gap};
+use crate::old_rules::with_connector_mark;
 
 /// The stream's last recovery from a power cut that may have taken acknowledged messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -42,7 +43,7 @@ impl StreamMachine {
     /// Whether the stream's configuration lets it acknowledge publishes before their sync.
     #[must_use]
     pub fn acks_early(&self) -> bool {
-        self.level >= FeatureLevel::V7 && self.settings.as_ref().is_some_and(|settings| settings.acks_early)
+        self.config().is_some_and(|config| fsync::is_background(&with_connector_mark(config, self.level)))
     }
 
     /// The last time that the stream may have lost acknowledged messages.
@@ -74,5 +75,37 @@ impl StreamMachine {
             skipped_to: self.messages.last,
         });
         outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::StreamConfig;
+    use levee_protocol::api::bucket::CONNECTORS_DESCRIPTION;
+    use levee_protocol::command::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
+
+    use super::*;
+    use crate::testing::Bench;
+
+    #[test]
+    fn the_bucket_of_connectors_is_known_by_its_description_at_level_7_and_then_by_its_mark() {
+        let acks_early = |level, description: &str, is_marked| {
+            let (mut bench, now) = (Bench::default(), Timestamp(1));
+            let mut config = Box::new(StreamConfig {
+                name: "KV_b".into(),
+                description: description.into(),
+                metadata: [(fsync::KEY.into(), fsync::BACKGROUND.into())].into(),
+                ..StreamConfig::default()
+            });
+            config.set_connector_bucket(is_marked);
+            bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(level) });
+            bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+            assert_eq!(bench.machine.check_transactional().is_err(), bench.machine.acks_early());
+            bench.machine.acks_early()
+        };
+
+        assert_eq!([7, 8].map(|level| acks_early(level, CONNECTORS_DESCRIPTION, false)), [false, true]);
+        assert_eq!([7, 8].map(|level| acks_early(level, "", true)), [true, false]);
     }
 }

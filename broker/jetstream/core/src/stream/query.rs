@@ -17,8 +17,7 @@ use super::subject_spans::{Sought, Stretch};
 use super::view::{MessageView, ReadFailed};
 use super::{StreamMachine, gap};
 use crate::consumer::{Ledger, PendingScan};
-use crate::meta::recovery::REVISION_GAP;
-use crate::stream::index::seq_set::SeqSet;
+use crate::meta::recovery::REVISION_JUMP;
 use crate::stream::index::subjects::SubjectEntry;
 use crate::stream::index::tallies::AT_ONCE_MAX;
 use crate::threshold::Threshold;
@@ -113,30 +112,6 @@ impl StreamMachine {
         self.messages.count_from(seq.0)
     }
 
-    /// Whether the message is stored and not removed.
-    #[must_use]
-    pub fn is_live(&self, seq: Seq) -> bool {
-        self.messages.is_live(seq.0)
-    }
-
-    /// The first live message at or after `from`.
-    #[must_use]
-    pub fn next_live(&self, from: Seq) -> Option<Seq> {
-        self.messages.next_live(from.0).map(Seq)
-    }
-
-    /// The live messages among `seqs`, from `from` on.
-    pub(crate) fn live_among(&self, seqs: &SeqSet, from: Seq) -> impl Iterator<Item = Seq> {
-        let last = self.last_seq();
-        seqs.outside(&self.messages.deleted, from.max(self.first_seq())).take_while(move |seq| *seq <= last)
-    }
-
-    /// The number of live messages among `seqs`.
-    pub(crate) fn count_live_among(&self, seqs: &SeqSet) -> u64 {
-        let count_from = |from| seqs.count_outside(&self.messages.deleted, from);
-        count_from(self.first_seq()) - count_from(self.last_seq().next())
-    }
-
     /// The subject of a recently removed message, if it was recorded.
     pub(crate) fn subject_of_removed(&self, seq: Seq) -> Option<&[u8]> {
         self.messages.departures.subject(seq.0)
@@ -155,28 +130,9 @@ impl StreamMachine {
         self.deleted().filter(|(first, last)| !gap::is_wide(first.0, last.0))
     }
 
-    /// The runs of live messages within `first..=last`, in order.
-    pub fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.messages.live_runs(first, last)
-    }
-
-    /// The last live message below `seq`.
-    pub(crate) fn live_before(&self, seq: Seq) -> Option<Seq> {
-        self.messages.live_before(seq)
-    }
-
-    /// The last live message up to `seq`, which may be beyond the stream's end.
-    pub(crate) fn live_through(&self, seq: u64) -> Option<Seq> {
-        self.messages.live_through(seq)
-    }
-
     /// How many of the stream's sequences have no message. Within a history, this only grows.
     pub(crate) fn removed(&self) -> u64 {
         self.messages.last - self.messages.count
-    }
-
-    pub(crate) fn last_live_seq(&self) -> Option<Seq> {
-        self.messages.last_live().map(Seq)
     }
 
     /// The runs of removed messages within `first..=last` that lie behind the first message, in order.
@@ -192,7 +148,7 @@ impl StreamMachine {
     /// Whether this revision comes from a `levee recover` that the stream has not recorded yet.
     #[must_use]
     pub fn missed_recovery(&self, revision: u64) -> bool {
-        self.settings.is_some() && revision / REVISION_GAP > self.revision / REVISION_GAP
+        self.settings.is_some() && revision / REVISION_JUMP > self.revision / REVISION_JUMP
     }
 
     /// The total number of matching subjects, and a sorted page of up to `len` of them from `offset`, with
@@ -303,33 +259,13 @@ impl StreamMachine {
         Ok(found)
     }
 
-    /// The first [readable](Self::is_readable) message at or after `from` that matches one of `filters` and is not purged; no
-    /// filters match everything.
-    pub fn next_match(
-        &self,
-        filters: &Filters,
-        from: Seq,
-        view: &dyn MessageView,
-    ) -> Result<Option<Record>, ReadFailed> {
-        let (stable, mut next) = (self.stable_seq(), from);
-        while let Some(from) = self.next_kept(next).filter(|from| *from <= stable) {
-            match self.next_live_match(filters, from.0, view)? {
-                Some(record) if self.has_hidden() && !self.is_shown(record.seq, &record.subject) => {
-                    next = record.seq.next();
-                }
-                found => return Ok(found.filter(|record| record.seq <= stable)),
-            }
-        }
-        Ok(None)
-    }
-
     /// Whether a message is live, and neither aborted nor purged.
     fn is_shown(&self, seq: Seq, subject: &[u8]) -> bool {
         self.is_kept(seq) && !self.is_purged(seq, subject)
     }
 
     /// The message at `from` must be live.
-    fn next_live_match(
+    pub(super) fn next_live_match(
         &self,
         filters: &Filters,
         from: u64,

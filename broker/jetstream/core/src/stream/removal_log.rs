@@ -10,13 +10,13 @@ use std::ops::Range;
 use levee_protocol::api::PurgeRequest;
 use levee_protocol::api::removal_log::{Removal, RemovalLog};
 use levee_protocol::command::Undecodable;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 use prost::Message as _;
 
 use super::StreamMachine;
 use super::messages::Removals;
 use crate::invariants::{Checked, require};
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, StateRow, number_of_key};
 
 /// Begins the key of an entry's row, which continues with its number. The rows are of the kind `State`. Both are persisted.
@@ -69,7 +69,7 @@ impl StreamMachine {
     }
 
     fn log_removal(&mut self, removal: Removal) {
-        if self.level >= FeatureLevel::V7 {
+        if self.level.logs_removals() {
             self.recent_removals.push(Removal { at: self.clock.0, ..removal });
         }
     }
@@ -146,6 +146,7 @@ fn row((number, removal): (&u64, &Removal)) -> StateRow {
 mod tests {
     use levee_protocol::api::StreamConfig;
     use levee_protocol::command::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_backup_gets_the_accepted_purges_and_deletes_from_level_7_on() {
-        let [earlier, present] = [FeatureLevel::V6, FeatureLevel::V7].map(|level| {
+        let [earlier, present] = [FeatureLevel(6), FeatureLevel(7)].map(|level| {
             let mut bench = stream(level);
             for seq in [1, 1, 9] {
                 bench.apply(&StreamCommand::DeleteMessage { now: Timestamp(2), seq: Seq(seq) });
@@ -191,14 +192,14 @@ mod tests {
         let deleted = Removal { at: 2, first: 1, last: 1, stream_first: 1, ..Removal::default() };
         let purged = Removal { at: 3, last: 3, filter: "a".into(), stream_first: 2, ..Removal::default() };
         assert_eq!(in_backup(&present), Some(RemovalLog { start: 0, entries: vec![deleted, purged] }));
-        assert_eq!((in_backup(&earlier), earlier.machine.recent_removals.bytes), (None, 0));
+        assert_eq!(earlier.machine.recent_removals.to_log().entries, []);
     }
 
     #[test]
     fn a_purge_that_keeps_messages_is_recorded_with_its_end_whatever_the_step() {
         for (filter, keep, last) in [("", 20, 25), ("a", 20, 25), ("*", 1, 44), ("a", 45, 0), ("b", 1, 0)] {
             for step in [1, 1000] {
-                let (mut bench, mut block) = (stream(FeatureLevel::V7), BlockBuilder::default());
+                let (mut bench, mut block) = (stream(FeatureLevel(7)), BlockBuilder::default());
                 bench.machine.set_sweep_step(step);
                 (0..40).for_each(|_| block.push(b"a", b"", b"x"));
                 bench.apply(&StreamCommand::Publish(block.finish(Timestamp(2))));
@@ -215,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_oldest_entries_are_dropped_with_their_rows_and_a_later_log_shows_that() {
-        let (mut bench, filter) = (stream(FeatureLevel::V7), "x".repeat(BYTES_MAX / 8 - ENTRY_BYTES));
+        let (mut bench, filter) = (stream(FeatureLevel(7)), "x".repeat(BYTES_MAX / 8 - ENTRY_BYTES));
         let mut logs = Vec::new();
 
         for count in [3, 8, 9] {

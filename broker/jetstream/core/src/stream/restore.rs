@@ -56,10 +56,10 @@ impl StreamMachine {
         match command {
             StreamCommand::Restore(block) => self.restore(settings, block, view),
             StreamCommand::RestoreConsumer { name, consumer, .. } => {
-                self.restore_consumer(settings, log_index, (name, consumer), view)
+                self.restore_consumer(settings, log_index, name, consumer, view)
             }
             StreamCommand::RestoreEnd { last, last_time, .. } => {
-                self.restore_end(settings, (*last, *last_time), view)
+                self.restore_end(settings, *last, *last_time, view)
             }
             // Configurations, levels and uploads are applied before this point. Everything else is rejected until the
             // end.
@@ -107,7 +107,8 @@ impl StreamMachine {
         &mut self,
         settings: &Settings,
         log_index: u64,
-        (name, consumer): (&ConsumerName, &ArchivedConsumer),
+        name: &ConsumerName,
+        consumer: &ArchivedConsumer,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let Some(config) = readers::restored(&consumer.config, settings.config.retention) else {
@@ -167,7 +168,8 @@ impl StreamMachine {
     pub(super) fn restore_end(
         &mut self,
         settings: &Settings,
-        (last, last_time): (Seq, Timestamp),
+        last: Seq,
+        last_time: Timestamp,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         if last.0 < self.messages.last || last.0 > SEQ_MAX {
@@ -182,10 +184,11 @@ impl StreamMachine {
         let mut removals = Removals::default();
         // An archive without consumers does not imply that its messages are unwanted.
         if settings.config.retention == RetentionPolicy::Interest && !self.consumers.is_empty() {
-            let store = (&mut self.messages, &reads, &mut removals);
+            let store =
+                retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
             retention::interest_begins(self.level, &self.consumers, store)?;
         }
-        self.adopt_subject_limit((None, settings), &reads, &mut removals)?;
+        self.adopt_subject_limit(None, settings, &reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
         self.has_foreign_subjects = true;
         let mut outcome = Outcome::removed(removals, Reply::None);
@@ -338,7 +341,12 @@ mod tests {
     }
 
     fn seqs(bench: &Bench) -> Vec<u64> {
-        bench.view.records().filter(|record| bench.machine.is_live(record.seq)).map(|r| r.seq.0).collect()
+        bench
+            .view
+            .records()
+            .filter(|record| bench.machine.stored().contains(record.seq))
+            .map(|r| r.seq.0)
+            .collect()
     }
 
     #[test]

@@ -4,7 +4,6 @@
 use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{AckPolicy, ApiError};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
@@ -12,6 +11,7 @@ use levee_protocol::time::Timestamp;
 use super::StreamMachine;
 use super::outcome::{Event, Outcome, Reply};
 use crate::consumer::Ledger;
+use crate::old_rules::Rules;
 
 /// The most returned messages that one consumer has open, and the most receipts. Each is a part of its ledger.
 const RETURNED_MAX: usize = 10_000;
@@ -26,9 +26,6 @@ impl StreamMachine {
         record: &Record,
         now: Timestamp,
     ) -> Result<StreamCommand, ApiError> {
-        if self.level < FeatureLevel::V5 {
-            return Err(ApiError::not_available());
-        }
         if self.site().is_frozen() {
             return Err(self.site().frozen_error());
         }
@@ -54,10 +51,6 @@ impl StreamMachine {
         }
         let ledger = self.consumer(name).ok_or_else(ApiError::consumer_not_found)?;
         let is_settled = self.needs_return(ledger, record.seq)?;
-        if self.level < FeatureLevel::V6 {
-            // There are no receipts. If no job counted as finished, every redrive would keep its letters and repeat all of them.
-            return Ok(Returned { duplicate: !is_settled, finished: is_settled });
-        }
         // Without a receipt, the consumer may only have been created again or reset behind the message.
         let has_receipt =
             |after| ledger.ack_state.receipts.iter().any(|(seq, mark)| *seq == record.seq && *mark > after);
@@ -68,7 +61,7 @@ impl StreamMachine {
     pub(super) fn apply_return(&mut self, name: &ConsumerName, incarnation: u64, seq: Seq) -> Outcome {
         let ledger = self
             .consumer(name)
-            .filter(|ledger| ledger.incarnation() == incarnation && self.level >= FeatureLevel::V5);
+            .filter(|ledger| ledger.incarnation() == incarnation && self.level.has_returns());
         match ledger.ok_or_else(ApiError::not_available).and_then(|ledger| self.needs_return(ledger, seq)) {
             Ok(true) => {}
             Ok(false) => return Outcome::reply(Reply::None),
@@ -76,7 +69,7 @@ impl StreamMachine {
         }
         let marks = &mut self.consumers.get_mut(name).expect("it was found above").ack_state;
         marks.reopen(seq, self.clock.0.unsigned_abs().max(marks.last_return.saturating_add(1)));
-        if self.level >= FeatureLevel::V6 {
+        if self.level.keeps_receipts() {
             if marks.receipts.len() >= RETURNED_MAX {
                 marks.receipts.pop_front();
             }

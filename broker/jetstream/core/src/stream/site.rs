@@ -28,7 +28,7 @@
 //! | `size_limits` | the lower limits that a standby takes only after the removals that made room for them |
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
-//! | `promotion_gap` | which promotions leave a gap |
+//! | `promotion_gap` | which promotions and recoveries leave a gap |
 //! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `terms` | which leader assigned which sequences |
 //! | `leases` | when an origin stored the messages since its last contact with a standby |
@@ -36,7 +36,7 @@
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
-//! | `older_levels` | the rules of a standby below feature level 4 |
+//! | `older_levels` | the rules of a standby at older feature levels |
 //! | `rows` | the stored form |
 //! | `invariants` | what each role implies for the rest of the state |
 
@@ -90,6 +90,7 @@ use super::mirror::{Origin, Sources};
 use super::state::Settings;
 use super::{MessageView, gap};
 use crate::consumer::Consumers;
+use crate::old_rules::Rules;
 
 /// A stream as the rules between sites read it: their own state, and the parts of the stream that they depend on.
 #[derive(Clone, Copy, Debug)]
@@ -105,16 +106,16 @@ pub struct Site<'a> {
 }
 
 /// A [`Site`] that applies a command. It may change its state, the messages and the consumers, and returns [`Effects`] for the rest.
-pub(super) struct SiteMut<'a> {
+pub(crate) struct SiteMut<'a> {
     pub(super) state: &'a mut SiteState,
-    pub(super) messages: &'a mut Messages,
+    pub(crate) messages: &'a mut Messages,
     pub(super) consumers: &'a mut Consumers,
     pub(super) sources: &'a Sources,
-    pub(super) level: FeatureLevel,
+    pub(crate) level: FeatureLevel,
     pub(super) settings: Option<&'a Arc<Settings>>,
     pub(super) created: Timestamp,
     /// A copy. The stream's own clock moves by [`Effect::AdvanceClock`].
-    pub(super) clock: Timestamp,
+    pub(crate) clock: Timestamp,
 }
 
 /// Everything that a stream keeps because of other sites.
@@ -154,7 +155,7 @@ struct CommonState {
     /// The Raft term of the last of them, if this group began it.
     raft_term: Option<u64>,
     leases: Vec<Lease>,
-    /// Of a frozen stream: its promotion is to leave a gap.
+    /// The stream's next history is to begin with a gap.
     wants_gap: bool,
 }
 
@@ -313,7 +314,7 @@ impl<'a> Site<'a> {
 
     /// The home that a standby of this stream inherits.
     pub(crate) fn home_for_standby(self) -> Option<Home> {
-        let is_own = self.level >= FeatureLevel::V4 && self.role() != Role::Standby;
+        let is_own = self.role() != Role::Standby;
         let own = || is_own.then_some(Home { site: String::new(), created: self.created.0 });
         self.state.common.home.clone().or_else(own)
     }
@@ -419,7 +420,9 @@ impl<'a> Site<'a> {
             });
         let start = match self.recorded_lineage() {
             _ if !follows_first => self.messages.log_start.exact,
-            Some(lineage) if self.level >= FeatureLevel::V6 => gap::first_with_gaps(self.messages, lineage),
+            Some(lineage) if self.level.starts_log_before_gaps() => {
+                gap::first_with_gaps(self.messages, lineage, self.level)
+            }
             Some(_) | None => self.messages.first,
         };
         Seq(start.max(1))

@@ -139,7 +139,7 @@ impl StreamMachine {
     ) -> Result<Vec<Event>, ReadFailed> {
         let (mut events, archived) = self.site_mut().unpark_consumers(&settings.config, log_index);
         for (name, consumer) in archived {
-            self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
+            self.restore_consumer(settings, log_index, &name, &consumer, view)?;
             if self.consumers.contains_key(&name) {
                 events.push(Event::ConsumerCreated { name });
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::tiering::LocalRetention;
-use levee_protocol::api::{StreamConfig, StreamSource, fsync};
+use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
@@ -21,6 +21,7 @@ use super::topic::{LogStart, Producers, StoredSteps};
 use super::{StreamMachine, removal_log};
 use crate::consumer::rows::{StoredProgress, ledger_row, name_of_key};
 use crate::consumer::{Consumers, Ledger};
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 use crate::stream::publish::compose::Composition;
 use crate::stream::publish::dedup::DuplicateWindow;
@@ -50,7 +51,6 @@ pub(crate) struct Settings {
     pub(crate) is_frozen: bool,
     pub(crate) local_retention: Option<LocalRetention>,
     pub(crate) codec: Option<Codec>,
-    pub(crate) acks_early: bool,
     /// Between two steps of the log's start.
     pub(crate) step_interval: Nanos,
     pub(crate) consumer_defaults: Option<Arc<ConsumerDefaults>>,
@@ -72,7 +72,6 @@ impl Settings {
             is_frozen: false,
             local_retention: LocalRetention::of(config),
             codec: config.codec(),
-            acks_early: fsync::is_background(config),
             step_interval: LogStart::step_interval(config),
             consumer_defaults: ConsumerDefaults::of(config).map(Arc::new),
         };
@@ -93,7 +92,7 @@ impl Settings {
 
     /// The default options for consumers. Below level 6 their keys are ordinary metadata.
     pub(crate) fn consumer_defaults_at(&self, level: FeatureLevel) -> Option<&Arc<ConsumerDefaults>> {
-        self.consumer_defaults.as_ref().filter(|_| level >= FeatureLevel::V6)
+        self.consumer_defaults.as_ref().filter(|_| level.has_consumer_defaults())
     }
 
     /// Whether a subject gets a delete marker when its last message expires.
@@ -321,7 +320,7 @@ impl StreamMachine {
         messages.sweeps.load(state.sweeps)?;
         messages.count = state.count;
         messages.bytes = state.bytes;
-        if self.level >= FeatureLevel::V7 {
+        if self.level.stores_last_used() {
             messages.last_used = state.last.saturating_sub(state.skipped_at_end);
         } else {
             messages.derive_last_used();
@@ -368,7 +367,7 @@ impl StreamMachine {
             ticked: self.ticked.0,
             first: self.messages.first,
             last: self.messages.last,
-            skipped_at_end: if self.level >= FeatureLevel::V7 {
+            skipped_at_end: if self.level.stores_last_used() {
                 self.messages.last - self.messages.last_used
             } else {
                 0
@@ -398,8 +397,11 @@ impl StreamMachine {
             released_at: self.messages.transactions.holds.released_at.0,
             released_to: self.messages.transactions.holds.released_to,
             overfull_since: self.messages.transactions.holds.overfull_since.map(|since| since.0),
-            log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
-            log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
+            log_start: if self.level.stores_log_start() { self.messages.log_start.exact } else { 0 },
+            log_start_steps: self
+                .level
+                .stores_log_start_steps()
+                .then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self
                 .unconfirmed_copies
                 .iter()
@@ -482,8 +484,8 @@ impl Loading {
         let Self { mut machine, state, window, subjects, progress } = self;
         machine.consumers.loaded(progress)?;
         machine.messages.subjects.load_pages(&subjects)?;
-        machine.messages.times.is_enabled = machine.level >= FeatureLevel::V3;
-        machine.messages.transactions.holds.is_enabled = machine.level >= FeatureLevel::V5;
+        machine.messages.times.is_enabled = machine.level.indexes_record_times();
+        machine.messages.transactions.holds.is_enabled = machine.level.holds_hidden_messages();
         machine.messages.enable_sweeps(machine.level);
         let is_empty =
             machine.messages.subjects.len() == 0 && window.is_empty() && machine.consumers.is_empty();
@@ -501,7 +503,7 @@ impl Loading {
 impl Default for StreamMachine {
     fn default() -> Self {
         Self {
-            level: FeatureLevel::V1,
+            level: FeatureLevel::default(),
             settings: None,
             created: Timestamp::ZERO,
             revision: 0,
@@ -555,13 +557,13 @@ mod tests {
     #[test]
     fn the_level_survives_a_checkpoint_before_the_first_configuration_and_never_falls() {
         let mut machine = StreamMachine::new();
-        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel(2) });
 
         let mut machine = reloaded(machine.dirty_rows());
-        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel::V1 });
+        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel(1) });
 
-        assert_eq!(machine.level(), FeatureLevel::V2);
-        assert_eq!(reloaded(machine.all_rows()).level(), FeatureLevel::V2);
+        assert_eq!(machine.level(), FeatureLevel(2));
+        assert_eq!(reloaded(machine.all_rows()).level(), FeatureLevel(2));
     }
 
     #[test]

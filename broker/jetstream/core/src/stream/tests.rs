@@ -305,7 +305,7 @@ fn started() -> StreamConfig {
 fn check_expired(bench: &Bench) {
     let (machine, now) = (&bench.machine, bench.machine.clock());
     let settings = machine.settings.as_ref().unwrap();
-    for record in bench.view.records().filter(|record| machine.is_live(record.seq)) {
+    for record in bench.view.records().filter(|record| machine.stored().contains(record.seq)) {
         let ttl = PublishIntent::parse(&record.header).unwrap().ttl;
         if let Some(Ttl::After(span)) = ttl {
             let due = record.timestamp.plus(span.max(settings.config.subject_delete_marker_ttl));
@@ -323,7 +323,7 @@ fn check_expired(bench: &Bench) {
 fn check_against_messages(bench: &Bench) {
     let machine = &bench.machine;
     let state = machine.state();
-    let live: Vec<_> = bench.view.records().filter(|record| machine.is_live(record.seq)).collect();
+    let live: Vec<_> = bench.view.records().filter(|record| machine.stored().contains(record.seq)).collect();
     assert_eq!(state.messages, live.len() as u64);
     assert_eq!(
         state.bytes,
@@ -363,7 +363,7 @@ fn check_against_messages(bench: &Bench) {
                 .map(|record| record.seq)
                 .collect();
             assert_eq!(machine.count_matching(&filters, from, &bench.view).unwrap(), matching.len() as u64);
-            let next = machine.next_match(&filters, from, &bench.view).unwrap();
+            let next = machine.visible_with_expired().next_match(&filters, from, &bench.view).unwrap();
             assert_eq!(next.map(|record| record.seq), matching.first().copied());
         }
     }

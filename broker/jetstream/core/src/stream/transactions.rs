@@ -12,13 +12,12 @@ mod overfull;
 mod table;
 
 use levee_protocol::api::{ApiError, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{FREE_RUN, RunClaim};
-use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
+use levee_protocol::transaction::{Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
 use prost::Message as _;
 
 pub(crate) use self::holds::Hold;
@@ -27,6 +26,7 @@ use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::state::Settings;
 use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::old_rules::{self, Rules};
 use crate::threshold::Threshold;
 
 /// Well below the number of producers that a stream keeps, which include those with an open transaction.
@@ -34,8 +34,6 @@ const OPEN_MAX: usize = 4096;
 /// Of all open transactions. A batch needs a new range if another writer has stored a message since the one before.
 /// A new standby gets them in one update, of which they may take half.
 const RANGES_MAX: usize = 1 << 21;
-/// The same at feature level 4.
-const RANGES_MAX_V4: usize = 1 << 18;
 /// An abort checks after this many sequences whether it has removed a full chunk.
 const ABORT_STEP: Threshold<u64> = Threshold::new("abort.step", 256, 1);
 /// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
@@ -47,7 +45,7 @@ impl StreamMachine {
     #[inline]
     #[must_use]
     pub fn stable_seq(&self) -> Seq {
-        if self.level < FeatureLevel::V5 {
+        if !self.level.reads_past_aborts() {
             return self.committed_seq();
         }
         self.known_before(self.messages.transactions.first_undecided())
@@ -65,24 +63,17 @@ impl StreamMachine {
         Seq(open.map_or(last, |first| last.min(first.saturating_sub(1))))
     }
 
-    /// Whether the message is live, not aborted, and not behind an open transaction.
-    #[must_use]
-    pub fn is_readable(&self, seq: Seq) -> bool {
-        seq <= self.stable_seq() && self.is_kept(seq)
-    }
-
     /// Whether the message is live, not aborted, and not below a purge of all subjects. Other purges need its subject.
     #[inline]
-    pub(crate) fn is_kept(&self, seq: Seq) -> bool {
-        self.is_live(seq)
+    pub(super) fn is_kept(&self, seq: Seq) -> bool {
+        self.messages.is_live(seq.0)
             && seq.0 >= self.messages.purged_below()
             && self.messages.transactions.end_of_gap(seq.0).is_none()
     }
 
     /// The first message at or after `from` that is live, not aborted, and not below a purge of all subjects.
     #[inline]
-    #[must_use]
-    pub fn next_kept(&self, from: Seq) -> Option<Seq> {
+    pub(super) fn next_kept(&self, from: Seq) -> Option<Seq> {
         let mut seq = self.messages.next_live(from.0.max(self.messages.purged_below()))?;
         while let Some(last) = self.messages.transactions.end_of_gap(seq) {
             seq = self.messages.next_live(last + 1)?;
@@ -90,8 +81,8 @@ impl StreamMachine {
         Some(Seq(seq))
     }
 
-    /// Whether aborted or purged messages are waiting for their removal.
-    pub(crate) fn has_hidden(&self) -> bool {
+    /// Whether the counts may include aborted or purged messages.
+    pub(crate) fn counts_hidden(&self) -> bool {
         self.messages.transactions.has_aborted() || self.counts_purged()
     }
 
@@ -132,19 +123,17 @@ impl StreamMachine {
 
     /// Fails if the stream's feature level or configuration allows no transactions.
     pub fn check_transactional(&self) -> Result<(), ApiError> {
-        if self.level < FeatureLevel::V4 {
-            return Err(ApiError::transactions_refused(
-                "they need feature level 4; upgrade all servers, then run `levee upgrade finalize`",
-            ));
+        if !self.level.has_transactions() {
+            return Err(ApiError::transactions_refused("the stream's feature level has none"));
         }
-        self.config().map_or(Ok(()), |config| transaction::check_at(config, self.level))
+        self.config().map_or(Ok(()), |config| old_rules::check_transactional(config, self.level))
     }
 
     /// Whether a configuration must wait for the end of the open transactions, because it would act on their records, or for
     /// a large removal. A failover or a recovery never waits, since no transaction can end without it.
     #[must_use]
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
-        let takes_none = || transaction::check_at(config, self.level).is_err();
+        let takes_none = || old_rules::check_transactional(config, self.level).is_err();
         let refuses = || takes_none() && !self.site().is_frozen() && config.standby_of().is_none();
         let awaits_transactions = self.has_unstable() && (refuses() || self.site().becomes_mirror(config));
         (awaits_transactions || self.sweeps_before(config)) && !self.missed_recovery(revision)
@@ -180,9 +169,11 @@ impl StreamMachine {
                     && !self.messages.may_be_purged(self.messages.first) =>
             {
                 Ok(Some(Seq(self.messages.deleted.previous_outside(stable.0)))
-                    .filter(|seq| self.is_live(*seq)))
+                    .filter(|seq| self.messages.is_live(seq.0)))
             }
-            Some(last) if !self.is_readable(last) => Ok(self.last_stable_per_subject(filters, view)?.pop()),
+            Some(last) if !self.visible_with_expired().may_show(last) => {
+                Ok(self.last_stable_per_subject(filters, view)?.pop())
+            }
             last => Ok(last),
         }
     }
@@ -191,7 +182,8 @@ impl StreamMachine {
     pub(super) fn admit_ticket(
         &self,
         claim: &RunClaim,
-        (block, position): (&Block, u32),
+        block: &Block,
+        position: u32,
     ) -> Result<Option<Ticket>, ApiError> {
         let (transactions, header) = (&self.messages.transactions, block.record(position).header);
         if header.is_empty() {
@@ -201,7 +193,7 @@ impl StreamMachine {
                 return Err(ApiError::transaction_required());
             }
             // An end does not say whether it has fenced its epoch, but a producer that is not fenced sends a ticket.
-            let batch = claim.producer.filter(|_| self.level >= FeatureLevel::V5);
+            let batch = claim.producer.filter(|_| self.level.fences_ended_epochs());
             let fenced = batch.filter(|batch| transactions.ended_epoch(batch.id) >= Some(batch.epoch));
             return fenced.map_or(Ok(None), |batch| Err(ApiError::producer_epoch_stale(batch.epoch)));
         }
@@ -220,13 +212,14 @@ impl StreamMachine {
         settings: &Settings,
         id: TransactionId,
         claim: &RunClaim,
-        (block, position): (&Block, u32),
+        block: &Block,
+        position: u32,
     ) -> Result<(), ApiError> {
         let totals = self.messages.transactions.totals();
         if totals.open >= OPEN_MAX && self.open_transaction(id).is_none() {
             return Err(ApiError::transaction_limit(format_args!("{OPEN_MAX} transactions")));
         }
-        let ranges_max = if self.level >= FeatureLevel::V5 { RANGES_MAX } else { RANGES_MAX_V4 };
+        let ranges_max = if self.level.has_more_ranges() { RANGES_MAX } else { RANGES_MAX / 8 };
         if totals.ranges >= ranges_max {
             return Err(ApiError::transaction_limit(format_args!("{ranges_max} interleaved batches")));
         }
@@ -242,7 +235,7 @@ impl StreamMachine {
     /// The settings for a free run, which the size limits must not refuse. `None` if the stream's own apply.
     pub(super) fn lifted_for(&self, settings: &Settings, claim: &RecordRef<'_>) -> Option<Settings> {
         let is_lifted =
-            self.level >= FeatureLevel::V5 && claim.subject == FREE_RUN && settings.limits.refuse_when_full();
+            self.level.has_free_runs() && claim.subject == FREE_RUN && settings.limits.refuse_when_full();
         is_lifted.then(|| Settings { limits: settings.limits.lifted(), ..settings.clone() })
     }
 

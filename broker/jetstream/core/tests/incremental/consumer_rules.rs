@@ -34,7 +34,7 @@ proptest! {
     fn the_limit_and_the_overlap_of_filters_follow_creates_updates_and_deletes(
         steps in prop::collection::vec((0..7_u8, prop::option::weighted(0.7, 0..FILTERS.len()), any::<bool>()), 1..60),
     ) {
-        let mut stream = Stream::new(FeatureLevel::V4, RetentionPolicy::WorkQueue, 0);
+        let mut stream = Stream::new(FeatureLevel(4), RetentionPolicy::WorkQueue, 0);
         for (number, filter, restarts) in steps {
             let consumer = format!("c{number}");
             if let Some(filter) = filter {

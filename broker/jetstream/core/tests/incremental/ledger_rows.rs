@@ -97,7 +97,7 @@ fn run(stream: &mut Stream, consumer: &str, step: &Step, now: Timestamp) {
         }
         Step::Retain(retention) => stream.configure(retention),
         Step::Finalize => {
-            stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
+            stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(4) });
         }
         Step::Restart => {
             stream.checkpoint();
@@ -165,7 +165,7 @@ fn progress_rows(stream: &Stream) -> usize {
 
 /// A stream whose one consumer has this many unacked messages, after a checkpoint. Also returns the size of its row.
 fn with_unacked(count: u32) -> (Stream, usize) {
-    let mut stream = Stream::new(FeatureLevel::V4, RetentionPolicy::Limits, 0);
+    let mut stream = Stream::new(FeatureLevel(4), RetentionPolicy::Limits, 0);
     assert_eq!(stream.put_consumer(durable("c"), 0), None);
     report(&mut stream, "c", &Step::Deliver(count), START);
     let bytes = stream.checkpoint();
@@ -185,7 +185,7 @@ proptest! {
 
     #[test]
     fn the_rows_load_as_the_ledgers_after_any_step(
-        level in prop_oneof![1 => Just(FeatureLevel::V3), 3 => Just(FeatureLevel::V4)],
+        level in prop_oneof![1 => Just(FeatureLevel(3)), 3 => Just(FeatureLevel(4))],
         steps in prop::collection::vec((step(), 0..NAMES.len(), prop::bool::weighted(0.7)), 1..80),
     ) {
         levee_broker_core::invariants::check_any_size();
@@ -204,7 +204,7 @@ proptest! {
                 stream.checkpoint();
                 let loaded = stream.loaded().unwrap();
                 prop_assert!(loaded.consumers().eq(stream.machine.consumers()), "after {:?}", step);
-                prop_assert!(stream.machine.level() >= FeatureLevel::V4 || progress_rows(&stream) == 0);
+                prop_assert!(stream.machine.level() >= FeatureLevel(4) || progress_rows(&stream) == 0);
             }
         }
 

@@ -146,13 +146,18 @@ impl Stream {
     /// What a consumer or a get with this filter can find.
     fn readable(&self, filter: &str) -> Vec<u64> {
         let filters = Filters::from_iter([Filter::parse(filter).unwrap()]);
-        let next =
-            |from: u64| self.machine.next_match(&filters, Seq(from), &self.store).unwrap().map(|it| it.seq.0);
+        let next = |from: u64| {
+            self.machine
+                .visible_with_expired()
+                .next_match(&filters, Seq(from), &self.store)
+                .unwrap()
+                .map(|it| it.seq.0)
+        };
         std::iter::successors(next(1), |seq| next(seq + 1)).collect()
     }
 
     fn live(&self) -> Vec<u64> {
-        (1..=self.machine.last_seq().0).filter(|seq| self.machine.is_live(Seq(*seq))).collect()
+        (1..=self.machine.last_seq().0).filter(|seq| self.machine.stored().contains(Seq(*seq))).collect()
     }
 }
 
@@ -161,7 +166,7 @@ fn id(producer: u64, epoch: u32, number: u64) -> TransactionId {
 }
 
 fn plain() -> Stream {
-    Stream::new(FeatureLevel::V4, StreamConfig::default())
+    Stream::new(FeatureLevel(4), StreamConfig::default())
 }
 
 fn refusal(reply: Reply) -> Option<u16> {
@@ -331,7 +336,7 @@ fn at_level_4_a_large_abort_holds_back_readers_until_ticks_have_removed_it() {
 
 #[test]
 fn records_evict_older_messages_only_from_their_commit_on() {
-    let mut stream = Stream::new(FeatureLevel::V4, StreamConfig { max_msgs: 3, ..StreamConfig::default() });
+    let mut stream = Stream::new(FeatureLevel(4), StreamConfig { max_msgs: 3, ..StreamConfig::default() });
     (0..3).for_each(|_| stream.publish("s.a"));
 
     stream.append(id(1, 0, 0), &["s.a"; 3]).unwrap();
@@ -351,7 +356,7 @@ fn records_evict_older_messages_only_from_their_commit_on() {
 fn an_open_record_supersedes_nothing_in_a_compacted_stream() {
     let mut config = StreamConfig::default();
     config.metadata.insert("levee.kafka.cleanup.policy".into(), "compact".into());
-    let mut stream = Stream::new(FeatureLevel::V4, config);
+    let mut stream = Stream::new(FeatureLevel(4), config);
     let policy = Compaction { key_prefix: "s.".into(), lag: Nanos::ZERO, tombstone_retention: Nanos::ZERO };
     let mut compactor = Compactor::new(policy);
     let mut compact = |stream: &mut Stream| {
@@ -377,7 +382,7 @@ fn rules_that_act_on_arrival_never_meet_an_open_record() {
     let keyed = || StreamConfig { max_msgs_per_subject: 1, ..StreamConfig::default() };
     let queue = StreamConfig { retention: RetentionPolicy::WorkQueue, ..StreamConfig::default() };
     for (level, config) in
-        [(FeatureLevel::V4, keyed()), (FeatureLevel::V4, queue), (FeatureLevel::V3, StreamConfig::default())]
+        [(FeatureLevel(4), keyed()), (FeatureLevel(4), queue), (FeatureLevel(3), StreamConfig::default())]
     {
         assert_eq!(Stream::new(level, config).append(id(1, 0, 0), &["s.a"]), Err(code::TRANSACTIONS_REFUSED));
     }
@@ -415,9 +420,9 @@ fn aging(level: FeatureLevel) -> Stream {
 #[test]
 fn from_level_5_on_nothing_ages_out_before_readers_have_had_time_to_get_it() {
     let cases = [
-        (FeatureLevel::V4, Verdict::Commit, vec![]),
-        (FeatureLevel::V5, Verdict::Commit, vec![2, 3]),
-        (FeatureLevel::V5, Verdict::Abort, vec![3]),
+        (FeatureLevel(4), Verdict::Commit, vec![]),
+        (FeatureLevel(5), Verdict::Commit, vec![2, 3]),
+        (FeatureLevel(5), Verdict::Abort, vec![3]),
     ];
     for (level, verdict, kept) in cases {
         // A message that never expires makes the stream evict in another way.
@@ -429,7 +434,7 @@ fn from_level_5_on_nothing_ages_out_before_readers_have_had_time_to_get_it() {
             stream.publish("s.a");
             stream.restart();
             stream.wait(100);
-            assert_eq!(stream.machine.is_live(Seq(1)), !header.is_empty());
+            assert_eq!(stream.machine.stored().contains(Seq(1)), !header.is_empty());
 
             stream.end(id(1, 0, 0), verdict);
             stream.restart();
@@ -437,7 +442,10 @@ fn from_level_5_on_nothing_ages_out_before_readers_have_had_time_to_get_it() {
 
             assert_eq!(stream.readable("s.a"), kept, "{level:?} {verdict:?}");
             let last = stream.store.0[&Seq(3)].borrowed();
-            assert_eq!(stream.machine.is_expired(Seq(3), &last, stream.now), kept.is_empty());
+            assert_eq!(
+                stream.machine.visible(stream.now).withdrawn(Seq(3), &last).is_some(),
+                kept.is_empty()
+            );
             stream.wait(5);
             assert!(stream.readable("s.a").is_empty());
         }
@@ -446,7 +454,7 @@ fn from_level_5_on_nothing_ages_out_before_readers_have_had_time_to_get_it() {
 
 #[test]
 fn transactions_that_always_overlap_do_not_stop_aging() {
-    let mut stream = aging(FeatureLevel::V5);
+    let mut stream = aging(FeatureLevel(5));
 
     for producer in 1..100 {
         stream.append(id(producer, 0, 0), &["s.a"]).unwrap();
@@ -479,15 +487,14 @@ fn level_5_takes_more_interleaved_batches() {
     (0..1_u64 << 18).for_each(|batch| stream.append(id(batch % 2, 0, 0), &["s"]).unwrap());
     assert_eq!(stream.append(id(0, 0, 0), &["s"]), Err(code::TRANSACTION_LIMIT));
 
-    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(5) });
 
     assert_eq!(stream.append(id(0, 0, 0), &["s"]), Ok(()));
 }
 
 #[test]
 fn from_level_5_on_a_fenced_producer_stores_nothing_without_a_ticket() {
-    for (level, expected) in [(FeatureLevel::V4, Ok(())), (FeatureLevel::V5, Err(code::PRODUCER_EPOCH_STALE))]
-    {
+    for (level, expected) in [(FeatureLevel(4), Ok(())), (FeatureLevel(5), Err(code::PRODUCER_EPOCH_STALE))] {
         let mut stream = Stream::new(level, StreamConfig::default());
         stream.append(id(1, 0, 0), &["s.a"]).unwrap();
 

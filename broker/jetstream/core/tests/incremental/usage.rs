@@ -21,7 +21,7 @@ fn cluster() -> MetaMachine {
             NodeRegistration { id, name, cluster_address, tags: Vec::new(), unique_tag: String::new() };
         meta.apply(1, &MetaCommand::RegisterNode { now: START, node });
     }
-    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel(4) });
     meta
 }
 
@@ -53,7 +53,7 @@ fn check(meta: &MetaMachine, account: &AccountName, config: &StreamConfig) {
             !is_own && stream.config.storage == config.storage && stream.replicas.contains(&node)
         });
         let expected = others.map(|stream| stream.config.reserved_local_bytes()).fold(0, u64::saturating_add);
-        assert_eq!(meta.reserved_on(node, config.storage, (account, &config.name)), expected);
+        assert_eq!(meta.reserved_on(node, config.storage, account, &config.name), expected);
     }
 }
 
@@ -68,7 +68,7 @@ proptest! {
             let (now, account, alive, limits) = (START, owner.clone(), NODES.to_vec(), AccountLimits::default());
             let (name, config) = (StreamName::parse(&config.name).unwrap(), Box::new(config));
             let command = match step {
-                0..=2 => MetaCommand::CreateStream { now, account, config, alive, limits, restoring: false },
+                0..=2 => MetaCommand::CreateStream { now, account, config, alive, limits, restoring: false, has_default_replicas: false },
                 3 => MetaCommand::UpdateStream { now, account, config, alive, limits, leader: None },
                 4 => MetaCommand::MoveReplica { now, account, name, from: NODES[0], alive },
                 _ => MetaCommand::DeleteStream { now, account, name },

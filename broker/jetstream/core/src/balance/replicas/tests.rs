@@ -2,8 +2,7 @@
 
 use levee_protocol::api::{AccountLimits, Placement, StreamConfig, leader_tags};
 use levee_protocol::command::MetaCommand;
-use levee_protocol::command::meta::{LAST_RESORT_TAG, NodeRegistration};
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 use proptest::prelude::*;
@@ -47,6 +46,7 @@ impl Cluster {
             alive: (1..=servers).map(NodeId).collect(),
             limits: AccountLimits::default(),
             restoring: false,
+            has_default_replicas: false,
         };
         assert!(matches!(self.meta.apply(1, &command), MetaReply::Created(_)));
         self.measured.sizes.insert(group, bytes);
@@ -98,20 +98,6 @@ impl Cluster {
 
 fn replicated(num_replicas: i32) -> StreamConfig {
     StreamConfig { num_replicas, ..StreamConfig::default() }
-}
-
-#[test]
-fn a_plan_does_not_fill_a_last_resort() {
-    let mut cluster = Cluster::new(&["", LAST_RESORT_TAG, ""], "");
-    cluster.meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V7 });
-    for _ in 0..6 {
-        cluster.create(StreamConfig { num_replicas: 1, ..StreamConfig::default() }, 1, 0);
-    }
-
-    let mut layout = cluster.layout();
-    let targets: Vec<NodeId> = std::iter::from_fn(|| layout.next_move()).map(|next| next.to).collect();
-
-    assert_eq!(targets, [NodeId(3); 3]);
 }
 
 #[test]

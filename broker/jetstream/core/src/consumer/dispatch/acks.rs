@@ -11,7 +11,7 @@ use super::{AckOutcome, Advisory, Confirm, Dispatch, Step};
 use crate::consumer::backoff::wait_after;
 use crate::consumer::dead_letter;
 use crate::consumer::settle::{AckState, Run};
-use crate::stream::StreamMachine;
+use crate::stream::{StreamMachine, Withdrawn};
 
 /// Upper bound on the uncommitted deliveries that a leader can lose: no more are proposed at a time.
 const UNCOMMITTED_MAX: u64 = 16_384;
@@ -133,21 +133,20 @@ impl Dispatch {
         let passed = self.ack_state.deferred.range(run.first..=run.last);
         let exhausted = self.ack_state.exhausted.range(run.first..=run.last).map(|(seq, _)| seq);
         let there = unacked.chain(passed).chain(exhausted).copied();
-        let lost: Vec<Seq> = there.filter(|seq| !stream.is_live(*seq)).collect();
+        let lost: Vec<Seq> = there.filter(|seq| !stream.stored().contains(*seq)).collect();
         for seq in lost {
             let reason = if seq < stream.first_seq() { DELETED_BY_LIMITS } else { DELETED_UNACKED };
             self.drop_open(seq, reason, now);
         }
     }
 
-    /// Drops an expired open message, as if a tick had already removed it.
-    pub(super) fn drop_expired(&mut self, seq: Seq, now: Timestamp) {
-        self.drop_open(seq, DELETED_BY_LIMITS, now);
-    }
-
-    /// Drops a purged open message, as if its sweep had already removed it.
-    pub(super) fn drop_purged(&mut self, seq: Seq, now: Timestamp) {
-        self.drop_open(seq, DELETED_UNACKED, now);
+    /// Drops an open message, as if its sweep or a tick had already removed it.
+    pub(super) fn drop_withdrawn(&mut self, seq: Seq, why: Withdrawn, now: Timestamp) {
+        let reason = match why {
+            Withdrawn::Purged => DELETED_UNACKED,
+            Withdrawn::Expired => DELETED_BY_LIMITS,
+        };
+        self.drop_open(seq, reason, now);
     }
 
     fn drop_open(&mut self, seq: Seq, reason: &str, now: Timestamp) {
@@ -165,7 +164,7 @@ impl Dispatch {
     /// After a takeover, settles the open messages that were removed while no leader tracked them.
     pub(super) fn drop_removed(&mut self, stream: &StreamMachine) {
         let open = self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied();
-        let dead: Vec<Seq> = open.filter(|seq| !stream.is_live(*seq)).collect();
+        let dead: Vec<Seq> = open.filter(|seq| !stream.stored().contains(*seq)).collect();
         for seq in dead {
             self.ack_state.settle(seq);
             self.progress.settled(seq, Settlement::Terminated);
@@ -253,7 +252,7 @@ impl Dispatch {
 
     pub(super) fn wait_for_ack(&mut self, seq: Seq, from: Timestamp, attempt: u32) {
         let (config, marks) = (&self.config, &self.ack_state);
-        self.deadlines.sweep(marks.unacked.len(), |at, seq| is_due_at(config, marks, seq, at));
+        self.deadlines.prune(marks.unacked.len(), |at, seq| is_due_at(config, marks, seq, at));
         self.deadlines.add(from.plus(wait_after(config, attempt)), seq);
     }
 
@@ -307,20 +306,6 @@ impl Dispatch {
     pub(super) fn settle_dead_letter(&mut self, seq: Seq, now: Timestamp) {
         if self.ack_state.dead.contains_key(&seq) || self.ack_state.exhausted.contains_key(&seq) {
             self.settle_one(seq, Settlement::Terminated, now);
-        }
-    }
-
-    /// Ends dead messages without a dead letter, because the dead-letter subject was removed. The ledger can
-    /// accept that removal before it learns of these messages.
-    pub(super) fn end_dead(&mut self, now: Timestamp) {
-        self.dead_letters = dead_letter::DeadLetterSchedule::default();
-        let dead: Vec<(Seq, DeathCause)> =
-            self.ack_state.dead.iter().map(|(seq, death)| (*seq, death.cause)).collect();
-        for (seq, cause) in dead {
-            match cause {
-                DeathCause::MaxDeliver => self.exhaust(seq),
-                DeathCause::Terminated => self.settle_one(seq, Settlement::Terminated, now),
-            }
         }
     }
 

@@ -183,8 +183,7 @@ impl Dispatch {
                 continue;
             };
             // A removed message is settled when the stream reports the removal.
-            let record = if stream.is_live(seq) { view.record(seq) } else { Ok(None) };
-            match record.map(|record| record.filter(|record| !stream.is_purged(seq, &record.subject))) {
+            match stream.visible_with_expired().with_uncommitted().get(seq, view) {
                 Err(error) => {
                     if error.is_uncached() {
                         self.dead_letters.put_back(seq);
@@ -196,8 +195,14 @@ impl Dispatch {
                 }
                 Ok(None) => self.dead_letters.stored(seq),
                 Ok(Some(record)) => {
-                    let origin = (self.stream_name.as_str(), ledger);
-                    letters.push(dead_letter::compose(origin, subject, record, (death, *attempt)));
+                    letters.push(dead_letter::compose(
+                        self.stream_name.as_str(),
+                        ledger,
+                        subject,
+                        record,
+                        death,
+                        *attempt,
+                    ));
                 }
             }
         }

@@ -82,6 +82,8 @@ impl Dispatch {
             }
         };
         if room == 0 {
+            let Self { waiting, held, outbox, .. } = self;
+            waiting.no_room(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
             return Ok(Next::Nothing { retry_at: None });
         }
         while let Some(seq) = self.next_waiting() {
@@ -127,17 +129,13 @@ impl Dispatch {
                 return Ok(None);
             }
         };
-        if !stream.is_live(seq) {
+        if !stream.stored().contains(seq) {
             self.drop_unacked(Run { first: seq, last: seq }, stream, now);
             return Ok(None);
         }
         let record = view.record(seq)?.ok_or_else(|| ReadFailed::missing(seq))?;
-        if stream.is_purged(seq, &record.subject) {
-            self.drop_purged(seq, now);
-            return Ok(None);
-        }
-        if stream.is_expired(seq, &record.borrowed(), now) {
-            self.drop_expired(seq, now);
+        if let Some(why) = stream.visible(now).withdrawn(seq, &record.borrowed()) {
+            self.drop_withdrawn(seq, why, now);
             return Ok(None);
         }
         let pending = self.undelivered().saturating_sub(u64::from(is_passed));
@@ -171,7 +169,7 @@ impl Dispatch {
                 self.end_one_shots();
                 return Ok(Next::Nothing { retry_at: None });
             };
-            if !stream.is_gone(record.seq, &record.borrowed(), now) {
+            if stream.visible(now).withdrawn(record.seq, &record.borrowed()).is_none() {
                 break record;
             }
             self.backlog.take();

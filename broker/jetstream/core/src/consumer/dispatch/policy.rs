@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::Dispatch;
@@ -18,18 +17,11 @@ pub(super) struct Policy {
     /// The ledger's configuration, unless it is the one in effect.
     stored: Option<Box<ConsumerConfig>>,
     nak_delays: Vec<Nanos>,
-    /// Whether dead letters wait for another subject when theirs is removed. Below level 6, they would block the consumer's updates.
-    pub(super) keeps_dead: bool,
 }
 
 impl Policy {
     pub(super) fn of(stream: &StreamMachine) -> Self {
-        Self {
-            defaults: stream.consumer_defaults().cloned(),
-            stored: None,
-            nak_delays: Vec::new(),
-            keeps_dead: stream.level() >= FeatureLevel::V6,
-        }
+        Self { defaults: stream.consumer_defaults().cloned(), stored: None, nak_delays: Vec::new() }
     }
 
     /// Adopts the ledger's configuration, and returns the one in effect.
@@ -49,7 +41,6 @@ impl Dispatch {
 
     /// Adopts the stream's defaults. Every poll calls it, so it only compares their addresses.
     pub(super) fn follow_defaults(&mut self, stream: &StreamMachine, now: Timestamp) {
-        self.policy.keeps_dead = stream.level() >= FeatureLevel::V6;
         let defaults = stream.consumer_defaults();
         if defaults.map(Arc::as_ptr) == self.policy.defaults.as_ref().map(Arc::as_ptr) {
             return;

@@ -239,7 +239,7 @@ fn an_ack_removes_a_work_queue_message_and_giving_up_does_not() {
     world.commit();
 
     assert_eq!(world.machine.state().messages, 1);
-    assert!(world.machine.is_live(Seq(3)));
+    assert!(world.machine.stored().contains(Seq(3)));
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn a_work_queue_message_leaves_with_its_ack_even_if_another_consumer_would_get_i
     world.ack(2, AckKind::Ack);
     world.commit();
 
-    assert_eq!([1, 2, 3].map(|seq| world.machine.is_live(Seq(seq))), [true, false, true]);
+    assert_eq!([1, 2, 3].map(|seq| world.machine.stored().contains(Seq(seq))), [true, false, true]);
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn a_stream_of_interest_keeps_nothing_for_a_consumer_that_begins_later() {
         world.publish("c1.0", &number.to_string());
     }
 
-    assert_eq!([1, 2, 3, 4].map(|seq| world.machine.is_live(Seq(seq))), [false, false, true, true]);
+    assert_eq!([1, 2, 3, 4].map(|seq| world.machine.stored().contains(Seq(seq))), [false, false, true, true]);
     assert_eq!(world.next(2), ["mine c1.0 1.3.1.1 3", "mine c1.0 1.4.2.0 4"]);
 }
 

@@ -224,7 +224,7 @@ proptest! {
         let mut wanted = from.0;
         loop {
             let portion = (&scan.world.view as &dyn MessageView).budgeted(0);
-            let found = scan.world.machine.next_match(&scan.filters, from, &portion);
+            let found = scan.world.machine.visible_with_expired().next_match(&scan.filters, from, &portion);
             if let Some(next) = portion.resume_at() {
                 prop_assert!(next > from, "it resumes at {next} after beginning at {from}");
                 from = next;
@@ -283,7 +283,7 @@ proptest! {
 
         let purged: Vec<u64> = scan.expected(0).into_iter().rev().skip(keep as usize).collect();
         for seq in scan.model.keys() {
-            prop_assert_eq!(scan.world.machine.is_live(Seq(*seq)), !purged.contains(seq), "message {}", seq);
+            prop_assert_eq!(scan.world.machine.stored().contains(Seq(*seq)), !purged.contains(seq), "message {}", seq);
         }
     }
 

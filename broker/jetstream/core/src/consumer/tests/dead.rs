@@ -127,12 +127,12 @@ fn a_work_queue_keeps_the_message_until_its_dead_letter_is_stored() {
     world.commit();
     world.moment();
     assert_eq!(world.letters().len(), 1);
-    assert!(world.machine.is_live(Seq(1)));
+    assert!(world.machine.stored().contains(Seq(1)));
 
     world.posted(1, DeadLetterResult::Stored);
     world.commit();
 
-    assert!(!world.machine.is_live(Seq(1)));
+    assert!(!world.machine.stored().contains(Seq(1)));
 }
 
 #[test]
@@ -203,6 +203,7 @@ fn the_subject_cannot_be_removed_while_dead_letters_wait() {
 fn two_given_up() -> World {
     let retention = RetentionPolicy::WorkQueue;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
+    world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::LATEST });
     world.publish_all(&[("c1.0", "fails"), ("c1.0", "is terminated")]);
     world.consumer(config());
     world.next(2);
@@ -219,23 +220,8 @@ fn take_subject_away(world: &mut World) {
 }
 
 #[test]
-fn removing_the_subject_ends_uncommitted_dead_messages_without_a_dead_letter() {
+fn uncommitted_dead_messages_wait_for_another_subject() {
     let mut world = two_given_up();
-
-    take_subject_away(&mut world);
-
-    world.commit();
-    assert_eq!(world.pass(Nanos::from_secs(60)), [""; 0]);
-    assert_eq!([1, 2].map(|seq| world.machine.is_live(Seq(seq))), [true, false]);
-    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
-    assert_eq!((marks.num_dead(), marks.num_unacked()), (0, 0));
-}
-
-#[test]
-fn from_level_6_on_uncommitted_dead_messages_wait_for_another_subject() {
-    let mut world = two_given_up();
-    world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::V6 });
-    world.run();
 
     take_subject_away(&mut world);
     world.commit();
@@ -281,8 +267,9 @@ fn a_dead_letter_in_flight_when_the_subject_is_removed_is_not_retried() {
     world.posted(2, DeadLetterResult::Failed);
     world.commit();
 
-    assert_eq!(world.run_until_sleep(), (Vec::new(), None));
-    assert_eq!([1, 2].map(|seq| world.machine.is_live(Seq(seq))), [true, false]);
+    world.now = world.now.plus(WAIT);
+    assert_eq!(world.letters(), []);
+    assert_eq!([1, 2].map(|seq| world.machine.stored().contains(Seq(seq))), [true, true]);
 }
 
 #[test]

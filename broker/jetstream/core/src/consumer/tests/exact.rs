@@ -79,7 +79,10 @@ fn brute_force(world: &World, chosen: Option<&(Vec<Seq>, Seq)>, early: &[Seq], p
         ledger_filters.is_empty() || ledger_filters.iter().any(|filter| filter.matches(&record.subject))
     };
     let counts = |record: &&levee_protocol::record::Record| {
-        if record.seq <= position || early.contains(&record.seq) || !world.machine.is_live(record.seq) {
+        if record.seq <= position
+            || early.contains(&record.seq)
+            || !world.machine.stored().contains(record.seq)
+        {
             return false;
         }
         match chosen {

@@ -80,7 +80,7 @@ fn a_reply_removes_work_queue_messages_sent_before_the_filter_changed() {
     world.answer(REPLY, 2);
     world.commit();
 
-    assert_eq!([1, 2, 3].map(|seq| world.machine.is_live(Seq(seq))), [false, false, true]);
+    assert_eq!([1, 2, 3].map(|seq| world.machine.stored().contains(Seq(seq))), [false, false, true]);
 }
 
 #[test]

@@ -96,13 +96,13 @@ fn a_default_that_is_removed_or_invalid_has_no_effect() {
 #[test]
 fn a_default_takes_effect_at_level_6() {
     let mut world = World::with_six_messages();
-    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel(5) });
     world.set_defaults(&[("max_deliver", "12")]);
     world.consumer(worker());
     assert_eq!(world.machine.in_effect(&worker()).max_deliver, worker().max_deliver);
     assert_eq!(world.attempts(), None);
 
-    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel::V6 });
+    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel(6) });
 
     assert_eq!(world.attempts(), Some(3));
 }

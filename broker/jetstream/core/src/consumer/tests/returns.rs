@@ -35,26 +35,6 @@ fn a_returned_message_is_pending_once_and_is_stored_in_the_ledger() {
 }
 
 #[test]
-fn below_level_6_a_settled_job_is_finished_and_can_be_returned_again() {
-    let mut world = World::with_six_messages();
-    world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::V5 });
-    world.consumer(explicit());
-    let check = |world: &World| {
-        let record = world.view.record(Seq(1)).unwrap().unwrap();
-        let returned = world.machine.would_return(&world.name, &record, Some(0), world.now).unwrap();
-        (returned.duplicate, returned.finished)
-    };
-    world.next(1);
-    world.ack(1, AckKind::Ack);
-    world.commit();
-    assert_eq!(check(&world), (false, true));
-
-    world.give_back(1);
-
-    assert_eq!(check(&world), (true, false));
-}
-
-#[test]
 fn a_returned_message_waits_for_the_one_of_its_key_that_is_in_flight() {
     for has_new_leader in [false, true] {
         let mut world = World::with_options(explicit(), &[("levee.key", "token:1")]);

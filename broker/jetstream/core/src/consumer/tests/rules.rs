@@ -20,7 +20,7 @@ fn filters_may_overlap_partly_from_level_3_on() {
     let config = ConsumerConfig { filter_subjects: vec!["c1.*".into(), "*.1".into()], ..explicit() };
     assert_eq!(refusal(world.request(config.clone(), ANY)).0, 10138);
 
-    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel::V3 });
+    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel(3) });
     world.consumer(config);
 
     assert_eq!((world.info().num_pending, world.fetch(6).len()), (6, 6));

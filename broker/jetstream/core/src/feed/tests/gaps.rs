@@ -20,7 +20,7 @@ fn promoted(origin: &Bench, seconds: i64) -> Bench {
 fn the_later_of_two_promotions_to_one_epoch_continues_at_the_higher_sequence() {
     let ends = [(5, 1), (3, 2)].map(|(messages, at)| promoted(&origin(messages), at).machine.last_seq().0);
 
-    assert_eq!(ends, [2_000_001_000_000, 2_000_002_000_000]);
+    assert_eq!(ends, [200_500_004_000_000, 200_500_008_000_000]);
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn a_stream_that_began_beyond_the_usual_gap_gets_one_too() {
     site(&mut origin, SiteCommand::AddStandby(RemoteStream::default()));
     publish(&mut origin, 1);
 
-    assert_eq!(promoted(&origin, 0).machine.last_seq().0, (1 << 50) + 2_000_000_000_000);
+    assert_eq!(promoted(&origin, 0).machine.last_seq().0, (1 << 50) + gap::WIDTH_MIN);
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn gaps_are_neither_counted_nor_sampled() {
     assert!(
         ranges.iter().map(|range| machine.range_digest(1, range.last, view).messages).eq((2..=64).step_by(2))
     );
-    assert_eq!(ranges.last().unwrap().last, 3_000_000_000_000);
+    assert_eq!(ranges.last().unwrap().last, 201_000_000_000_032);
     assert_eq!(gap::used(Some(&machine.site().lineage()), machine.last_seq().0), 64);
     assert_eq!((machine.state().num_deleted, machine.deleted_outside_gaps().next()), (0, None));
 }

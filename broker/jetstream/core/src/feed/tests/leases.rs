@@ -85,7 +85,7 @@ fn is_stopped(origin: &mut Bench, copy: &Bench) -> bool {
     let (restarted, newest) = (origin.loaded(), standby::newest(&copy.machine, &copy.view));
     let position = StandbyPosition { newest, ..standby::position(&copy.machine, Runs::default()) };
     standby::is_rolled_back(&restarted, &origin.view, &position)
-        || standby::doubt(&restarted, &origin.view, (&position, standby::last_term(&copy.machine)), &STANDBY)
+        || standby::doubt(&restarted, &origin.view, &position, standby::last_term(&copy.machine), &STANDBY)
             .is_some()
 }
 
@@ -249,16 +249,13 @@ fn neither_writes_out_of_order_nor_a_late_deregistration_stop_a_standby() {
 #[test]
 fn a_lease_begins_with_feature_level_5() {
     let mut origin = Bench::default();
-    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(4) });
     configure(&mut origin, config(), NOW);
     register(&mut origin, &STANDBY);
     write(&mut origin, each_second(0, 300));
-    assert_eq!(
-        (origin.machine.site().lease_end(&STANDBY), origin.machine.site().is_lease_due(&STANDBY, 300)),
-        (None, false)
-    );
+    assert_eq!(origin.machine.site().lease_end(&STANDBY), None);
 
-    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(5) });
     write(&mut origin, each_second(300_000, 1100));
 
     assert_eq!(origin.loaded().site().lease_end(&STANDBY), Some(1300));
@@ -296,8 +293,8 @@ fn a_standby_without_a_message_since_the_last_contact_contradicts_its_lease() {
     delete(&mut origin, 3..=3);
 
     // A former mirror may lack the earlier ones.
-    let contradicts = [2, 3, 4]
-        .map(|last| standby::contradicts_lease(&origin.machine, &origin.view, (None, last), &STANDBY));
+    let contradicts =
+        [2, 3, 4].map(|last| standby::contradicts_lease(&origin.machine, &origin.view, None, last, &STANDBY));
 
     assert_eq!(contradicts, [false, false, true]);
 }
@@ -376,7 +373,7 @@ fn an_origin_that_resumes_from_before_a_switchover_does_not_trust_its_successor(
 fn a_late_subscription_of_its_own_origin_does_not_spoil_a_standbys_promotion() {
     let east = RemoteStream { site: "east".into(), stream: config().name };
 
-    let refuses_east = [FeatureLevel::V6, FeatureLevel::V7].map(|level| {
+    let refuses_east = [FeatureLevel(6), FeatureLevel(7)].map(|level| {
         let (mut origin, mut copy) = (protected(), Bench::default());
         copy.apply(&StreamCommand::RaiseLevel { level });
         configure(&mut copy, standby_config(&config(), &east.site, 1), NOW.plus(Nanos(1)));
@@ -388,7 +385,7 @@ fn a_late_subscription_of_its_own_origin_does_not_spoil_a_standbys_promotion() {
         delete(&mut copy, 1..=2);
 
         let newest = standby::newest(&origin.machine, &origin.view);
-        standby::contradicts_lease(&copy.machine, &copy.view, (newest, 2), &east)
+        standby::contradicts_lease(&copy.machine, &copy.view, newest, 2, &east)
     });
 
     assert_eq!(refuses_east, [true, false]);

@@ -122,7 +122,7 @@ fn a_log_keeps_what_has_arrived_behind_messages_that_its_origin_has_evicted() {
 
 #[test]
 fn a_promotion_splits_no_batch_and_below_level_4_completes_it_from_the_retry() {
-    for (level, kept, retried_at) in [(FeatureLevel::V3, 2050, 3), (FeatureLevel::V4, 2, 2051)] {
+    for (level, kept, retried_at) in [(FeatureLevel(3), 2050, 3), (FeatureLevel(4), 2, 2051)] {
         let (mut origin, mut standby) = (origin(0), Bench::default());
         standby.apply(&StreamCommand::RaiseLevel { level });
         configure(&mut standby, standby_config(&config(), "east", 1), NOW.plus(Nanos(1)));
@@ -209,7 +209,7 @@ fn a_standby_has_caught_up_once_it_has_reached_a_cut_and_until_it_reconnects_or_
     step(&mut sender, &origin, &mut standby);
     assert!(has_caught_up(&standby));
 
-    let (revision, config) = (REVISION_GAP + 1, Box::new(standby.machine.config().unwrap().clone()));
+    let (revision, config) = (REVISION_JUMP + 1, Box::new(standby.machine.config().unwrap().clone()));
     standby.apply(&StreamCommand::Configure { now: NOW, created: NOW, revision, config });
     assert!(!has_caught_up(&standby));
 }

@@ -1,6 +1,7 @@
-//! A standby gets the state before a sweep or the state after it, except in zero-loss mode.
+//! A standby below feature level 8 gets the state before a sweep or the state after it, except in zero-loss mode.
 
 use levee_protocol::api::{PurgeRequest, RetentionPolicy};
+use levee_protocol::feed::StandbyPosition;
 use levee_protocol::mirror::{FetchRequest, Reader};
 
 use super::*;
@@ -13,7 +14,9 @@ fn a_promotion_never_finds_a_part_of_a_sweep() {
         StreamCommand::DeleteConsumer { now: NOW, name, incarnation: None },
     ];
     for removal in removals {
-        let (mut origin, mut standby) = (origin(0), empty_standby());
+        let (mut origin, mut standby) = (origin(0), Bench::default());
+        standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::FLOOR });
+        configure(&mut standby, standby_config(&config(), "east", 1), NOW.plus(Nanos(1)));
         configure(&mut origin, StreamConfig { retention: RetentionPolicy::Interest, ..config() }, NOW);
         create_consumer(&mut origin, "c");
         (1..=30).for_each(|id| drop(publish(&mut origin, id)));
@@ -57,7 +60,8 @@ fn a_sweep_delays_no_message_in_zero_loss_mode() {
 
     let reader = Some(Reader { site: "west".into(), stream: "S".into(), ..Reader::default() });
     let request = FetchRequest { reader, ..FetchRequest::default() };
-    let position = Some(standby::position(&standby.machine, Runs::default()));
+    let position = standby::position(&standby.machine, Runs::default());
+    let position = Some(StandbyPosition { takes_sweeps: false, ..position });
     let subscribe = Subscribe { request, window_bytes: u64::MAX, standby: position, ..Subscribe::default() };
     let mut sender = FeedSender::new(&origin.machine, subscribe).unwrap();
     drain(&mut sender, &origin, &mut standby, &Bench::default(), NOW);

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::meta::MetaMachine;
 use crate::meta::state::to_value;
+use crate::old_rules::{Rules, partition_of};
 use crate::rows::{RowKind, StateRow};
 
 /// A stream whose messages are spread over several Raft groups. It exists as long as one of them does.
@@ -80,7 +81,7 @@ pub(in crate::meta) struct Records {
 impl Records {
     /// Notes that a stream was added or removed, in case it is a partition.
     pub(in crate::meta) fn touch(&mut self, stream: &StreamAssignment) {
-        self.stale.extend(stream.partition().map(|own| (stream.account.clone(), own.stream.to_owned())));
+        self.stale.extend(partition_of(stream).map(|own| (stream.account.clone(), own.stream.to_owned())));
     }
 
     pub(in crate::meta) fn insert(&mut self, stream: PartitionedStream) {
@@ -110,7 +111,7 @@ impl Records {
     }
 
     pub(in crate::meta) fn all_rows(&self, level: FeatureLevel) -> impl Iterator<Item = StateRow> {
-        self.all().filter(move |_| level >= FeatureLevel::V4).map(row)
+        self.all().filter(move |_| level.stores_partitioned_streams()).map(row)
     }
 }
 
@@ -132,7 +133,7 @@ impl MetaMachine {
     /// The stream of which this one is a partition.
     #[must_use]
     pub fn partitioned_of(&self, stream: &StreamAssignment) -> Option<&PartitionedStream> {
-        self.partitioned(&stream.account, stream.partition()?.stream)
+        self.partitioned(&stream.account, partition_of(stream)?.stream)
     }
 
     /// The partitioned streams of all accounts.
@@ -164,7 +165,8 @@ impl MetaMachine {
         name: &str,
     ) -> Option<&mut PartitionedStream> {
         let Records { streams, dirty, .. } = &mut self.partitioned;
-        let stream = streams.get_mut(account)?.get_mut(name).filter(|_| self.level >= FeatureLevel::V4)?;
+        let stream =
+            streams.get_mut(account)?.get_mut(name).filter(|_| self.level.stores_partitioned_streams())?;
         dirty.insert((account.clone(), name.to_owned()));
         Some(stream)
     }
@@ -174,7 +176,7 @@ impl MetaMachine {
     pub(in crate::meta) fn refresh_partitioned(&mut self) {
         for (account, name) in std::mem::take(&mut self.partitioned.stale) {
             let old = self.partitioned.streams.get_mut(&account).and_then(|streams| streams.remove(&name));
-            let is_stored = self.level >= FeatureLevel::V4;
+            let is_stored = self.level.stores_partitioned_streams();
             if let Some(stream) = self.refreshed(&account, &name, old.filter(|_| is_stored)) {
                 self.partitioned.insert(stream);
             }
@@ -190,7 +192,7 @@ impl MetaMachine {
     ) -> Option<PartitionedStream> {
         let partitions: BTreeMap<u32, &StreamAssignment> = self
             .streams_with_prefix(account, PartitionName::prefix(name))
-            .filter_map(|one| Some((one.partition().filter(|own| own.stream == name)?.index, one)))
+            .filter_map(|one| Some((partition_of(one).filter(|own| own.stream == name)?.index, one)))
             .collect();
         let config = whole_config(partitions.values().map(|one| &one.config))?;
         let created = partitions.values().map(|one| one.created).min()?;

@@ -4,12 +4,12 @@
 use levee_protocol::api::site::{IMPORT_SITE, diverged_config, diverged_name, localized};
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
 use levee_protocol::command::meta::{PartitionStep, RoleChange, SeenPartition, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::topic::PartitionName;
 
 use crate::meta::streams::parse_name;
 use crate::meta::{MetaMachine, MetaReply};
+use crate::old_rules::{Rules, partition_of};
 
 impl MetaMachine {
     /// Refuses to add a partition to a fenced stream.
@@ -30,7 +30,7 @@ impl MetaMachine {
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
         let existing = self.stream(account, &parse_name(config)?).map(|one| &one.config);
-        let own = existing.unwrap_or(config).partition().filter(|_| self.level >= FeatureLevel::V4);
+        let own = existing.unwrap_or(config).partition().filter(|_| self.level.partitions_share_role());
         let Some(stream) = own.map(|own| own.stream) else { return Ok(()) };
         let is_import = |config: &StreamConfig| config.standby_of() == Some(IMPORT_SITE);
         if existing.map_or_else(|| is_import(config), |existing| role(existing) == role(config)) {
@@ -71,17 +71,19 @@ impl MetaMachine {
     /// Why these steps would be refused. The creation of missing partitions is not checked.
     pub fn check_partition_steps(
         &self,
-        (account, limits): (&AccountName, &AccountLimits),
+        account: &AccountName,
+        limits: &AccountLimits,
         config: &StreamConfig,
         steps: &[(SeenPartition, PartitionStep)],
     ) -> Result<(), ApiError> {
-        self.copy_of_account(account).take_steps((account, limits), config, steps)
+        self.copy_of_account(account).take_steps(account, limits, config, steps)
     }
 
     /// Changes nothing unless all of it succeeds.
     pub(in crate::meta) fn change_partition_roles(
         &mut self,
-        (account, limits): (&AccountName, &AccountLimits),
+        account: &AccountName,
+        limits: &AccountLimits,
         config: &StreamConfig,
         steps: &[(SeenPartition, PartitionStep)],
         alive: &[NodeId],
@@ -92,8 +94,8 @@ impl MetaMachine {
         };
         let before = concerned(self);
         let changed = self
-            .take_steps((account, limits), config, steps)
-            .and_then(|()| self.create_missing(account, config, (alive, limits)));
+            .take_steps(account, limits, config, steps)
+            .and_then(|()| self.create_missing(account, config, alive, limits));
         if changed.is_err() {
             for stream in concerned(self) {
                 self.take_stream(&(account.clone(), parse_name(&stream.config)?));
@@ -109,7 +111,8 @@ impl MetaMachine {
 
     fn take_steps(
         &mut self,
-        (account, limits): (&AccountName, &AccountLimits),
+        account: &AccountName,
+        limits: &AccountLimits,
         config: &StreamConfig,
         steps: &[(SeenPartition, PartitionStep)],
     ) -> Result<(), ApiError> {
@@ -132,7 +135,7 @@ impl MetaMachine {
         step: PartitionStep,
     ) -> Result<(), ApiError> {
         let (account, name) = (partition.account.clone(), parse_name(&partition.config)?);
-        let index = partition.partition().map_or(0, |own| own.index);
+        let index = partition_of(&partition).map_or(0, |own| own.index);
         let diverged =
             |former: &StreamConfig, epoch| diverged_config(former, &diverged_name(&former.name, epoch));
         partition.fenced_by = None;
@@ -163,24 +166,26 @@ impl MetaMachine {
         let (config, revision) =
             (localized(whole.of_partition(index), &partition.config), partition.revision);
         self.put_stream(partition, &name);
-        self.change_role(self.clock, (&account, limits), (&config, revision), &change).map(drop)
+        self.change_role(self.clock, &account, limits, &config, revision, &change).map(drop)
     }
 
     fn create_missing(
         &mut self,
         account: &AccountName,
         whole: &StreamConfig,
-        placing: (&[NodeId], &AccountLimits),
+        alive: &[NodeId],
+        limits: &AccountLimits,
     ) -> Result<(), ApiError> {
         for index in 0..whole.partition_count() {
             let config = whole.of_partition(index);
-            match self.stream(account, &parse_name(&config)?).map(|existing| existing.partition().is_some()) {
+            match self.stream(account, &parse_name(&config)?).map(|existing| partition_of(existing).is_some())
+            {
                 Some(true) => {}
                 Some(false) => return Err(ApiError::stream_name_exists()),
                 None if config.standby_of().is_some() => {
-                    self.create_stream(self.clock, account, &config, placing, false)?;
+                    self.create_stream(self.clock, account, &config, alive, limits, false)?;
                 }
-                None => drop(self.create_partition(account, &config, placing)?),
+                None => drop(self.create_partition(account, &config, alive, limits)?),
             }
         }
         Ok(())

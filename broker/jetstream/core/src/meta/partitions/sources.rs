@@ -2,10 +2,10 @@
 
 use levee_protocol::api::StreamConfig;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, StreamName};
 
 use crate::meta::{MetaMachine, PartitionedStream};
+use crate::old_rules::Rules;
 
 impl MetaMachine {
     /// Gives a configuration one source for each partition of the streams that it names.
@@ -15,7 +15,7 @@ impl MetaMachine {
                 || StreamName::parse(name).ok().and_then(|name| self.stream(account, &name)).map(|_| 1);
             self.partitioned(account, name).map(PartitionedStream::count).or_else(plain)
         };
-        if self.level >= FeatureLevel::V4 {
+        if self.level.expands_sources() {
             config.expand_sources(count_of);
         }
     }

@@ -1,8 +1,12 @@
+use levee_protocol::api::StreamSource;
+use levee_protocol::api::site::standby_config;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 
 use super::*;
+use crate::old_rules::tests::changes_at;
 use crate::rows::RowKind;
 
 const NOW: Timestamp = Timestamp(1);
@@ -44,7 +48,18 @@ fn apply(meta: &mut MetaMachine, command: &MetaCommand) -> bool {
 fn create(meta: &mut MetaMachine, config: StreamConfig) -> bool {
     let (account, config, limits) = (AccountName::global(), Box::new(config), AccountLimits::default());
     let alive = vec![NodeId(1)];
-    apply(meta, &MetaCommand::CreateStream { now: NOW, account, config, alive, limits, restoring: false })
+    apply(
+        meta,
+        &MetaCommand::CreateStream {
+            now: NOW,
+            account,
+            config,
+            alive,
+            limits,
+            restoring: false,
+            has_default_replicas: false,
+        },
+    )
 }
 
 fn update(meta: &mut MetaMachine, config: StreamConfig) -> bool {
@@ -74,11 +89,11 @@ fn checkpoint(meta: &mut MetaMachine) -> Vec<bool> {
 
 #[test]
 fn differing_partitions_are_adopted_unchanged_and_an_update_of_the_stream_makes_them_equal() {
-    let mut meta = machine(FeatureLevel::V3);
+    let mut meta = machine(FeatureLevel(3));
     assert!(update(&mut meta, config("S~1", 20)));
     assert!(checkpoint(&mut meta).is_empty());
 
-    assert!(apply(&mut meta, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 }));
+    assert!(apply(&mut meta, &MetaCommand::RaiseLevel { level: FeatureLevel(4) }));
 
     assert_eq!((checkpoint(&mut meta), ages(&meta)), (vec![true], vec![10, 20, 10]));
     assert_eq!(record(&meta).differing, [0, 2]);
@@ -92,7 +107,7 @@ fn differing_partitions_are_adopted_unchanged_and_an_update_of_the_stream_makes_
 
 #[test]
 fn a_request_for_one_partition_leaves_all_with_the_same_configuration() {
-    let mut meta = machine(FeatureLevel::V4);
+    let mut meta = machine(FeatureLevel(4));
     assert!(delete(&mut meta, "S~1"));
 
     assert!(update(&mut meta, config("S~2", 20)));
@@ -104,7 +119,7 @@ fn a_request_for_one_partition_leaves_all_with_the_same_configuration() {
 
 #[test]
 fn the_topic_id_and_the_creation_time_outlive_the_first_partition() {
-    let mut meta = machine(FeatureLevel::V4);
+    let mut meta = machine(FeatureLevel(4));
     let created = record(&meta).created;
     for born in [7, 8] {
         let (account, name) = (AccountName::global(), StreamName::parse("S").unwrap());
@@ -122,7 +137,7 @@ fn the_topic_id_and_the_creation_time_outlive_the_first_partition() {
 
 #[test]
 fn from_level_5_on_a_new_stream_has_its_topic_id() {
-    let mut meta = machine(FeatureLevel::V5);
+    let mut meta = machine(FeatureLevel(5));
     let (born, copied) = (record(&meta).created.0, record(&meta).config.clone());
 
     assert!(create(&mut meta, config("S", 10)) && update(&mut meta, config("S", 20)));
@@ -130,4 +145,36 @@ fn from_level_5_on_a_new_stream_has_its_topic_id() {
     assert_eq!(record(&meta).config.topic_born(), Some(born));
     assert!(delete(&mut meta, "S") && create(&mut meta, copied));
     assert!(record(&meta).config.topic_born() > Some(born));
+}
+
+#[test]
+fn from_level_3_on_a_stream_has_partitions_and_a_node_has_a_number() {
+    changes_at(3, [(1, None), (3, Some(1))], |level| {
+        let meta = machine(level);
+        (meta.all_streams().count(), meta.node_number(NodeId(1)))
+    });
+}
+
+#[test]
+fn from_level_4_on_no_partition_is_a_standby_alone() {
+    changes_at(4, [true, false], |level| {
+        let mut meta = machine(level);
+        assert!(delete(&mut meta, "S~1"));
+        create(&mut meta, standby_config(&config("S~1", 10), "east", 1))
+    });
+}
+
+#[test]
+fn from_level_4_on_a_source_follows_the_added_partitions() {
+    changes_at(4, [1, 4], |level| {
+        let (mut meta, mut grown) = (machine(level), config("S", 10));
+        let sources = vec![StreamSource { name: "S".into(), ..StreamSource::default() }];
+        assert!(create(
+            &mut meta,
+            StreamConfig { name: "R".into(), sources, num_replicas: 1, ..StreamConfig::default() }
+        ));
+        grown.set_partition_count(4);
+        assert!(update(&mut meta, grown));
+        meta.all_streams().map(|one| one.config.sources.len()).sum::<usize>()
+    });
 }

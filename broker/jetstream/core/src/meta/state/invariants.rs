@@ -8,7 +8,8 @@ use levee_protocol::ids::{AccountName, NodeId};
 use super::MetaMachine;
 use crate::invariants::{Checked, may_scan, require};
 use crate::meta::moves::holders;
-use crate::meta::recovery::REVISION_GAP;
+use crate::meta::recovery::REVISION_JUMP;
+use crate::old_rules::partition_of;
 
 impl MetaMachine {
     /// Checks the nodes, the assignments, and everything that is derived from those.
@@ -45,7 +46,7 @@ impl MetaMachine {
         require(stream.level == self.level, "an assignment carries the cluster's feature level")?;
         // A recovery may find a replica on a node whose registration was lost.
         let is_known = |node: &NodeId| {
-            self.node(*node).is_some() || self.was_removed(*node) || stream.revision >= REVISION_GAP
+            self.node(*node).is_some() || self.was_removed(*node) || stream.revision >= REVISION_JUMP
         };
         for nodes in [&stream.replicas[..], holders(stream)] {
             require(!nodes.is_empty(), "a stream never loses its last replica")?;
@@ -86,7 +87,7 @@ impl MetaMachine {
         });
         let existing = self
             .all_streams()
-            .filter_map(|one| one.partition().map(|own| (one.group, own.stream, own.index)));
+            .filter_map(|one| partition_of(one).map(|own| (one.group, own.stream, own.index)));
         require(
             BTreeSet::from_iter(listed) == BTreeSet::from_iter(existing),
             "the record of a partitioned stream lists exactly its partitions",
@@ -114,7 +115,7 @@ mod tests {
     /// Three nodes, the stream `A` on two of them, and `B` with two partitions.
     fn valid() -> MetaMachine {
         let (mut meta, mut partitioned) = (cluster(3), config("B", &["b"], 1));
-        meta.apply(4, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+        meta.apply(4, &MetaCommand::RaiseLevel { level: FeatureLevel(4) });
         partitioned.set_partition_count(2);
         create(&mut meta, &config("A", &["a"], 2), &[1, 2]);
         create(&mut meta, &partitioned, &[1, 2]);
@@ -142,7 +143,7 @@ mod tests {
                 ("group of its own", |it| it.next_group = GroupId::FIRST_STREAM),
                 ("group of its own", |it| first(it).group.0 += 1),
                 ("same subject", |it| first(it).config.subjects = vec!["*".into()]),
-                ("feature level", |it| first(it).level = FeatureLevel::V3),
+                ("feature level", |it| first(it).level = FeatureLevel(3)),
                 ("last replica", |it| first(it).replicas.clear()),
                 ("at most one", |it| first(it).replicas.fill(NodeId(1))),
                 ("have registered", |it| first(it).replicas[1] = NodeId(9)),
@@ -165,6 +166,6 @@ mod tests {
         let mut meta = valid();
         meta.groups.clear();
 
-        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(4) });
     }
 }

@@ -32,7 +32,7 @@ fn change(meta: &mut MetaMachine, index: u64, path: &str, revision: u64, body: O
 #[test]
 fn bytes_of_rows_are_pinned() {
     let (mut meta, mut partitioned) = (cluster(1), config("P", &["p"], 1));
-    meta.apply(2, &MetaCommand::RaiseLevel { level: FeatureLevel::V6 });
+    meta.apply(2, &MetaCommand::RaiseLevel { level: FeatureLevel(6) });
     partitioned.set_partition_count(2);
     create(&mut meta, &partitioned, &[1]);
     for (index, (path, revision, body)) in (10..).zip([
@@ -65,7 +65,7 @@ fn bytes_of_rows_are_pinned() {
 #[test]
 fn below_its_feature_level_a_record_is_applied_as_a_resource() {
     let mut meta = MetaMachine::new();
-    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 });
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel(4) });
 
     let orphan = change(&mut meta, 2, "site/stopped/east", 0, Some("true"));
     let name = change(&mut meta, 3, "S", 0, Some("no JSON"));

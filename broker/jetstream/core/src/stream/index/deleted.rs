@@ -310,7 +310,7 @@ impl DeletedSet {
     }
 
     /// The ranges of `first..=last` that are not in the set, ascending.
-    pub(crate) fn gaps(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+    pub(crate) fn runs_outside(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
         let mut from = first;
         std::iter::from_fn(move || {
             let start = self.next_outside(from);
@@ -751,7 +751,7 @@ mod tests {
             for step in steps {
                 match step {
                     Step::Add { first, count, at_once } => {
-                        let missing: Vec<(u64, u64)> = set.gaps(first, first + count - 1).collect();
+                        let missing: Vec<(u64, u64)> = set.runs_outside(first, first + count - 1).collect();
                         for (first, last) in missing {
                             if at_once {
                                 set.insert_run(first, last);
@@ -788,7 +788,7 @@ mod tests {
             let len = |(first, last): (u64, u64)| last - first + 1;
             prop_assert_eq!(set.count_within(from, to), within);
             prop_assert_eq!(set.runs(from, to).map(len).sum::<u64>(), within);
-            prop_assert_eq!(set.gaps(from, to).map(len).sum::<u64>(), more + 1 - within);
+            prop_assert_eq!(set.runs_outside(from, to).map(len).sum::<u64>(), more + 1 - within);
             prop_assert_eq!(Some(set.next_outside(from)), (from..END).find(|seq| !model[*seq as usize]));
             prop_assert_eq!(Some(set.previous_outside(to)), (0..=to).rev().find(|seq| !model[*seq as usize]));
         }
@@ -839,8 +839,8 @@ mod tests {
             prop_assert_eq!(set.count_within(from, to), (from..=to).filter(|seq| model.contains(seq)).count() as u64);
             prop_assert_eq!(set.next_outside(from), (from..).find(|seq| !model.contains(seq)).unwrap());
             prop_assert_eq!(set.previous_outside(from), (0..=from).rev().find(|seq| !model.contains(seq)).unwrap());
-            let gaps: BTreeSet<u64> = set.gaps(from, to).flat_map(|(first, last)| first..=last).collect();
-            prop_assert_eq!(gaps, (from..=to).filter(|seq| !model.contains(seq)).collect::<BTreeSet<u64>>());
+            let outside: BTreeSet<u64> = set.runs_outside(from, to).flat_map(|(first, last)| first..=last).collect();
+            prop_assert_eq!(outside, (from..=to).filter(|seq| !model.contains(seq)).collect::<BTreeSet<u64>>());
             let runs: BTreeSet<u64> = set.runs(from, to).flat_map(|(first, last)| first..=last).collect();
             prop_assert_eq!(runs, (from..=to).filter(|seq| model.contains(seq)).collect::<BTreeSet<u64>>());
 

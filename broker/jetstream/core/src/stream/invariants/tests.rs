@@ -20,7 +20,7 @@ pub(crate) fn valid() -> StreamMachine {
     let (mut bench, mut block, now) = (Bench::default(), BlockBuilder::default(), NOW);
     let config =
         Box::new(StreamConfig { name: "S".into(), subjects: vec!["s".into()], ..StreamConfig::default() });
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(4) });
     bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
     for _ in 0..4 {
         block.push(b"s", b"", b"x");

@@ -80,7 +80,7 @@ impl Evictions<'_> {
         for ledger in self.consumers.values().filter(|ledger| is_watched(ledger, self.now)) {
             let from = ledger.needs_all_from().map_or(run.end, |from| from.0.max(run.start));
             if from < run.end {
-                suspect(&mut self.losses.consumers, &ledger.name, from..run.end, self.now);
+                note_possible_loss(&mut self.losses.consumers, &ledger.name, from..run.end, self.now);
             }
         }
         self.extend_run(run);
@@ -99,7 +99,7 @@ impl Evictions<'_> {
             let state = &ledger.ack_state;
             let is_unsent = Seq(seq) > state.delivered.stream || state.deferred.contains(&Seq(seq));
             if is_unsent && is_watched(ledger, now) && ledger.needs(Seq(seq), subject) {
-                suspect(&mut losses.consumers, &ledger.name, seq..seq + 1, now);
+                note_possible_loss(&mut losses.consumers, &ledger.name, seq..seq + 1, now);
             }
         });
     }
@@ -160,7 +160,7 @@ fn is_watched(ledger: &Ledger, now: Timestamp) -> bool {
     !(config.durable_name.is_empty() || config.direct || config.sourcing || is_idle_trigger())
 }
 
-fn suspect(
+fn note_possible_loss(
     all: &mut BTreeMap<ConsumerName, ConsumerLosses>,
     name: &ConsumerName,
     seqs: Range<u64>,
@@ -170,7 +170,7 @@ fn suspect(
     match all.get_mut(name) {
         // Two filters of the consumer match the message.
         Some(losses) if losses.unconfirmed.back().is_some_and(|last| last.seqs.end == seqs.end) => {}
-        Some(losses) => losses.suspect(seqs, count, now),
-        None => all.entry(name.clone()).or_default().suspect(seqs, count, now),
+        Some(losses) => losses.note_possible_loss(seqs, count, now),
+        None => all.entry(name.clone()).or_default().note_possible_loss(seqs, count, now),
     }
 }

@@ -164,7 +164,7 @@ impl Messages {
     }
 
     /// The oldest message of a subject that is not purged.
-    pub(crate) fn oldest_present(
+    pub(in crate::stream) fn oldest_present(
         &mut self,
         subject: u32,
         reads: &Reads<'_>,

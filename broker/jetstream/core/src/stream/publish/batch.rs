@@ -80,7 +80,9 @@ impl StreamMachine {
     pub(crate) fn publish_batch(
         &mut self,
         settings: &Settings,
-        (block, first, last): (&Block, u32, u32),
+        block: &Block,
+        first: u32,
+        last: u32,
         reads: &mut Reads<'_>,
         removals: &mut Removals,
         replies: &mut Vec<PublishReply>,

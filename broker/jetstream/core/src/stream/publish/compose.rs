@@ -140,7 +140,8 @@ impl Composition {
     pub fn republished(
         &self,
         record: &RecordRef<'_>,
-        (seq, before): (Seq, Seq),
+        seq: Seq,
+        before: Seq,
         draw: &mut dyn FnMut() -> u64,
     ) -> Option<Republished> {
         let (_, body) = self.republish.as_ref()?;
@@ -266,7 +267,7 @@ mod tests {
             assert_eq!(stored, made.unwrap_or(subject).as_bytes());
             let record =
                 RecordRef { timestamp: Timestamp(0), subject: subject.as_bytes(), header: b"", payload: b"" };
-            let again = composition.republished(&record, (Seq(1), Seq(0)), &mut || 0);
+            let again = composition.republished(&record, Seq(1), Seq(0), &mut || 0);
             assert_eq!(again.map(|again| again.subject), made.map(|made| made.as_bytes().to_vec()));
         };
 
@@ -287,7 +288,7 @@ mod tests {
         let record =
             RecordRef { timestamp: Timestamp(1_000), subject: b"t.a", header: &own, payload: b"hello" };
 
-        let whole = republish(false).republished(&record, (Seq(7), Seq(3)), &mut || 0).unwrap();
+        let whole = republish(false).republished(&record, Seq(7), Seq(3), &mut || 0).unwrap();
         assert_eq!(whole.subject, b"r.a");
         assert!(whole.with_body);
         assert_eq!(
@@ -295,10 +296,10 @@ mod tests {
             "NATS/1.0\r\nA: b\r\nNats-Stream: S\r\nNats-Subject: t.a\r\nNats-Sequence: 7\r\n\
              Nats-Time-Stamp: 1970-01-01T00:00:00.000001Z\r\nNats-Last-Sequence: 3\r\n\r\n"
         );
-        let size = republish(true).republished(&record, (Seq(7), Seq(3)), &mut || 0).unwrap();
+        let size = republish(true).republished(&record, Seq(7), Seq(3), &mut || 0).unwrap();
         assert!(!size.with_body);
         assert!(String::from_utf8(size.header).unwrap().ends_with("Nats-Msg-Size: 5\r\n\r\n"));
         let other = RecordRef { subject: b"u.a", ..record };
-        assert_eq!(republish(false).republished(&other, (Seq(7), Seq(3)), &mut || 0), None);
+        assert_eq!(republish(false).republished(&other, Seq(7), Seq(3), &mut || 0), None);
     }
 }

@@ -85,7 +85,8 @@ impl StreamMachine {
     pub(crate) fn aggregate_counter(
         &self,
         sums: &mut AggregatedSums,
-        (origin, origin_subject): (&str, &[u8]),
+        origin: &str,
+        origin_subject: &[u8],
         record: &RecordRef<'_>,
         view: &dyn MessageView,
     ) -> Result<Result<HeaderAndBody, ApiError>, ReadFailed> {

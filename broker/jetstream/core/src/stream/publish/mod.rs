@@ -17,7 +17,7 @@ pub(crate) mod schedules;
 use std::collections::BTreeSet;
 
 use levee_protocol::api::publish::{EXPECTED_IN_WINDOW, Rollup, Ttl};
-use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
+use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags, RecordRef};
@@ -32,11 +32,13 @@ use super::reads::Reads;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use super::{StreamMachine, retention};
+use crate::old_rules::Rules;
 use crate::stream::publish::batch::BatchEffects;
 use crate::stream::publish::counter::PendingSums;
 use crate::stream::publish::dedup::MsgId;
 use crate::stream::publish::schedules::Scheduling;
 use crate::stream::retention::limits::CapacityRequest;
+use crate::stream::retention::purge::Purge;
 
 impl StreamMachine {
     pub(super) fn publish(
@@ -67,21 +69,19 @@ impl StreamMachine {
             }
             if flags == RUN_CLAIM {
                 position =
-                    self.publish_run(settings, (block, position), &mut reads, &mut removals, &mut replies)?;
+                    self.publish_run(settings, block, position, &mut reads, &mut removals, &mut replies)?;
                 continue;
             }
             if flags.contains(RecordFlags::IN_BATCH) {
                 let last = batch::end_of(block, position);
-                let batch = (block, position, last);
-                self.publish_batch(settings, batch, &mut reads, &mut removals, &mut replies)?;
+                self.publish_batch(settings, block, position, last, &mut reads, &mut removals, &mut replies)?;
                 position = last + 1;
                 continue;
             }
             if flags == RecordFlags::CLAIM && position + 1 < block.count() {
                 let (claim, fired) = (block.record(position), block.record(position + 1));
-                let fired = (&fired, position + 1);
                 replies.push(PublishReply::Outdated);
-                replies.push(self.fire(settings, &claim, fired, &mut reads, &mut removals)?);
+                replies.push(self.fire(settings, &claim, &fired, position + 1, &mut reads, &mut removals)?);
                 position += 2;
                 continue;
             }
@@ -294,7 +294,8 @@ impl StreamMachine {
         };
         let bytes = record.stored_bytes(settings.config.storage);
         let wanted = CapacityRequest { record, bytes, rolls_up: true, batch_effects: None };
-        if self.level < FeatureLevel::V7 && self.check_capacity(settings, &wanted, reads, removals)?.is_some()
+        if !self.level.markers_exceed_limits()
+            && self.check_capacity(settings, &wanted, reads, removals)?.is_some()
         {
             return Ok(Err(PublishReply::Outdated));
         }
@@ -319,7 +320,7 @@ impl StreamMachine {
     /// Whether a message's `Nats-Expected-Last-Msg-Id` holds.
     fn may_follow(&self, id: &str, record: &RecordRef<'_>) -> bool {
         id == self.last_msg_id
-            || (self.level >= FeatureLevel::V6
+            || (self.level.expects_ids_in_the_window()
                 && HeaderBlock(record.header).get(EXPECTED_IN_WINDOW).is_some()
                 && self.window.find(MsgId::of(id)).is_some())
     }
@@ -428,12 +429,36 @@ impl StreamMachine {
             }
             Seq(seq)
         };
+        if rollup == Some(Scope::Subject) {
+            self.roll_up_wildcard(settings, record, seq.0, reads, removals)?;
+        }
         if let Some(id) = id {
             self.window.insert(id, seq, self.clock);
         }
         self.last_msg_id.clear();
         self.last_msg_id.push_str(msg_id.unwrap_or_default());
         Ok(PublishReply::Stored { seq, before })
+    }
+
+    /// Purges the earlier messages that match the subject of the rollup at `seq`, if that has a wildcard. Sweeps and backups
+    /// treat this like any other purge.
+    fn roll_up_wildcard(
+        &mut self,
+        settings: &Settings,
+        record: &RecordRef<'_>,
+        seq: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let filter = Rollup::wildcard(record.subject, record.header);
+        let Some(filter) = filter.filter(|_| self.level.rolls_up_wildcards()) else { return Ok(()) };
+        let request = PurgeRequest { filter: filter.as_str().into(), seq, keep: 0 };
+        if let Ok(purge) = Purge::check(&settings.config, &self.messages, &request) {
+            let bounds = (self.messages.first, self.messages.last);
+            purge.run(&mut self.messages, reads, removals)?;
+            self.log_purge(&request, removals, bounds);
+        }
+        Ok(())
     }
 }
 
@@ -485,7 +510,8 @@ impl<'a> Admitted<'a> {
     /// window.
     pub(crate) fn copied(
         bytes: u64,
-        (msg_id, id): (Option<&'a str>, Option<MsgId>),
+        msg_id: Option<&'a str>,
+        id: Option<MsgId>,
         ttl: Option<Ttl>,
         rollup: Option<Rollup<'_>>,
     ) -> Self {
@@ -540,7 +566,7 @@ fn check_features(
         }
     }
     let is_this = |name: &str| {
-        name == settings.config.name || (level >= FeatureLevel::V4 && settings.config.is_named(name))
+        name == settings.config.name || (level.expects_the_whole_stream() && settings.config.is_named(name))
     };
     if intent.expected_stream.is_some_and(|name| !is_this(name)) {
         return Err(ApiError::stream_not_match());

@@ -4,10 +4,11 @@
 //! The Go client sends the description without waiting for the acks of the chunks. From feature level 7 on, a description is
 //! therefore stored only if its chunks are. Counting them needs no state, and covers every reason for which one can be missing.
 
-use levee_protocol::api::{ApiError, RetentionPolicy};
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::{ApiError, BucketKind, RetentionPolicy};
+use levee_protocol::subject::Filter;
 use serde::Deserialize;
 
+use crate::old_rules::{self, Rules};
 use crate::stream::StreamMachine;
 use crate::stream::publish::Offered;
 use crate::stream::state::Settings;
@@ -67,6 +68,11 @@ impl ObjectChunks {
     }
 }
 
+/// Matches the descriptions in the bucket of these chunks.
+pub(super) fn descriptions_beside(chunks: &[u8]) -> Option<Filter> {
+    Filter::parse(&[b"$O.", bucket_of(chunks, b"C")?, b".M.>"].concat()).ok()
+}
+
 /// The bucket in `$O.<bucket>.<kind>.>`.
 fn bucket_of<'a>(subject: &'a [u8], kind: &[u8]) -> Option<&'a [u8]> {
     let mut tokens = subject.strip_prefix(b"$O.")?.split(|byte| *byte == b'.');
@@ -77,8 +83,9 @@ fn bucket_of<'a>(subject: &'a [u8], kind: &[u8]) -> Option<&'a [u8]> {
 impl StreamMachine {
     /// Whether the rules for objects apply.
     pub(super) fn is_object_store(&self, Settings { config, .. }: &Settings) -> bool {
-        self.level >= FeatureLevel::V7
-            && config.name.starts_with("OBJ_")
+        self.level.guards_objects()
+            && old_rules::bucket_kind(config, self.site().origin_config(), self.level)
+                == Some(BucketKind::ObjectStore)
             && config.retention == RetentionPolicy::Limits
     }
 
@@ -122,19 +129,23 @@ impl StreamMachine {
 mod tests {
     use levee_protocol::api::StreamConfig;
     use levee_protocol::command::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
 
-    use super::*;
     use crate::stream::{PublishReply, Reply};
     use crate::testing::Bench;
 
     /// Whether a description is stored after two chunks of the upload `new`, in the same block.
     fn is_stored(level: FeatureLevel, stream: &str, description: &str) -> bool {
+        is_stored_with(level, stream, "$O.b.>", description)
+    }
+
+    fn is_stored_with(level: FeatureLevel, stream: &str, subjects: &str, description: &str) -> bool {
         let (mut bench, now) = (Bench::default(), Timestamp(1));
         let config = Box::new(StreamConfig {
             name: stream.into(),
-            subjects: vec!["$O.b.>".into()],
+            subjects: vec![subjects.into()],
             allow_rollup_hdrs: true,
             ..StreamConfig::default()
         });
@@ -160,7 +171,7 @@ mod tests {
             (r#"{"nuid": "link", "chunks": 0}"#, true),
             ("no JSON", true),
         ] {
-            assert_eq!(is_stored(FeatureLevel::V7, "OBJ_b", description), expected, "{description}");
+            assert_eq!(is_stored(FeatureLevel(7), "OBJ_b", description), expected, "{description}");
         }
     }
 
@@ -168,7 +179,17 @@ mod tests {
     fn other_streams_and_earlier_levels_store_any_description() {
         let incomplete = r#"{"nuid": "new", "chunks": 3}"#;
 
-        assert!(is_stored(FeatureLevel::V7, "AUDIT", incomplete));
-        assert!(is_stored(FeatureLevel::V6, "OBJ_b", incomplete));
+        assert!(is_stored(FeatureLevel(7), "AUDIT", incomplete));
+        assert!(is_stored(FeatureLevel(6), "OBJ_b", incomplete));
+    }
+
+    #[test]
+    fn from_level_8_on_an_object_store_needs_its_subjects_too() {
+        let incomplete = r#"{"nuid": "new", "chunks": 3}"#;
+        let stored =
+            |subjects| [7, 8].map(|level| is_stored_with(FeatureLevel(level), "OBJ_b", subjects, incomplete));
+
+        assert_eq!(stored("*.b.>"), [false, true]);
+        assert_eq!(stored("$O.b.>"), [false, false]);
     }
 }

@@ -6,10 +6,10 @@
 use levee_protocol::api::PublishIntent;
 use levee_protocol::api::schedule::{Schedule, ScheduleMark};
 use levee_protocol::api::site::Role;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::RecordRef;
 use levee_protocol::time::Timestamp;
 
+use crate::old_rules::Rules;
 use crate::stream::StreamMachine;
 use crate::stream::state::Settings;
 
@@ -27,7 +27,7 @@ impl StreamMachine {
     /// Records the origin's mark. One that is ahead of this standby's messages would hide occurrences whose messages are lost.
     pub(crate) fn follow_schedule_mark(&mut self, mark: ScheduleMark) {
         let known_seq = self.schedules.origin_mark.map_or(0, |known| known.as_of_seq);
-        if self.level >= FeatureLevel::V3 && (known_seq..=self.messages.last).contains(&mark.as_of_seq) {
+        if self.level.follows_schedule_marks() && (known_seq..=self.messages.last).contains(&mark.as_of_seq) {
             self.schedules.set_origin_mark(Some(mark));
         }
     }

@@ -1,8 +1,8 @@
-//! Keeps the client of an object store from purging the chunks of the version that it has just stored. Feature level 7.
+//! Keeps the client of an object store from purging the chunks of a listed object.
 //!
-//! A client that gets the ack of its description purges the chunks of the previous version. One that misses the ack purges its own,
-//! at any later time. If its description was stored nevertheless, no version would be left. So the new chunks are protected for as
-//! long as the previous ones exist.
+//! A client that takes its upload for a success purges the chunks of the previous version, and one that takes it for a failure
+//! purges its own. After a lost connection either can be wrong, and no version would be left. So the state records which
+//! description names which chunks. Feature level 7 protects only new chunks, for as long as the previous ones exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,11 @@ use levee_protocol::command::Undecodable;
 use levee_protocol::record::RecordRef;
 use prost::Message;
 
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, StateRow};
 use crate::stream::StreamMachine;
 use crate::stream::messages::Messages;
-use crate::stream::publish::objects::{Description, ObjectChunks};
+use crate::stream::publish::objects::{self, Description, ObjectChunks};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::view::ReadFailed;
@@ -23,29 +24,38 @@ use crate::stream::view::ReadFailed;
 /// Both are persisted.
 pub(crate) const KEY_PREFIX: &[u8] = b"replacement";
 
-/// A version that has replaced another. Fields are pinned: never renumber, add at the end.
+/// In place of a sequence: the description has been replaced by one that does not name the chunks.
+const UNLISTED: u64 = 0;
+
+/// A version of an object. Fields are pinned: never renumber, add at the end.
 #[derive(Clone, PartialEq, Message)]
 struct Replacement {
     /// The subject of its description.
     #[prost(bytes = "vec", tag = "1")]
     subject: Vec<u8>,
-    /// The sequence of its description.
+    /// The sequence of its description, or [`UNLISTED`].
     #[prost(uint64, tag = "2")]
     seq: u64,
     /// The subject of the previous chunks. `None` if their removal would not show that the client has its ack.
+    /// Only feature level 7 uses it.
     #[prost(bytes = "vec", optional, tag = "3")]
     previous: Option<Vec<u8>>,
 }
 
 impl Replacement {
+    fn is_listed(&self, messages: &Messages) -> bool {
+        self.seq != UNLISTED && messages.is_present(self.seq, &self.subject)
+    }
+
     /// Whether the store lists this version, and its client may have missed the ack.
     fn is_unconfirmed(&self, messages: &Messages) -> bool {
-        messages.is_present(self.seq, &self.subject)
+        self.is_listed(messages)
             && self.previous.as_ref().is_none_or(|chunks| messages.present_subject(chunks).is_some())
     }
 }
 
-/// The unconfirmed replacements, and some that have been confirmed since, by the subject of their chunks.
+/// Versions by the subject of their chunks. Those that were described before feature level 8, or copied by a standby or a restore,
+/// may be missing.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
     by_chunks: BTreeMap<Vec<u8>, Replacement>,
@@ -63,10 +73,15 @@ impl Replacements {
         self.by_chunks.get(chunks).filter(|replacement| replacement.is_unconfirmed(messages))
     }
 
-    fn prune(&mut self, messages: &Messages) {
+    fn insert(&mut self, chunks: Vec<u8>, version: Replacement) {
+        self.dirty.insert(chunks.clone());
+        self.by_chunks.insert(chunks, version);
+    }
+
+    fn prune(&mut self, is_needed: impl Fn(&[u8], &Replacement) -> bool) {
         if self.len() as u64 >= 2 * self.kept {
-            let confirmed = self.by_chunks.extract_if(.., |_, entry| !entry.is_unconfirmed(messages));
-            self.dirty.extend(confirmed.map(|(chunks, _)| chunks));
+            let dropped = self.by_chunks.extract_if(.., |chunks, entry| !is_needed(chunks, entry));
+            self.dirty.extend(dropped.map(|(chunks, _)| chunks));
             self.kept = self.len() as u64;
         }
     }
@@ -104,6 +119,9 @@ impl StreamMachine {
         if !self.is_object_store(settings) || (settings.config.mirror.is_some() && !settings.is_frozen) {
             return Ok(());
         }
+        if self.level.protects_listed_objects() {
+            return self.note_description(record, reads);
+        }
         let Some(chunks) = ObjectChunks::described_by(record.subject, record.payload) else { return Ok(()) };
         let (messages, replacements) = (&self.messages, &self.replacements);
         let listed = messages.present_subject(record.subject).map(|entry| entry.last);
@@ -124,22 +142,87 @@ impl StreamMachine {
             },
         };
         let replacement = Replacement { subject: record.subject.to_vec(), seq: messages.last + 1, previous };
-        self.replacements.prune(&self.messages);
-        self.replacements.dirty.insert(chunks.subject.clone());
-        self.replacements.by_chunks.insert(chunks.subject, replacement);
+        self.replacements.prune(|_, version| version.is_unconfirmed(messages));
+        self.replacements.insert(chunks.subject, replacement);
         Ok(())
     }
 
-    /// Refuses the purge that a client sends after a missed ack, if its upload has replaced a version.
-    pub(in crate::stream) fn check_object_purge(&self, request: &PurgeRequest) -> Result<(), ApiError> {
-        let is_whole = request.seq == 0 && request.keep == 0;
-        if is_whole && self.replacements.unconfirmed(request.filter.as_bytes(), &self.messages).is_some() {
-            return Err(ApiError::stream_purge_failed(
-                "these are the chunks of an object that has replaced its previous version: to remove it, delete the object",
-            ));
+    fn note_description(&mut self, record: &RecordRef<'_>, reads: &Reads<'_>) -> Result<(), ReadFailed> {
+        let Some(description) = Description::parse(record.subject, record.payload) else { return Ok(()) };
+        let (messages, versions) = (&self.messages, &mut self.replacements);
+        let version = |seq| Replacement { subject: record.subject.to_vec(), seq, previous: None };
+        versions.prune(|chunks, _| messages.present_subject(chunks).is_some());
+        if let Some(old) = listed_chunks(messages, record.subject, reads)? {
+            let is_renamed =
+                |known: &Replacement| known.subject != record.subject && known.is_listed(messages);
+            if !versions.by_chunks.get(&old).is_some_and(is_renamed) {
+                // This spares the client's purge a search.
+                versions.insert(old, version(UNLISTED));
+            }
+        }
+        if let Description::Chunked(chunks) = description {
+            versions.insert(chunks.subject, version(messages.last + 1));
         }
         Ok(())
     }
+
+    /// Whether a listed description names the chunks on this subject.
+    fn lists_chunks(&self, chunks: &[u8], reads: &Reads<'_>) -> Result<bool, ReadFailed> {
+        let messages = &self.messages;
+        let (Some(descriptions), Some(stored)) =
+            (objects::descriptions_beside(chunks), messages.present_subject(chunks))
+        else {
+            return Ok(false);
+        };
+        match self.replacements.by_chunks.get(chunks) {
+            Some(version) if version.seq == UNLISTED => return Ok(false),
+            Some(version) if version.is_listed(messages) => return Ok(true),
+            Some(_) | None => {}
+        }
+        // A description follows its chunks, usually at once.
+        let mut later = messages.subjects.matching(&[descriptions]);
+        later.retain(|entry| entry.last > stored.last);
+        later.sort_unstable_by_key(|entry| entry.last);
+        for entry in later {
+            if listed_chunks(messages, entry.subject(), reads)?.is_some_and(|named| named == chunks) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The refusal of a purge, if it is the one with which a client would destroy an object after a broken upload.
+    pub(in crate::stream) fn object_purge_refusal(
+        &self,
+        settings: &Settings,
+        request: &PurgeRequest,
+        reads: &Reads<'_>,
+    ) -> Result<Option<ApiError>, ReadFailed> {
+        let chunks = request.filter.as_bytes();
+        let is_refused = if request.seq != 0 || request.keep != 0 {
+            false
+        } else if self.level.protects_listed_objects() {
+            self.is_object_store(settings) && self.lists_chunks(chunks, reads)?
+        } else {
+            self.replacements.unconfirmed(chunks, &self.messages).is_some()
+        };
+        let reason = "these are the chunks of a listed object: to remove it, delete the object";
+        Ok(is_refused.then(|| ApiError::stream_purge_failed(reason)))
+    }
+}
+
+/// The subject of the chunks that the listed description on a subject names. `None` also if that is tiered, because no apply rule
+/// reads the object tier.
+fn listed_chunks(
+    messages: &Messages,
+    subject: &[u8],
+    reads: &Reads<'_>,
+) -> Result<Option<Vec<u8>>, ReadFailed> {
+    let listed = messages.present_subject(subject).map(|entry| entry.last);
+    let Some(seq) = listed.filter(|seq| *seq > messages.tier.last().0 && messages.is_live(*seq)) else {
+        return Ok(None);
+    };
+    Ok(ObjectChunks::described_by(subject, &reads.record(seq)?.payload).map(|chunks| chunks.subject))
 }
 
 #[cfg(test)]
@@ -221,11 +304,40 @@ mod tests {
 
         /// A store in which the upload `new` has replaced `old`.
         fn replaced(max_bytes: i64) -> Self {
-            let mut store = Self::new(FeatureLevel::V7, max_bytes);
+            let mut store = Self::new(FeatureLevel(7), max_bytes);
             store.upload("name", "old");
             store.upload("name", "new");
             store
         }
+    }
+
+    #[test]
+    fn the_chunks_of_a_listed_object_are_protected_whenever_it_was_stored() {
+        for (stored_at, level, is_purged) in [(7, 7, true), (7, 8, false), (8, 8, false)] {
+            let mut store = Store::new(FeatureLevel(stored_at), -1);
+            store.upload("name", "listed");
+            store.upload("other", "later");
+            store.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(level) });
+            assert!(store.publish("$O.b.C.broken", b"", "chunk"));
+
+            assert_eq!(store.purge("C.listed"), is_purged, "{stored_at} {level}");
+            assert!(store.purge("C.broken"));
+        }
+    }
+
+    #[test]
+    fn chunks_can_be_purged_once_no_description_names_them() {
+        let mut store = Store::new(FeatureLevel(8), -1);
+        store.upload("name", "0");
+        for version in 1..50 {
+            store.upload("name", &version.to_string());
+            assert!(store.purge(&format!("C.{}", version - 1)) && !store.purge(&format!("C.{version}")));
+        }
+        assert!(store.bench.machine.replacements.len() <= 4, "those without chunks are dropped");
+
+        assert!(store.describe("renamed", "49", r#""chunks": 1"#) && store.delete("name", "49"));
+        assert!(!store.purge("C.49"));
+        assert!(store.delete("renamed", "49") && store.purge("C.49"));
     }
 
     #[test]
@@ -274,7 +386,7 @@ mod tests {
 
     #[test]
     fn an_empty_previous_version_counts_too() {
-        let mut store = Store::new(FeatureLevel::V7, -1);
+        let mut store = Store::new(FeatureLevel(7), -1);
         assert!(store.describe("name", "empty", r#""chunks": 0"#));
         store.upload("name", "new");
 
@@ -283,13 +395,13 @@ mod tests {
 
     #[test]
     fn chunks_that_replaced_no_version_can_be_purged() {
-        let mut store = Store::new(FeatureLevel::V7, -1);
+        let mut store = Store::new(FeatureLevel(7), -1);
         store.upload("first", "a");
         assert!(store.describe("first", "a", r#""chunks": 1"#));
         store.upload("again", "b");
         assert!(store.delete("again", "b"));
         store.upload("again", "c");
-        let mut earlier = Store::new(FeatureLevel::V6, -1);
+        let mut earlier = Store::new(FeatureLevel(6), -1);
         earlier.upload("name", "old");
         earlier.upload("name", "new");
 
@@ -299,7 +411,7 @@ mod tests {
     #[test]
     fn a_full_store_protects_the_chunks_and_accepts_a_deletion() {
         let bytes = Store::replaced(-1).bench.machine.state().bytes;
-        let mut store = Store::new(FeatureLevel::V7, i64::try_from(bytes).unwrap());
+        let mut store = Store::new(FeatureLevel(7), i64::try_from(bytes).unwrap());
         store.upload("name", "old");
         store.upload("name", "new");
         assert!(!store.publish("$O.b.C.more", b"", ""));

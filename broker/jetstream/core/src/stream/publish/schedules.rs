@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::schedule::{Schedule, ScheduleMark};
 use levee_protocol::api::{ApiError, PublishIntent, RareIntent, Rollup, Ttl};
 use levee_protocol::command::Undecodable;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::subject::Subject;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use prost::Message;
 
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
@@ -361,7 +361,7 @@ impl StreamMachine {
 
     /// A message that another subject's schedule produced, or that ends one, was stored on `subject`.
     pub(in crate::stream) fn note_message_of_scheduler(&mut self, subject: &[u8]) {
-        if self.level < FeatureLevel::V3 {
+        if !self.level.schedule_survives_other_schedules() {
             self.schedules.remove(subject);
         }
     }
@@ -395,7 +395,7 @@ impl StreamMachine {
         let scheduler = ending.and_then(|rare| rare.scheduler);
         let subject = scheduler.and_then(|subject| self.messages.subjects.position(subject.as_bytes()));
         let Some(subject) = subject else { return Ok(()) };
-        if self.level < FeatureLevel::V3 {
+        if !self.level.ends_only_the_copied_schedule() {
             self.messages.remove_older(subject, self.messages.last, reads, removals)?;
         } else {
             // A schedule replaces all earlier messages of its subject. Later ones came from other schedules.
@@ -412,7 +412,8 @@ impl StreamMachine {
         &mut self,
         settings: &Settings,
         claim: &RecordRef<'_>,
-        (record, position): (&RecordRef<'_>, u32),
+        record: &RecordRef<'_>,
+        position: u32,
         reads: &mut Reads<'_>,
         removals: &mut Removals,
     ) -> Result<PublishReply, ReadFailed> {
@@ -573,6 +574,7 @@ pub(crate) fn with_rollup(header: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::feature_level::FeatureLevel;
     use std::cell::Cell;
 
     use levee_protocol::api::{PurgeRequest, StreamConfig, SubjectTransform};
@@ -709,7 +711,7 @@ mod tests {
 
     #[test]
     fn a_scheduled_message_leaves_the_schedule_of_its_target_active_from_level_3_on() {
-        for (level, is_active) in [(FeatureLevel::V2, false), (FeatureLevel::V3, true)] {
+        for (level, is_active) in [(FeatureLevel(2), false), (FeatureLevel(3), true)] {
             let mut bench = bench();
             bench.apply(&StreamCommand::RaiseLevel { level });
             publish(&mut bench, "@at 1970-01-01T00:00:05Z", 1, b"later");

@@ -266,7 +266,7 @@ mod tests {
     }
 
     fn live(bench: &Bench) -> impl Iterator<Item = &Record> {
-        bench.view.records().filter(move |record| bench.machine.is_live(record.seq))
+        bench.view.records().filter(move |record| bench.machine.stored().contains(record.seq))
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
                             record.seq >= from && filters.iter().any(|filter| filter.matches(&record.subject))
                         };
                         let expected = live(&searched).find(matches).map(|record| record.seq);
-                        let found = searched.machine.next_match(filters, from, &searched.view).unwrap();
+                        let found = searched.machine.visible_with_expired().next_match(filters, from, &searched.view).unwrap();
                         let found = found.map(|record| record.seq);
                         prop_assert_eq!(found, expected, "{:?} from {}", filters, from);
                     }
@@ -345,7 +345,8 @@ mod tests {
         let look = |texts: &[&str], expected| {
             let filters = filters(texts);
             move |bench: &mut Bench| {
-                let found = bench.machine.next_match(&filters, Seq(5), &bench.view).unwrap();
+                let found =
+                    bench.machine.visible_with_expired().next_match(&filters, Seq(5), &bench.view).unwrap();
                 assert_eq!(found.map(|record| record.seq), Some(Seq(expected)));
             }
         };
@@ -392,7 +393,7 @@ mod tests {
 
         let reads = reads(&mut bench, twice("s.b"));
         assert!(reads < 60, "{reads} messages were read");
-        let is_live = [1, 2, 403, 404, 405, 406].map(|seq| bench.machine.is_live(Seq(seq)));
+        let is_live = [1, 2, 403, 404, 405, 406].map(|seq| bench.machine.stored().contains(Seq(seq)));
         assert_eq!(is_live, [false, false, false, false, true, true]);
     }
 
@@ -406,7 +407,7 @@ mod tests {
             StreamCommand::Purge { now: NOW, request }
         };
 
-        bench.machine.next_match(&filters(&["s.a"]), Seq(2), &bench.view).unwrap();
+        bench.machine.visible_with_expired().next_match(&filters(&["s.a"]), Seq(2), &bench.view).unwrap();
         assert_eq!(noted(&bench), FILTERS_MAX.get());
 
         bench.apply(&purge(990));

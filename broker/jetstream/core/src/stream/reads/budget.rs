@@ -159,7 +159,7 @@ mod tests {
             let found = loop {
                 bench.view.reads.set(0);
                 let portion = view.budgeted(0);
-                let found = machine.next_match(&filters, from, &portion);
+                let found = machine.visible_with_expired().next_match(&filters, from, &portion);
                 assert!(
                     bench.view.reads.get() < SCAN_BUDGET.get() + 10,
                     "{} messages were read",

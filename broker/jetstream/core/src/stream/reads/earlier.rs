@@ -181,7 +181,7 @@ mod tests {
     fn expected(bench: &Bench, subjects: &[String], up_to: Seq) -> Vec<Seq> {
         let mut newest = std::collections::BTreeMap::new();
         for (seq, subject) in (1..=up_to.0).map(Seq).zip(subjects) {
-            if bench.machine.is_live(seq) {
+            if bench.machine.stored().contains(seq) {
                 newest.insert(subject, seq);
             }
         }

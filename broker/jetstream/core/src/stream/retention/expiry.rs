@@ -18,6 +18,7 @@ use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::{Nanos, Timestamp};
 
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::messages::Messages;
 use crate::stream::transactions::{Hold, Transactions};
@@ -71,7 +72,7 @@ impl Expiries {
     /// Registers the newest message to expire at `due`, or below feature level 6 at the end of that slot.
     pub(crate) fn add(&mut self, seq: u64, due: Timestamp, level: FeatureLevel) {
         let number = slot_of(due);
-        let lead = if level >= FeatureLevel::V6 { end_of(number).0 - due.0 } else { 0 };
+        let lead = if level.expires_exactly() { end_of(number).0 - due.0 } else { 0 };
         let lead = u32::try_from(lead).expect("a lead is shorter than a slot");
         self.slots.entry(number).or_default().push(Entry { seq, lead });
         self.current.take_if(|(current, _)| *current == number);
@@ -80,7 +81,7 @@ impl Expiries {
     }
 
     /// Whether a message is listed as due by `now`, in one of the slots for the times from `from` to `to`.
-    fn is_due(&self, seq: u64, (from, to): (Timestamp, Timestamp), now: Timestamp) -> bool {
+    fn is_due(&self, seq: u64, from: Timestamp, to: Timestamp, now: Timestamp) -> bool {
         let mut slots = self.slots.range(slot_of(from)..).take_while(|(number, _)| **number <= slot_of(to));
         slots.any(|(number, slot)| {
             let found = slot.entries.binary_search_by_key(&seq, |entry| entry.seq);
@@ -336,7 +337,7 @@ mod tests {
         let mut expiries = Expiries::default();
         for seq in 1..=10_u64 {
             let due = Timestamp((1000 + (seq % 3).cast_signed() * 1000) * 1_000_000 + 1);
-            expiries.add(seq, due, FeatureLevel::V5);
+            expiries.add(seq, due, FeatureLevel(5));
         }
 
         assert_eq!(expiries.next_due(), Some(Timestamp(1250 * 1_000_000)));
@@ -353,7 +354,7 @@ mod tests {
     fn the_messages_of_one_slot_are_due_at_their_own_times() {
         let mut expiries = Expiries::default();
         for (seq, due) in (1..).zip([30, 10, 20, 10, 40]) {
-            expiries.add(seq, Timestamp(due), FeatureLevel::V6);
+            expiries.add(seq, Timestamp(due), FeatureLevel(6));
         }
 
         assert!(take(&mut expiries, 9).is_empty());
@@ -369,7 +370,7 @@ mod tests {
         let mut rows = BTreeMap::new();
         for seq in 1..=4000_u64 {
             let second = if seq % 5 == 0 { (seq / 100).cast_signed() } else { 100 };
-            let level = if seq < 1000 { FeatureLevel::V5 } else { FeatureLevel::V6 };
+            let level = if seq < 1000 { FeatureLevel(5) } else { FeatureLevel(6) };
             expiries.add(seq, Timestamp(second * 1_000_000_000 - seq.cast_signed() % 7), level);
             if seq % 300 == 0 {
                 take(&mut expiries, (seq / 200).cast_signed() * 1_000_000_000);

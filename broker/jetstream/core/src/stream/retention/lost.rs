@@ -29,7 +29,7 @@ impl StreamMachine {
         live.sort_unstable();
         let (messages, mut removals) = (&mut self.messages, Removals::default());
         for (first, last) in &live {
-            let runs: Vec<(u64, u64)> = messages.deleted.gaps(first.0, last.0).collect();
+            let runs: Vec<(u64, u64)> = messages.deleted.runs_outside(first.0, last.0).collect();
             for (first, last) in runs {
                 messages.deleted.insert_run(first, last);
                 removals.push(first, last);

@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn markers_exceed_the_limit_of_a_full_stream_from_level_7_on() {
-        for (level, markers) in [(FeatureLevel::V6, 1), (FeatureLevel::V7, 4)] {
+        for (level, markers) in [(FeatureLevel(6), 1), (FeatureLevel(7), 4)] {
             let (mut bench, now) = (Bench::default(), Timestamp(1));
             let config = Box::new(StreamConfig {
                 subjects: vec!["s.*".into()],

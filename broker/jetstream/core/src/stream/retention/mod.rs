@@ -19,6 +19,14 @@ use super::view::ReadFailed;
 use crate::consumer::ledger::Settled;
 use crate::consumer::settle::AckState;
 use crate::consumer::{Consumers, Ledger};
+use crate::old_rules::Rules;
+
+/// The messages that retention removes from, with the means to read them and to record what it removed.
+pub(crate) struct Store<'a, 'r> {
+    pub(crate) messages: &'a mut Messages,
+    pub(crate) reads: &'a Reads<'r>,
+    pub(crate) removals: &'a mut Removals,
+}
 
 /// Whether any consumer needs a message with this subject and sequence. Interest retention stores no other
 /// messages, because a consumer that starts after one would never settle it.
@@ -28,7 +36,7 @@ pub(crate) fn is_wanted(consumers: &Consumers, seq: Seq, subject: &[u8]) -> bool
 
 /// Whether a consumer belongs to a mirror or source, and so may share the messages of a work queue.
 pub(crate) fn only_copies(config: &ConsumerConfig, level: FeatureLevel) -> bool {
-    config.direct || (config.sourcing && level >= FeatureLevel::V2)
+    config.direct || (config.sourcing && level.keeps_work_for_copies())
 }
 
 /// Whether a message settled by one consumer may have to be retained for others. In a work queue, that
@@ -43,11 +51,13 @@ pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers, level: Fe
 
 /// Removes the messages that one consumer settled and no other consumer needs.
 pub(crate) fn settled(
-    (policy, may_hold, level): (RetentionPolicy, bool, FeatureLevel),
+    policy: RetentionPolicy,
+    may_hold: bool,
+    level: FeatureLevel,
     consumers: &Consumers,
     by: &ConsumerName,
     settled: &Settled,
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    Store { messages, reads, removals }: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
     if policy == RetentionPolicy::Limits {
         return Ok(());
@@ -62,7 +72,8 @@ pub(crate) fn settled(
     }
     // A work-queue message is done once the consumer that received it settles it, even if another would now
     // match. A copy does not take it from its worker.
-    let all_count = policy == RetentionPolicy::Interest || (by.config.sourcing && level >= FeatureLevel::V2);
+    let all_count =
+        policy == RetentionPolicy::Interest || (by.config.sourcing && level.keeps_work_for_copies());
     let counts = |ledger: &Ledger| all_count || only_copies(&ledger.config, level);
     let mut unwanted = |seq, subject: &[u8]| !may_hold || !consumers.need(Seq(seq), subject, counts);
     for run in &settled.delivered {
@@ -85,18 +96,19 @@ fn defer_span(by: &Ledger, (first, last): (u64, u64), messages: &mut Messages) -
 /// Removes the messages that were retained only for a consumer that was deleted or changed its filters. A
 /// work queue keeps its messages for the next consumer, unless a worker has already settled them.
 pub(crate) fn released(
-    (policy, level): (RetentionPolicy, FeatureLevel),
+    policy: RetentionPolicy,
+    level: FeatureLevel,
     consumers: &Consumers,
     before: &Ledger,
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    store: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
     let is_copy_of_queue =
-        policy == RetentionPolicy::WorkQueue && before.config.sourcing && level >= FeatureLevel::V2;
+        policy == RetentionPolicy::WorkQueue && before.config.sourcing && level.keeps_work_for_copies();
     if policy != RetentionPolicy::Interest && !is_copy_of_queue {
         return Ok(());
     }
     // Releasing a consumer that is caught up costs nothing, however long the stream is.
-    let first = before.first_needed().0.max(messages.first);
+    let first = before.first_needed().0.max(store.messages.first);
     // Messages that another consumer has yet to receive are retained anyway and need no scan.
     // The same holds for this one after a reset, which MQTT sessions with a backlog do often.
     let itself = consumers.get(&before.name).filter(|after| after.filters == before.filters);
@@ -105,65 +117,72 @@ pub(crate) fn released(
         .filter_map(Ledger::needs_all_from)
         .chain(itself.and_then(Ledger::needs_matches_from))
         .min();
-    let last = kept_from.map_or(messages.last, |seq| messages.last.min(seq.0 - 1));
+    let last = kept_from.map_or(store.messages.last, |seq| store.messages.last.min(seq.0 - 1));
     if first > last {
         return Ok(());
     }
-    release((policy, level), consumers, (Some(before), (first, last)), (messages, reads, removals))
+    release(policy, level, consumers, Some(before), (first, last), store)
 }
 
 /// Removes the messages that were retained only for consumers that a promotion could not restore. A work queue keeps those that
 /// no worker has settled.
 pub(crate) fn stranded_released(
-    (policy, level): (RetentionPolicy, FeatureLevel),
+    policy: RetentionPolicy,
+    level: FeatureLevel,
     consumers: &Consumers,
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    store: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
     if policy == RetentionPolicy::Limits || consumers.has_stranded {
         return Ok(());
     }
-    let all = (messages.first, messages.last);
-    release((policy, level), consumers, (None, all), (messages, reads, removals))
+    let all = (store.messages.first, store.messages.last);
+    release(policy, level, consumers, None, all, store)
 }
 
 /// Removes all messages that no consumer needs, when the stream switches to interest retention.
 pub(crate) fn interest_begins(
     level: FeatureLevel,
     consumers: &Consumers,
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    store: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
-    let all = (messages.first, messages.last);
-    release((RetentionPolicy::Interest, level), consumers, (None, all), (messages, reads, removals))
+    let all = (store.messages.first, store.messages.last);
+    release(RetentionPolicy::Interest, level, consumers, None, all, store)
 }
 
 /// Like [`remove_unneeded`], but leaves a long run to a sweep.
 fn release(
-    rules: (RetentionPolicy, FeatureLevel),
+    policy: RetentionPolicy,
+    level: FeatureLevel,
     consumers: &Consumers,
-    (before, run): (Option<&Ledger>, (u64, u64)),
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    before: Option<&Ledger>,
+    run: (u64, u64),
+    store: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
-    if messages.exceeds_step(run) && messages.sweeps.begin(Rule::Unneeded(before.cloned().map(Box::new)), run)
+    if store.messages.exceeds_step(run)
+        && store.messages.sweeps.begin(Rule::Unneeded(before.cloned().map(Box::new)), run)
     {
         return Ok(());
     }
-    remove_unneeded(rules, consumers, (before, run), (messages, reads, removals))
+    remove_unneeded(policy, level, consumers, before, run, store)
 }
 
 /// Removes the [`unneeded`] messages of an inclusive run.
 fn remove_unneeded(
-    rules: (RetentionPolicy, FeatureLevel),
+    policy: RetentionPolicy,
+    level: FeatureLevel,
     consumers: &Consumers,
-    (before, run): (Option<&Ledger>, (u64, u64)),
-    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+    before: Option<&Ledger>,
+    run: (u64, u64),
+    Store { messages, reads, removals }: Store<'_, '_>,
 ) -> Result<(), ReadFailed> {
-    messages.remove_run(run, &mut unneeded(rules, consumers, before), reads, removals)
+    messages.remove_run(run, &mut unneeded(policy, level, consumers, before), reads, removals)
 }
 
 /// Selects the messages that no consumer needs, and that `before` did need, if it is given. A work queue keeps those that match
 /// no worker.
 fn unneeded<'a>(
-    (policy, level): (RetentionPolicy, FeatureLevel),
+    policy: RetentionPolicy,
+    level: FeatureLevel,
     consumers: &'a Consumers,
     before: Option<&'a Ledger>,
 ) -> impl Fn(u64, &[u8]) -> bool + 'a {

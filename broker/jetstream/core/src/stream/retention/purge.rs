@@ -81,7 +81,7 @@ impl Purge {
         if messages.sweeps.spare_newest(&self.filter) && !is_long() {
             return Ok(self);
         }
-        Ok(match machine.newest_unkept(settings, (&self.filter, self.keep), reads)? {
+        Ok(match machine.newest_unkept(settings, &self.filter, self.keep, reads)? {
             Some(seq) => Self { below: seq + 1, keep: 0, ..self },
             None => Self { keep: u64::MAX, ..self },
         })
@@ -305,7 +305,7 @@ const PURGE_CHUNK: u64 = if cfg!(test) { 8 } else { 16 << 10 };
 /// The sequence after the next `count` live messages, starting at `from`.
 pub(super) fn seq_after(messages: &Messages, from: u64, count: u64) -> u64 {
     let mut left = count;
-    for (first, last) in messages.deleted.gaps(from.max(messages.first), messages.last) {
+    for (first, last) in messages.deleted.runs_outside(from.max(messages.first), messages.last) {
         if last - first >= left {
             return first + left;
         }
@@ -458,7 +458,8 @@ mod tests {
             assert_eq!(purged, expected.len() as u64, "{filter}");
             assert!(commands > 3, "{filter}: {commands} commands");
             let machine = &replicas.0.machine;
-            let gone: Vec<u64> = (1..=machine.last_seq().0).filter(|at| !machine.is_live(Seq(*at))).collect();
+            let gone: Vec<u64> =
+                (1..=machine.last_seq().0).filter(|at| !machine.stored().contains(Seq(*at))).collect();
             assert_eq!(gone, expected, "{filter}");
         }
     }

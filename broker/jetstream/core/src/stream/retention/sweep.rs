@@ -6,6 +6,7 @@
 //! From feature level 7 on, a purge or a rollup takes effect at its own entry ([`purged`]), and its steps only correct the counts
 //! and free the space. The other sweeps take effect step by step, so the size limits and expiry wait for them.
 
+mod copies;
 mod kept;
 mod purged;
 mod recount;
@@ -15,13 +16,14 @@ mod step;
 
 use std::collections::VecDeque;
 
-use levee_protocol::api::StreamConfig;
+use levee_protocol::api::{RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 
 pub(crate) use self::recount::Recount;
 pub(crate) use self::rows::StoredSweep;
 use crate::consumer::Ledger;
+use crate::old_rules::Rules;
 use crate::stream::StreamMachine;
 use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
@@ -161,9 +163,11 @@ impl Sweeps {
 
     /// Ends the sweeps that a new configuration calls off. The messages that they have not reached stay.
     pub(in crate::stream) fn call_off(&mut self, before: &Settings, after: &Settings) {
+        let retention = after.config.retention;
         if after.is_frozen {
             self.queue.clear();
-        } else if before.config.retention != after.config.retention {
+        } else if before.config.retention != retention || retention == RetentionPolicy::Limits {
+            // A promotion may choose another retention than that of the origin whose release it has.
             self.queue.retain(|sweep| !matches!(sweep.rule, Rule::Unneeded(_)));
         }
     }
@@ -176,8 +180,8 @@ impl Sweeps {
 impl Messages {
     /// Applies the rules of a feature level from now on.
     pub(crate) fn enable_sweeps(&mut self, level: FeatureLevel) {
-        self.sweeps.is_enabled = level >= FeatureLevel::V6;
-        self.sweeps.are_immediate = level >= FeatureLevel::V7;
+        self.sweeps.is_enabled = level.has_sweeps();
+        self.sweeps.are_immediate = level.purges_at_once();
         self.subjects.omits_single_lists = self.sweeps.is_enabled;
     }
 
@@ -205,7 +209,10 @@ impl Messages {
 
     /// Whether the live messages up to `last` form more runs than one command should list.
     fn has_many_runs(&self, last: u64) -> bool {
-        self.deleted.gaps(self.first, last).zip(0..).any(|(_, earlier)| earlier == self.sweeps.whole_max())
+        self.deleted
+            .runs_outside(self.first, last)
+            .zip(0..)
+            .any(|(_, earlier)| earlier == self.sweeps.whole_max())
     }
 
     /// Leaves the messages of a subject up to `last` to a sweep, if they are many. Returns whether it did.
@@ -228,15 +235,15 @@ impl Messages {
 
 impl StreamMachine {
     /// Replaces [`STEP`] until the next load.
-    #[cfg(test)]
-    pub(crate) fn set_sweep_step(&mut self, step: u64) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn set_sweep_step(&mut self, step: u64) {
         self.messages.sweeps.step = step;
     }
 
     /// Whether ticks have a sweep to continue.
     #[must_use]
     pub fn is_sweeping(&self) -> bool {
-        !self.messages.sweeps.queue.is_empty() && !self.restoring
+        !self.messages.sweeps.queue.is_empty() && !self.restoring && !self.follows_sweeps()
     }
 
     /// Whether a sweep is still putting the configuration into effect.
@@ -278,7 +285,8 @@ impl StreamMachine {
     /// Brings the subjects within their limit, which was `before`, and their lists in line with it.
     pub(in crate::stream) fn adopt_subject_limit(
         &mut self,
-        (before, settings): (Option<u64>, &Settings),
+        before: Option<u64>,
+        settings: &Settings,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
@@ -306,7 +314,7 @@ impl StreamMachine {
         self.advance_sweep(settings, u64::MAX, reads, removals)
     }
 
-    /// Takes the first sweep one step further, or by at most `count` messages.
+    /// Takes the first sweep one step further, or by at most `count` messages. A standby leaves that to its origin.
     pub(in crate::stream) fn advance_sweep(
         &mut self,
         settings: &Settings,
@@ -314,6 +322,9 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        if self.follows_sweeps() {
+            return Ok(());
+        }
         self.advance_sweep_at(0, settings, count, reads, removals)
     }
 
@@ -329,7 +340,7 @@ impl StreamMachine {
         let Some(mut sweep) = self.messages.sweeps.queue.remove(position) else { return Ok(()) };
         let (count, before) = (count.clamp(1, self.messages.step_max()), removals.count);
         self.messages.sweeps.is_in_purge_step = sweep.is_purge();
-        self.step((&mut sweep, count), settings, reads, removals)?;
+        self.step(&mut sweep, count, settings, reads, removals)?;
         self.messages.sweeps.is_in_purge_step = false;
         self.messages.resolve_bounds(reads)?;
         sweep.removed += removals.count - before;
@@ -343,8 +354,8 @@ impl StreamMachine {
         Ok(())
     }
 
-    /// Completes the sweeps before a fence, which refuses publishes anyway: the other site would not continue them. Its
-    /// promotion does enforce the limit per subject.
+    /// Completes the sweeps before a fence, which refuses publishes anyway: the other site may be unable to continue them.
+    /// Its promotion does enforce the limit per subject.
     pub(in crate::stream) fn finish_sweeps(&mut self, reads: &Reads<'_>) -> Result<Removals, ReadFailed> {
         let mut removals = Removals::default();
         let Some(settings) = self.settings.clone() else { return Ok(removals) };

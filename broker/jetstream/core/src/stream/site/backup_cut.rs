@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use levee_protocol::api::backup::{Base, CutHead, Page, ShrunkRange};
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{StreamConfig, StreamSource};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{OriginState, RemovedId};
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
@@ -58,7 +57,7 @@ impl BackupDraft {
         let Self { mut cut, shrunk, first, deleted, consumer_pages, removed_ids } = self;
         let ranges = shrunk.into_iter().map(|(index, from, last)| ShrunkRange {
             index,
-            live: deleted.gaps(from.max(first), last).collect(),
+            live: deleted.runs_outside(from.max(first), last).collect(),
         });
         add_pages(&mut cut.pages, ranges, |page| &mut page.shrunk);
         cut.pages.extend(consumer_pages);
@@ -92,14 +91,14 @@ impl Site<'_> {
         };
         let mut head = head.to_response();
         // A standby does not learn why its origin removed a message.
-        if self.level >= FeatureLevel::V7 && self.role() != Role::Standby {
+        if self.role() != Role::Standby {
             carried.recent_removals.to_log().append_to(&mut head);
         }
         let (through, shrunk) = continued.unwrap_or_default();
         let (messages, mut consumer_pages) = (self.messages, Vec::new());
         let consumers = self.replicated_consumers().filter_map(|name| self.replicated_consumer(name));
         add_pages(&mut consumer_pages, consumers, |page| &mut page.consumers);
-        let (is_live, with_batches) = (|seq| self.messages.is_live(seq), self.level >= FeatureLevel::V4);
+        let is_live = |seq| self.messages.is_live(seq);
         let removed_to = if messages.deleted.is_empty() { messages.first } else { u64::MAX };
         BackupDraft {
             cut: BackupCut { pages: vec![head], from: Seq(through).next() },
@@ -107,7 +106,7 @@ impl Site<'_> {
             deleted: if shrunk.is_empty() { DeletedSet::default() } else { messages.deleted.clone() },
             shrunk,
             consumer_pages,
-            removed_ids: carried.removed_ids(0..=removed_to, is_live, with_batches),
+            removed_ids: carried.removed_ids(0..=removed_to, is_live, true),
         }
     }
 
@@ -136,6 +135,7 @@ impl Site<'_> {
             last_msg_id: Some(carried.last_msg_id.to_owned()),
             uncommitted: Some(self.uncommitted()).filter(|runs| !runs.is_empty()),
             transactions: self.transaction_summary(),
+            sweeps: self.messages.sweeps.for_copies(),
         }
     }
 

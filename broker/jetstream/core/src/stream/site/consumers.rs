@@ -20,6 +20,7 @@ use crate::consumer::carried::{self, Identity};
 use crate::consumer::ledger::parse_filters;
 use crate::consumer::{Consumers, CreateRequest, Ledger, restored_ack_state, update};
 use crate::mirror::readers;
+use crate::old_rules::{Rules, is_carried, takes_fewer_replicas};
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
@@ -44,8 +45,7 @@ impl<'a> Site<'a> {
     /// know its origin's consumers yet.
     #[must_use]
     pub fn awaits_consumer(self, name: &ConsumerName) -> bool {
-        let is_new = self.level >= FeatureLevel::V4
-            && self.state.parked.is_empty()
+        let is_new = self.state.parked.is_empty()
             && self.state.standby().is_some_and(|standby| !standby.has_caught_up);
         let is_imported = self.config().and_then(StreamConfig::standby_of) == Some(IMPORT_SITE);
         if is_imported {
@@ -77,13 +77,13 @@ impl<'a> Site<'a> {
     pub(crate) fn replicated_consumers(self) -> impl Iterator<Item = &'a ConsumerName> {
         let is_frozen = self.is_frozen();
         let own = self.consumers.iter();
-        let own = own.filter(move |(_, ledger)| !is_frozen && ledger.config().is_carried(self.level));
+        let own = own.filter(move |(_, ledger)| !is_frozen && is_carried(ledger.config(), self.level));
         own.map(|(name, _)| name).chain(self.state.parked.keys())
     }
 
     /// The stream's own consumer of this name, if it is of a kind that moves with the stream.
     pub(super) fn carried_consumer(self, name: &ConsumerName) -> Option<&'a Ledger> {
-        self.consumers.get(name).filter(|ledger| ledger.config().is_carried(self.level))
+        self.consumers.get(name).filter(|ledger| is_carried(ledger.config(), self.level))
     }
 
     /// The state of a consumer that a standby gets.
@@ -119,11 +119,11 @@ impl<'a> Site<'a> {
                 conflicts.push(conflict(name, ConflictEffect::Replaced, reason));
             }
         }
-        let rules = self.rules_for_restoring(promoted);
+        let rules = rules_for_restoring(promoted);
         for name in self.replicated_consumers() {
             let Some(state) = self.replicated_consumer(name) else { continue };
             let is_stranded = !self.is_frozen() && self.state.parked.contains_key(name);
-            match self.restored((name, &state), &others, &rules, 0) {
+            match self.restored(name, &state, &others, &rules, 0) {
                 restored if is_stranded => {
                     let why = restored.err().map(|why| format!(" ({why})")).unwrap_or_default();
                     let reason = format!(
@@ -137,12 +137,8 @@ impl<'a> Site<'a> {
                     others.insert(name.clone(), ledger);
                 }
                 Err(why) => {
-                    let fate = if self.level >= FeatureLevel::V3 {
-                        "a promotion leaves it parked"
-                    } else {
-                        "a promotion drops it until `levee upgrade finalize` has raised the feature level to 3"
-                    };
-                    conflicts.push(conflict(name, ConflictEffect::Blocked, format!("{why}; {fate}")));
+                    let reason = format!("{why}; a promotion leaves it parked");
+                    conflicts.push(conflict(name, ConflictEffect::Blocked, reason));
                 }
             }
         }
@@ -166,20 +162,11 @@ impl<'a> Site<'a> {
         parked.contains_key(name) || (promoted.retention != RetentionPolicy::Limits && !parked.is_empty())
     }
 
-    /// The configuration that parked consumers are validated against. Limits and subjects bind a consumer only when it is
-    /// created, and the origin's may have changed since.
-    fn rules_for_restoring(self, promoted: &StreamConfig) -> StreamConfig {
-        if self.level < FeatureLevel::V3 {
-            return promoted.clone();
-        }
-        let consumer_limits = ConsumerLimits::default();
-        StreamConfig { subjects: Vec::new(), max_consumers: -1, consumer_limits, ..promoted.clone() }
-    }
-
-    /// The consumer that a promotion makes of a document, or why it can not. Below level 3 this only predicts the result.
+    /// The consumer that a promotion makes of a document, or why it can not.
     fn restored(
         self,
-        (name, state): (&ConsumerName, &ConsumerState),
+        name: &ConsumerName,
+        state: &ConsumerState,
         others: &Consumers,
         rules: &StreamConfig,
         log_index: u64,
@@ -188,20 +175,13 @@ impl<'a> Site<'a> {
             .map_err(|error| format!("this release can not read it: {error}"))?;
         self.fit_to_messages(&mut consumer);
         let ArchivedConsumer { mut config, state } = consumer;
-        let mut adaptation = readers::remote_site(&config).map(|site| {
+        let adaptation = readers::remote_site(&config).map(|site| {
             format!(
                 "it keeps messages for a stream in site {site}, which must then read from the promoted stream"
             )
         });
-        if self.level >= FeatureLevel::V3 {
-            readers::forget_group(&mut config);
-            adaptation = fit_replicas(&mut config, rules).or(adaptation);
-        } else if readers::restored(&config, rules.retention).is_none() {
-            if rules.retention == RetentionPolicy::WorkQueue {
-                return Err("it keeps messages for a mirror or source".to_owned());
-            }
-            adaptation = None;
-        }
+        readers::forget_group(&mut config);
+        let adaptation = fit_replicas(&mut config, rules, self.level).or(adaptation);
         let defaults = self.settings.and_then(|settings| settings.consumer_defaults_at(self.level));
         let ack_state = restored_ack_state(&config.in_effect(defaults.map(Arc::as_ref)), &state)?;
         let (action, now) = (ConsumerCreateAction::Create, self.clock);
@@ -233,7 +213,7 @@ impl<'a> Site<'a> {
             && consumer.config.deliver_policy == DeliverPolicy::ByStartSequence;
         let last = match waits_for_its_start {
             false => last,
-            true if self.level < FeatureLevel::V3 => return,
+            true if !self.level.promotes_every_consumer() => return,
             // A reader's consumer advances without deliveries.
             true => last.max(Seq(consumer.config.opt_start_seq.saturating_sub(1))),
         };
@@ -265,7 +245,7 @@ impl SiteMut<'_> {
             if let Some(ledger) = self.read().carried_consumer(&name) {
                 let state = self
                     .read()
-                    .document(ledger, (self.level >= FeatureLevel::V3).then(|| Identity::of(ledger)));
+                    .document(ledger, self.level.promotes_every_consumer().then(|| Identity::of(ledger)));
                 self.state.park(name.clone(), state);
             }
             deleted.extend(self.drop_consumer(&name));
@@ -283,10 +263,10 @@ impl SiteMut<'_> {
         let local = self.consumers.keys().filter(|name| self.read().is_replaced(name, promoted));
         let replaced: Vec<ConsumerName> = local.cloned().collect();
         let mut events: Vec<Event> = replaced.iter().filter_map(|name| self.drop_consumer(name)).collect();
-        let (rules, mut archived) = (self.read().rules_for_restoring(promoted), Vec::new());
+        let (rules, mut archived) = (rules_for_restoring(promoted), Vec::new());
         for (name, state) in self.state.take_parked() {
-            if self.level >= FeatureLevel::V3 {
-                match self.read().restored((&name, &state), self.consumers, &rules, log_index) {
+            if self.level.promotes_every_consumer() {
+                match self.read().restored(&name, &state, self.consumers, &rules, log_index) {
                     Ok(Restored { ledger, .. }) => {
                         self.consumers.insert(name.clone(), ledger);
                         events.push(Event::ConsumerCreated { name });
@@ -316,8 +296,8 @@ impl SiteMut<'_> {
         }
         self.state.dirty_parked.insert(name.clone());
         self.note_stranded();
-        let store = (&mut *self.messages, reads, removals);
-        retention::stranded_released((settings.config.retention, self.level), self.consumers, store)?;
+        let store = retention::Store { messages: &mut *self.messages, reads, removals };
+        retention::stranded_released(settings.config.retention, self.level, self.consumers, store)?;
         self.messages.resolve_bounds(reads)?;
         Ok(true)
     }
@@ -336,14 +316,21 @@ impl SiteMut<'_> {
 }
 
 /// Consumers share their stream's replicas, so a number that does not fit the stream can go. Returns what has changed.
-fn fit_replicas(config: &mut ConsumerConfig, stream: &StreamConfig) -> Option<String> {
+fn fit_replicas(config: &mut ConsumerConfig, stream: &StreamConfig, level: FeatureLevel) -> Option<String> {
     let (asked, has) = (config.num_replicas, stream.num_replicas);
-    let fits = asked == 0 || asked == has || (asked < has && stream.retention == RetentionPolicy::Limits);
+    let fits = asked == 0 || asked == has || (asked < has && takes_fewer_replicas(stream, level));
     if fits {
         return None;
     }
     config.num_replicas = 0;
     Some(format!("it asks for {asked} replicas, and gets the {has} of the promoted stream"))
+}
+
+/// The configuration that parked consumers are validated against. Limits and subjects bind a consumer only when it is created, and
+/// the origin's may have changed since.
+fn rules_for_restoring(promoted: &StreamConfig) -> StreamConfig {
+    let consumer_limits = ConsumerLimits::default();
+    StreamConfig { subjects: Vec::new(), max_consumers: -1, consumer_limits, ..promoted.clone() }
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
-use levee_protocol::feed::{Cut, CutState, TransactionTable};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Cut, CutState, Sweep, TransactionTable};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
@@ -18,6 +19,7 @@ use super::effects::{Effect, Effects};
 use super::point::Reach;
 use super::role::{Standby, UnreachedCut};
 use super::{Site, SiteMut};
+use crate::old_rules::Rules;
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::messages::{Messages, Removals};
@@ -47,6 +49,9 @@ pub(super) struct PendingCut {
     /// Likewise. Feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) transactions: Option<TransactionTable>,
+    /// Likewise. Feature level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sweeps: Vec<Sweep>,
 }
 
 /// The sequences whose removal is deferred.
@@ -61,7 +66,7 @@ impl Default for Deferred {
 
 impl Deferred {
     fn insert(&mut self, first: u64, last: u64) {
-        let new: Vec<(u64, u64)> = self.0.gaps(first, last).collect();
+        let new: Vec<(u64, u64)> = self.0.runs_outside(first, last).collect();
         for (first, last) in new {
             self.0.insert_run(first, last);
         }
@@ -134,12 +139,16 @@ impl SiteMut<'_> {
         let mut effects = Effects::default();
         let new = new.and_then(|new| self.read().known_of_cut(new));
         let (new, last, point) =
-            (new.as_deref(), self.messages.last, self.read().has_points().then_some(before));
+            (new.as_deref(), self.messages.last, self.level.has_promotion_points().then_some(before));
         if new.is_none() && self.state.cut().is_none() {
             return Ok(effects);
         }
         let Some(standby) = self.state.edit_standby() else { return Ok(effects) };
         let mut cut = standby.next_cut(new, before, point);
+        let has_sweeps = self.level >= FeatureLevel::V8;
+        if let Some(new) = new.filter(|_| has_sweeps) {
+            cut.sweeps.clone_from(&new.sweeps);
+        }
         let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
         if last < cut.seq {
             for (first, end) in runs.take_while(|(first, _)| *first <= last) {
@@ -156,7 +165,10 @@ impl SiteMut<'_> {
             let deferred = standby.deferred.take();
             self.remove_all(cut.below, deferred.into_iter(), reads, removals)?;
             self.remove_all(0, runs, reads, removals)?;
-            if self.read().has_points() {
+            if has_sweeps {
+                self.messages.sweeps.follow(&cut.sweeps, last);
+            }
+            if self.level.has_promotion_points() {
                 self.take_cut_state(cut, &mut effects);
             }
         }
@@ -224,6 +236,7 @@ impl SiteMut<'_> {
         let (limits, messages, now) = (Limits::of(origin), &mut *self.messages, self.clock);
         let is_deferred = |seq: u64| seq < cut.below || deferred.0.contains(seq);
         let may_roll_up = origin.allow_rollup_hdrs && !origin.deny_purge;
+        let has_wildcards = may_roll_up && self.level.rolls_up_wildcards();
         let is_keyed = may_roll_up || limits.per_subject.is_some();
         let stored =
             (first_seq..=messages.last).zip(1..block.count()).filter(|_| is_keyed && first_seq <= point);
@@ -242,14 +255,29 @@ impl SiteMut<'_> {
                 rolled_up = seq;
             }
             let rolls_up = matches!(rollup, Some(Rollup::Subject));
+            let wildcard = Rollup::wildcard(record.subject, record.header).filter(|_| has_wildcards);
+            // The origin has yet to remove a part of what a large rollup replaces.
+            let rule = if wildcard.is_some() { Sweep::PURGE } else { Sweep::ROLLUP };
+            let is_own = |sweep: &&Sweep| rolls_up && sweep.rule == rule && sweep.subject == record.subject;
+            if let Some(sweep) = cut.sweeps.iter().rfind(is_own) {
+                messages.sweeps.follow_rollup(sweep, seq - 1);
+            }
             let kept = if rolls_up { 1 } else { limits.per_subject.unwrap_or(u64::MAX) };
             let kept = kept.saturating_add(late.get(record.subject).copied().unwrap_or(0));
-            while messages.subjects.at(subject).count > kept {
-                let oldest = messages.oldest_of(subject, reads)?;
-                if oldest.seq >= seq || !is_deferred(oldest.seq) {
-                    break;
+            let others: Vec<u32> = wildcard
+                .iter()
+                .flat_map(|filter| messages.subjects.matching_below(filter, seq))
+                .filter_map(|entry| messages.subjects.position(entry.subject()))
+                .filter(|other| *other != subject)
+                .collect();
+            for (subject, kept) in others.into_iter().map(|other| (other, 0)).chain([(subject, kept)]) {
+                for _ in kept..messages.subjects.at(subject).count {
+                    let oldest = messages.oldest_of(subject, reads)?;
+                    if oldest.seq >= seq || !is_deferred(oldest.seq) {
+                        break;
+                    }
+                    messages.remove_indexed(subject, oldest, removals);
                 }
-                messages.remove_indexed(subject, oldest, removals);
             }
         }
         // A key's old value may be the oldest message while another made room at the origin. So with keys, the stream's limits
@@ -281,6 +309,12 @@ impl SiteMut<'_> {
         deferred.insert(0, (1, cut.below.saturating_sub(1).min(self.messages.last)));
         self.remove_settled(settings, &deferred, reads, removals)?;
         remove_surplus(self.messages, &settings.limits, &deferred, reads, removals)?;
+        // Likewise the messages that the origin's sweeps had yet to remove.
+        if settings.limits.are_exceeded(self.messages) {
+            let (releases, last) = (settings.config.retention != RetentionPolicy::Limits, self.messages.last);
+            let sweeps = cut.sweeps.iter().filter(|sweep| releases || sweep.rule != Sweep::RELEASE);
+            self.messages.sweeps.adopt(sweeps, last);
+        }
         self.messages.resolve_bounds(reads)
     }
 

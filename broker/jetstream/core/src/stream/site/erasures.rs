@@ -6,12 +6,12 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Erasures;
 use levee_protocol::ids::Seq;
 use serde::{Deserialize, Serialize};
 
 use super::{Site, SiteMut};
+use crate::old_rules::Rules;
 use crate::stream::{Change, Outcome, Reply};
 use crate::threshold::Threshold;
 
@@ -68,7 +68,7 @@ impl Site<'_> {
 
 impl SiteMut<'_> {
     pub(super) fn follow_erasures(&mut self, Erasures { count, seqs }: &Erasures) {
-        if self.level < FeatureLevel::V3 {
+        if !self.level.replicates_erasures() {
             return;
         }
         let log = &mut self.state.edit().erasures;
@@ -93,7 +93,7 @@ impl SiteMut<'_> {
         } else if let (StreamCommand::EraseMessage { seq, .. }, Reply::Deleted) = (command, &outcome.reply) {
             outcome.erased.push(*seq);
             // A promoted stream's former origin is about to become its standby.
-            if self.read().is_replicated() && self.level >= FeatureLevel::V3 {
+            if self.read().is_replicated() && self.level.replicates_erasures() {
                 let log = &mut self.state.edit().erasures;
                 log.count += 1;
                 log.push(seq.0);

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::api::{ApiError, StreamConfig, StreamSource};
 use levee_protocol::archive::consumer::ArchivedConsumer;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Changes, OriginState, SourcePosition};
 use levee_protocol::ids::ConsumerName;
 
@@ -13,6 +12,7 @@ use super::effects::{Effect, Effects};
 use super::point::Reach;
 use super::{Site, SiteMut};
 use crate::consumer::restored_ack_state;
+use crate::old_rules::Rules;
 use crate::stream::ReadFailed;
 use crate::stream::earlier_positions::is_earlier_position;
 use crate::stream::messages::Removals;
@@ -70,7 +70,7 @@ impl Site<'_> {
         let Some(origin) = self.state.followed_config().filter(|_| !positions.is_empty()) else {
             return;
         };
-        let mirror = (origin.mirror.is_some() && self.level >= FeatureLevel::V4).then(String::new);
+        let mirror = (origin.mirror.is_some() && self.level.hands_over_mirror_positions()).then(String::new);
         let keys: BTreeSet<String> = origin.sources.iter().map(StreamSource::key).chain(mirror).collect();
         for position in positions {
             let key = &position.key;
@@ -108,7 +108,7 @@ impl SiteMut<'_> {
         let mut effects = Effects::default();
         self.read().follow_sources(&changes.sources, &mut effects);
         self.follow_terms(changes);
-        if let Some(id) = changes.last_msg_id.as_ref().filter(|_| self.level >= FeatureLevel::V4) {
+        if let Some(id) = changes.last_msg_id.as_ref().filter(|_| self.level.follows_removed_messages()) {
             effects.push(Effect::SetLastMsgId(id.clone()));
         }
         changes.erasures.iter().for_each(|erasures| self.follow_erasures(erasures));
@@ -118,7 +118,7 @@ impl SiteMut<'_> {
         }
         effects.extend(self.follow_cut(changes.cut.as_deref(), self.messages.last, reads, removals)?);
         if changes.origin.is_some()
-            && self.read().has_points()
+            && self.level.has_promotion_points()
             && let Some(standby) = self.state.edit_standby()
             && let Some(cut) = &mut standby.cut
         {

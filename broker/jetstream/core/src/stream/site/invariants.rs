@@ -1,16 +1,15 @@
 //! What a stream's role implies for the rest of its state.
 
 use levee_protocol::api::site::Role;
-use levee_protocol::feature_level::FeatureLevel;
 
 use super::Site;
 use crate::invariants::{Checked, require};
+use crate::old_rules::Rules;
 
 impl Site<'_> {
     pub(in crate::stream) fn check_role(self) -> Checked {
         let role = self.role();
-        let follows =
-            self.level >= FeatureLevel::V2 && self.config().is_some_and(|it| it.standby_of().is_some());
+        let follows = self.level.has_standbys() && self.config().is_some_and(|it| it.standby_of().is_some());
         require(
             self.is_frozen() == (follows || role == Role::Fenced),
             "exactly the standbys and the fenced streams refuse writes",

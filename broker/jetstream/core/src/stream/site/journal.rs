@@ -12,6 +12,7 @@ use levee_protocol::ids::ConsumerName;
 
 use super::SiteMut;
 use crate::feed::retained::Retained;
+use crate::old_rules::is_carried;
 use crate::stream::{Change, Event, MessageView, Outcome};
 use crate::threshold::Threshold;
 
@@ -138,7 +139,7 @@ impl SiteMut<'_> {
                 | Event::TransactionEnded
                 | Event::Released => {}
             }
-            if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_carried(self.level))
+            if matches!(event, Event::ConsumerDeleted { config, .. } if is_carried(config, self.level))
                 || matches!(event, Event::ConsumerUpdated { name } if self.read().carried_consumer(name).is_none())
             {
                 self.state.journal.names_version = self.state.journal.version;

@@ -7,7 +7,6 @@ use std::ops::ControlFlow;
 
 use levee_protocol::api::site::{DIVERGED_FROM_KEY, IMPORT_SITE, SetAside, diverged_config, diverged_name};
 use levee_protocol::api::{PublishIntent, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::FetchAnswer;
 use levee_protocol::record::BlockBuilder;
@@ -18,6 +17,7 @@ use super::effects::{Effect, Effects};
 use super::role::UnreachedCut;
 use super::{Site, SiteMut};
 use crate::feed::seed::{finished, is_full, push};
+use crate::old_rules::Rules;
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::messages::Removals;
@@ -144,7 +144,7 @@ impl<'a> Site<'a> {
 
     /// Whether this standby was created for another stream's late arrivals. It has no origin to take over from.
     pub(super) fn takes_late_arrivals(self, standby: &StreamConfig) -> bool {
-        self.level >= FeatureLevel::V4
+        self.level.has_promotion_points()
             && standby.standby_of() == Some(IMPORT_SITE)
             && standby.restoring_from().is_none()
             && standby.metadata.contains_key(DIVERGED_FROM_KEY)

@@ -7,7 +7,6 @@
 
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::MessageStamp;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
@@ -16,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CommonState, Site, SiteMut};
 use crate::invariants::{Checked, may_scan, require};
+use crate::old_rules::Rules;
 use crate::stream::Change;
 
 /// A lease with so many spans records no more times. A feed never waits if its reports lag by fewer writes than fit.
@@ -115,11 +115,10 @@ impl<'a> Site<'a> {
 
     /// Whether a contact at that sequence is worth a renewal.
     pub(crate) fn is_lease_due(self, standby: &RemoteStream, contact_seq: u64) -> bool {
-        self.level >= FeatureLevel::V5
-            && self.lease(standby).is_none_or(|lease| {
-                lease.spans.get(RENEWED_MIN - 1).is_some_and(|span| span.last <= contact_seq)
-                    || lease.end().is_some_and(|end| end < contact_seq)
-            })
+        self.lease(standby).is_none_or(|lease| {
+            lease.spans.get(RENEWED_MIN - 1).is_some_and(|span| span.last <= contact_seq)
+                || lease.end().is_some_and(|end| end < contact_seq)
+        })
     }
 
     /// The last sequence that a standby's lease covers, unless it covers all.
@@ -154,14 +153,12 @@ impl<'a> Site<'a> {
         }
         // It has never subscribed, but it may have been the origin before. A standby may have replaced the one that it followed.
         let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
-        self.level >= FeatureLevel::V5
-            && self.state.standby().is_none()
-            && seq > fork.map_or(0, |fork| fork.after_seq)
+        self.state.standby().is_none() && seq > fork.map_or(0, |fork| fork.after_seq)
     }
 
     pub(in crate::stream) fn check_leases(self) -> Checked {
         let leases = &self.state.common.leases;
-        require(leases.is_empty() || self.level >= FeatureLevel::V5, "leases need feature level 5")?;
+        require(leases.is_empty() || self.level.has_leases(), "leases need feature level 5")?;
         for (at, lease) in leases.iter().enumerate() {
             require(
                 leases[..at].iter().all(|other| other.standby != lease.standby),
@@ -185,7 +182,7 @@ impl SiteMut<'_> {
             StreamCommand::Site { command: SiteCommand::AddStandby(standby), .. } => (standby, u64::MAX),
             _ => return,
         };
-        if self.level < FeatureLevel::V5 || !self.read().standbys().contains(standby) {
+        if !self.level.has_leases() || !self.read().standbys().contains(standby) {
             return;
         }
         let CommonState { leases, standbys, .. } = self.state.edit();
@@ -201,7 +198,7 @@ impl SiteMut<'_> {
     }
 
     /// Gives a lease to each standby that was registered below feature level 5.
-    pub(in crate::stream) fn grant_leases(&mut self) {
+    pub(crate) fn grant_leases(&mut self) {
         for standby in self.read().standbys().clone() {
             self.state.edit().leases.push(Lease { standby, spans: Vec::new() });
         }
@@ -254,6 +251,8 @@ fn visit_stored(block: &Block, changes: &[Change], mut visit: impl FnMut(u64, Ti
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::feature_level::FeatureLevel;
+
     use super::*;
     use crate::invariants::assert_noticed;
     use crate::stream::StreamMachine;
@@ -267,7 +266,7 @@ mod tests {
 
     fn with_a_lease() -> StreamMachine {
         let mut stream = valid();
-        stream.level = FeatureLevel::V5;
+        stream.level = FeatureLevel(5);
         add_lease(&mut stream);
         stream
     }
@@ -278,7 +277,7 @@ mod tests {
             with_a_lease,
             check,
             &[
-                ("leases need", |it| it.level = FeatureLevel::V4),
+                ("leases need", |it| it.level = FeatureLevel(4)),
                 ("one lease", add_lease),
                 ("bounded", |it| it.site.common.leases[0].spans.resize(SPANS_MAX + 2, WRITE)),
                 ("assigned", |it| it.site.common.leases[0].spans[0].last = 5),

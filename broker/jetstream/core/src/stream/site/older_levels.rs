@@ -1,31 +1,35 @@
-//! The rules of a standby below feature level 4. They are released, and must not change.
+//! The rules of a standby at older feature levels. They are released, and must not change.
 //!
 //! | level | the standby |
 //! |---|---|
 //! | 2 | has no cuts, because its origin holds the removals back |
 //! | 3 | defers removals until a cut, but has no promotion point, so a promotion keeps all that has arrived |
+//! | up to 7 | does not keep the ends of its origin's gaps |
 //!
 //! A replica of an older release drops the fields that it does not know, and all replicas must agree. So those are dropped here,
 //! before the present rules see them. A cut that began at level 3 stays without a point until it is reached.
 
 use std::borrow::Cow;
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Cut, OriginState};
 
 use super::Site;
 use super::effects::{Effect, Effects};
 use super::role::UnreachedCut;
+use crate::old_rules::Rules;
 
 impl Site<'_> {
     /// An origin's state, as far as the stream's level knows it.
     pub(super) fn known_of_origin(self, mut origin: OriginState) -> OriginState {
-        if self.level >= FeatureLevel::V4 {
+        if !self.level.records_gap_ends() {
+            origin.lineage.promotions.iter_mut().for_each(|promotion| promotion.gap_end = 0);
+        }
+        if self.level.records_succession() {
             return origin;
         }
         for promotion in &mut origin.lineage.promotions {
             (promotion.is_lossless, promotion.open_from, promotion.committed_at) = (false, 0, 0);
-            if self.level < FeatureLevel::V3 {
+            if !self.level.marks_rollbacks() {
                 (promotion.is_rollback, promotion.last_time) = (false, 0);
             }
         }
@@ -34,16 +38,11 @@ impl Site<'_> {
 
     /// A cut, as far as the stream's level knows it.
     pub(super) fn known_of_cut<'a>(self, cut: &'a Cut) -> Option<Cow<'a, Cut>> {
-        if self.level >= FeatureLevel::V4 {
+        if self.level.has_promotion_points() {
             return Some(Cow::Borrowed(cut));
         }
-        (self.level >= FeatureLevel::V3)
+        (self.level.has_cuts())
             .then(|| Cow::Owned(Cut { origin_removed: 0, state: None, transactions: None, ..cut.clone() }))
-    }
-
-    /// Whether a new cut gets a promotion point, and a reached one sets the standby's state.
-    pub(super) fn has_points(self) -> bool {
-        self.level >= FeatureLevel::V4
     }
 
     /// Without a point, a block is confirmed only if its first run of messages, which ends at `run_end`, is all of it.

@@ -6,12 +6,12 @@
 use std::ops::Range;
 
 use levee_protocol::api::{PublishIntent, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::topic::ProducerBatch;
 
 use super::cut::PendingCut;
 use super::{Site, SiteMut};
+use crate::old_rules::Rules;
 use crate::stream::topic::Producers;
 
 /// How far the point can move towards a cut.
@@ -108,7 +108,7 @@ impl Site<'_> {
 
     /// The producer's batch that begins with a record of this standby's origin, and its number of records.
     pub(in crate::stream) fn batch_begun_by(self, record: &RecordRef<'_>) -> Option<(ProducerBatch, u32)> {
-        let origin = self.recorded_lineage().filter(|_| self.level >= FeatureLevel::V3)?;
+        let origin = self.recorded_lineage().filter(|_| self.level.follows_producers())?;
         ProducerBatch::of_header(record.header, origin.born)
     }
 }

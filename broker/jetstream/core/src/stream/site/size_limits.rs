@@ -5,9 +5,9 @@
 
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{DiscardPolicy, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 
 use super::{Site, SiteMut};
+use crate::old_rules::Rules;
 use crate::stream::retention::limits::Limits;
 use crate::stream::{Event, Outcome};
 
@@ -22,7 +22,7 @@ impl Site<'_> {
     /// The origin's `new` configuration with the standby's present size limits, where those evict less. `None` if none does.
     pub(super) fn interim_config(self, new: &StreamConfig) -> Option<Box<StreamConfig>> {
         // The client of an import decides when that is complete, and with which configuration.
-        if self.level < FeatureLevel::V6 || self.config()?.standby_of() == Some(IMPORT_SITE) {
+        if !self.level.defers_lower_limits() || self.config()?.standby_of() == Some(IMPORT_SITE) {
             return None;
         }
         let old = self.origin_config()?;

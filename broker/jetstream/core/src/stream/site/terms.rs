@@ -1,16 +1,16 @@
 //! Records the [`Terms`] in which a stream assigns its sequences. A standby has those of its origin. Feature level 5.
 
 use levee_protocol::api::site::terms::{TERMS_MAX, Term, TermReport, Terms};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Changes;
 
 use super::{Site, SiteMut};
 use crate::invariants::{Checked, require};
+use crate::old_rules::Rules;
 
 impl<'a> Site<'a> {
     fn is_between_terms(self, raft_term: u64) -> bool {
         self.state.common.raft_term != Some(raft_term)
-            && self.level >= FeatureLevel::V5
+            && self.level.has_terms()
             && self.state.standby().is_none()
     }
 
@@ -34,7 +34,7 @@ impl<'a> Site<'a> {
     pub(in crate::stream) fn check_terms(self) -> Checked {
         let terms = self.terms().as_slice();
         let Some(latest) = terms.last() else { return Ok(()) };
-        require(self.level >= FeatureLevel::V5, "terms need feature level 5")?;
+        require(self.level.has_terms(), "terms need feature level 5")?;
         require(
             terms.len() <= TERMS_MAX && terms.is_sorted_by(|one, next| one.after_seq < next.after_seq),
             "the terms are ascending and bounded",
@@ -62,7 +62,7 @@ impl SiteMut<'_> {
     /// An origin sends its terms with each state. If it records none, the known ones must go, or the last would seem to go on.
     pub(super) fn follow_terms(&mut self, changes: &Changes) {
         let terms = Terms::among(&changes.sources);
-        if self.level >= FeatureLevel::V5 && (changes.origin.is_some() || !terms.is_empty()) {
+        if self.level.has_terms() && (changes.origin.is_some() || !terms.is_empty()) {
             self.state.edit().terms = terms;
         }
     }
@@ -70,14 +70,15 @@ impl SiteMut<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use levee_protocol::feature_level::FeatureLevel;
+
     use crate::invariants::assert_noticed;
     use crate::stream::StreamMachine;
     use crate::stream::invariants::tests::{check, valid};
 
     fn with_a_term() -> StreamMachine {
         let mut stream = valid();
-        stream.level = FeatureLevel::V5;
+        stream.level = FeatureLevel(5);
         stream.site_mut().record_term(0, 1);
         stream
     }
@@ -89,7 +90,7 @@ mod tests {
             with_a_term,
             check,
             &[
-                ("terms need", |it| it.level = FeatureLevel::V4),
+                ("terms need", |it| it.level = FeatureLevel(4)),
                 ("ascending", |it| it.site.common.terms = serde_json::from_str(DESCENDING).unwrap()),
                 ("has reached", |it| it.site_mut().record_term(9, 2)),
             ],

@@ -4,7 +4,6 @@ use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::site::{Fence, RemoteStream};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Promotion;
 use levee_protocol::history::{Fork, HistoryId};
 use levee_protocol::ids::ConsumerName;
@@ -13,6 +12,7 @@ use super::effects::{Effect, Effects, Reconfigure};
 use super::role::{FencedBy, RoleState, Standby, UnreachedCut};
 use super::{CommonState, Site, SiteMut};
 use crate::mirror::pushed::delivers_to_reader;
+use crate::old_rules::Rules;
 use crate::stream::{Event, Outcome};
 
 /// How a history continues the one before.
@@ -50,7 +50,7 @@ impl SiteMut<'_> {
             config.standby_of() == Some(standby.site.as_str())
                 && config.mirror.as_ref().is_some_and(|origin| origin.name == standby.stream)
         });
-        if self.level < FeatureLevel::V7 || !is_origin {
+        if !self.level.never_registers_its_origin() || !is_origin {
             self.state.edit().standbys.insert(standby.clone());
         }
     }
@@ -112,7 +112,7 @@ impl SiteMut<'_> {
 
     /// Begins or ends the role of a standby, as a configuration comes into force.
     pub(in crate::stream) fn adopt_role(&mut self, config: &StreamConfig) -> Option<UnreachedCut> {
-        let follows = self.level >= FeatureLevel::V2 && config.standby_of().is_some();
+        let follows = self.level.has_standbys() && config.standby_of().is_some();
         match self.state.role {
             RoleState::Origin if follows => {
                 // The terms of an ordinary mirror are not those of its origin.
@@ -131,10 +131,11 @@ impl SiteMut<'_> {
         let Some(mut old) = self.read().config().cloned() else { return (effects, Vec::new()) };
         let becomes_standby = new.standby_of().is_some();
         let becomes_partition = new.partition().is_some_and(|partition| partition.stream == old.name);
-        let replaces = self.level >= FeatureLevel::V4 && old.staged_for() == Some(new.name.as_str());
+        let replaces = self.level.has_staged_restores() && old.staged_for() == Some(new.name.as_str());
         if old.name != new.name && !becomes_partition && !replaces {
             // A standby's own consumers would go on sending heartbeats, and their clients would never turn to its successor.
-            let has_readers = self.level >= FeatureLevel::V4 && self.read().role() == Role::Standby;
+            let has_readers =
+                self.level.parks_consumers_when_set_aside() && self.read().role() == Role::Standby;
             let deleted = if has_readers { self.park_consumers() } else { Vec::new() };
             self.set_aside(&mut effects);
             return (effects, deleted);
@@ -142,7 +143,7 @@ impl SiteMut<'_> {
         match self.read().role() {
             Role::Fenced if becomes_standby => {
                 // The old configuration stands in for the origin's until that arrives. A higher count would look like a growth.
-                if self.level >= FeatureLevel::V4 && old.partition().is_some() {
+                if self.level.partitions_share_role() && old.partition().is_some() {
                     old.set_partition_count(new.partition_count());
                 }
                 let (lineage, erasures) = (Some(self.read().lineage()), self.state.common.erasures.clone());
@@ -168,7 +169,7 @@ impl SiteMut<'_> {
             }
             Role::Standby if !becomes_standby && old.mirror == new.mirror => {
                 if let Some(lineage) =
-                    self.read().followed_lineage().filter(|_| self.level >= FeatureLevel::V4)
+                    self.read().followed_lineage().filter(|_| self.level.hands_over_mirror_positions())
                 {
                     effects.push(Effect::KeepMirroring(lineage));
                 }
@@ -184,7 +185,7 @@ impl SiteMut<'_> {
     }
 
     fn promote(&mut self, standby: &StreamConfig, effects: &mut Effects) {
-        if self.level >= FeatureLevel::V5 {
+        if self.level.promotes_after_the_last_message() {
             // A rejoin relies on the fork being no earlier than the messages before it.
             self.clock = self.clock.max(self.messages.last_time);
         }
@@ -208,7 +209,7 @@ impl SiteMut<'_> {
                 (false, true) => Succession::Lossless,
                 (false, false) => Succession::Lossy,
             };
-            let inherits = self.level >= FeatureLevel::V5 && site.is_some();
+            let inherits = self.level.records_inheritance() && site.is_some();
             let inherited = inherits.then(|| (self.read().promotion_point(), self.messages.last_time.0));
             let state = self.state.edit();
             state.inherited = inherited;
@@ -223,7 +224,7 @@ impl SiteMut<'_> {
 
     fn append_epoch(&mut self, epoch: u64, after_seq: u64, succession: Succession) {
         let is_rollback = succession == Succession::Rollback;
-        let is_lossless = succession == Succession::Lossless && self.level >= FeatureLevel::V4;
+        let is_lossless = succession == Succession::Lossless && self.level.records_succession();
         let late = self.messages.count_from(self.read().promotion_point() + 1);
         let (mut lineage, messages) = (self.read().lineage(), self.messages.count - late);
         // A restore, which promotes a standby, does not know the time of a last message that was removed.
@@ -242,18 +243,19 @@ impl SiteMut<'_> {
             is_lossless,
             open_from,
             committed_at,
+            gap_end: 0,
         });
         self.state.edit().lineage = Some(lineage);
     }
 
     /// Begins a history because the sequences after `after_seq` may have been used before. A standby or fenced stream needs
     /// none: it assigns no sequence before its next promotion.
-    pub(in crate::stream) fn begin_rollback(&mut self, after_seq: u64) {
+    pub(super) fn begin_rollback(&mut self, after_seq: u64) {
         if let Some(standby) = self.state.edit_standby() {
             // The standby may have lost messages that it had confirmed.
             standby.has_caught_up = false;
         }
-        if self.level < FeatureLevel::V3 || self.read().is_frozen() {
+        if !self.level.marks_rollbacks() || self.read().is_frozen() {
             return;
         }
         self.append_epoch(self.read().lineage().epoch().saturating_add(1), after_seq, Succession::Rollback);
@@ -262,7 +264,7 @@ impl SiteMut<'_> {
     /// Makes all that follow the stream start over, so that none takes a message of the new history for one of the old.
     pub(in crate::stream) fn on_new_history(&mut self, log_index: u64, outcome: &mut Outcome) {
         self.state.journal.restart();
-        if self.level < FeatureLevel::V4 {
+        if !self.level.restarts_readers() {
             return;
         }
         self.settle_transactions();

@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 
 use super::{SHORT_PER_LONG, SHORT_SPAN, SubjectSpan, SubjectSpans, subject_hash};
+use crate::old_rules::Rules;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 use crate::threshold::Threshold;
 
@@ -32,7 +32,7 @@ impl StreamMachine {
     #[must_use]
     pub fn span_revision(&self) -> Option<(u64, u64, bool)> {
         let (last, count) = (self.messages.last, self.messages.count);
-        let may_have_spans = self.level >= FeatureLevel::V4 && last >= SHORT_SPAN.get() - 1;
+        let may_have_spans = self.level.has_subject_spans() && last >= SHORT_SPAN.get() - 1;
         may_have_spans.then(|| (last / SHORT_SPAN.get(), (last - count) / LIVE_MIN.get(), self.needs_spans()))
     }
 
@@ -40,7 +40,7 @@ impl StreamMachine {
     #[must_use]
     pub fn plan_spans(&self, spans: &dyn SubjectSpans) -> SpanPlan {
         let messages = &self.messages;
-        let is_needed = self.level >= FeatureLevel::V4 && self.needs_spans();
+        let is_needed = self.level.has_subject_spans() && self.needs_spans();
         let is_outdated =
             |span: SubjectSpan, live: u64| u64::from(span.messages) > LISTED_PER_LIVE_MAX * live;
         let stored = std::iter::successors(spans.span_from(0), |span| spans.span_from(span.last + 1));

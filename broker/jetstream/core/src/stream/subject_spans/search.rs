@@ -120,7 +120,7 @@ impl Messages {
             let (single, long): (Vec<_>, Vec<_>) = runs.into_iter().partition(|run| run.0 == run.1);
             runs = single;
             runs.retain(|run| self.is_live(run.0));
-            runs.extend(long.into_iter().flat_map(|(first, last)| self.deleted.gaps(first, last)));
+            runs.extend(long.into_iter().flat_map(|(first, last)| self.deleted.runs_outside(first, last)));
         }
         runs.sort_unstable();
         Stretch { first, last, matches: Some(runs), cost }

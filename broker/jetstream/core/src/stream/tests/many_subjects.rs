@@ -83,7 +83,7 @@ fn the_next_match_is_found_without_reading_the_messages_before_it() {
     let next = |bench: &Bench, filters: &[&str]| {
         let filters: Filters = filters.iter().map(|filter| Filter::parse(filter).unwrap()).collect();
         bench.view.reads.set(0);
-        let next = bench.machine.next_match(&filters, Seq(2), &bench.view).unwrap();
+        let next = bench.machine.visible_with_expired().next_match(&filters, Seq(2), &bench.view).unwrap();
         assert!(bench.view.reads.get() < 10, "{} messages were read", bench.view.reads.get());
         next.map(|record| record.seq)
     };

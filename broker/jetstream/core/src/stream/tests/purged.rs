@@ -12,7 +12,7 @@ const LATER: StreamCommand = StreamCommand::Tick { now: Timestamp(5_000_000_000)
 fn stream(step: u64, commands: &[StreamCommand]) -> Bench {
     let mut bench = Bench::default();
     bench.machine.set_sweep_step(step);
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V7 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(7) });
     commands.iter().for_each(|command| drop(bench.apply(command)));
     bench
 }
@@ -33,7 +33,9 @@ fn reads(Bench { machine, view, .. }: &Bench) -> Vec<Vec<Seq>> {
     let mut found = Vec::new();
     for filters in [vec![], vec!["s.*.x"], vec!["s.1.x"], vec!["s.2.>", "s.0.y"]] {
         let filters: Filters = filters.into_iter().map(|filter| Filter::parse(filter).unwrap()).collect();
-        let next = |from| machine.next_match(&filters, from, view).unwrap().map(|record| record.seq);
+        let next = |from| {
+            machine.visible_with_expired().next_match(&filters, from, view).unwrap().map(|record| record.seq)
+        };
         found.push(std::iter::successors(next(Seq::NONE), |seq| next(seq.next())).collect());
         found.push(machine.last_matching(&filters).into_iter().collect());
         found.push(machine.select_lasts(&filters, view).unwrap().iter().collect());
@@ -44,7 +46,8 @@ fn reads(Bench { machine, view, .. }: &Bench) -> Vec<Vec<Seq>> {
         }
         found.push(earlier.into_found());
     }
-    let is_found = |seq, subject| machine.is_readable(seq) && !machine.is_purged(seq, subject);
+    let is_found =
+        |seq, subject| machine.visible_with_expired().may_show(seq) && !machine.is_purged(seq, subject);
     found.push(view.records().filter(|it| is_found(it.seq, &it.subject)).map(|it| it.seq).collect());
     let request = levee_protocol::mirror::FetchRequest { from: 1, bytes_max: 1 << 20, ..Default::default() };
     found.push(
@@ -256,14 +259,14 @@ fn a_purged_schedule_does_not_fire() {
 fn at_level_6_readers_skip_what_a_rollup_has_replaced_and_a_purge_takes_effect_with_the_upgrade() {
     let mut bench = Bench::default();
     bench.machine.set_sweep_step(1);
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V6 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(6) });
     for command in [limit(-1), publish([1; 10], b""), publish([2; 10], b""), rollup(1), purge("s.2.x", 0, 0)]
     {
         bench.apply(&command);
     }
     assert_eq!(reads(&bench)[0], (11..=21).map(Seq).collect::<Vec<_>>());
 
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V7 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(7) });
 
     assert_eq!((&reads(&bench)[0], bench.machine.state().messages), (&vec![Seq(21)], 21));
 }

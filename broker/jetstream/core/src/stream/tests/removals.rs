@@ -44,7 +44,7 @@ fn consumer(which: u8, now: Timestamp) -> StreamCommand {
 fn command(bench: &Bench, entry: &Entry, now: Timestamp) -> StreamCommand {
     let machine = &bench.machine;
     let live: Vec<Seq> =
-        bench.view.records().map(|record| record.seq).filter(|seq| machine.is_live(*seq)).collect();
+        bench.view.records().map(|record| record.seq).filter(|seq| machine.stored().contains(*seq)).collect();
     let pick = |at: u8| live.get(usize::from(at) % live.len().max(1)).copied();
     match entry {
         Entry::Publish(records) => {

@@ -73,14 +73,19 @@ pub(super) fn finish(bench: &mut Bench) {
 }
 
 pub(super) fn live(bench: &Bench) -> Vec<Seq> {
-    bench.view.records().map(|record| record.seq).filter(|seq| bench.machine.is_live(*seq)).collect()
+    bench
+        .view
+        .records()
+        .map(|record| record.seq)
+        .filter(|seq| bench.machine.stored().contains(*seq))
+        .collect()
 }
 
 #[test]
 fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
     let consumers = || vec![interest(), consumer("all", ""), consumer("one", "s.1.x")];
     let name = ConsumerName::parse("all").unwrap();
-    let created = stream(FeatureLevel::V6, &consumers()).machine;
+    let created = stream(FeatureLevel(6), &consumers()).machine;
     let (.., idle) = delivering(&created, created.consumers.get(&name).unwrap(), NOW, 0);
     let passed = vec![ConsumerProgress { through: Seq(300), ..idle }];
     let cases = [
@@ -103,8 +108,7 @@ fn each_large_removal_takes_bounded_steps_among_publishes_and_reloads() {
     ];
     for (mut setup, removal) in cases {
         setup.push(fill());
-        let [mut whole, mut stepped] =
-            [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &setup));
+        let [mut whole, mut stepped] = [FeatureLevel(5), FeatureLevel(6)].map(|level| stream(level, &setup));
         let (meanwhile, mut replies) = ([publish([1], b""), TICK], Vec::new());
         for command in std::iter::once(&removal).chain(meanwhile.iter().cycle()) {
             reload(&mut stepped);
@@ -136,7 +140,7 @@ fn an_eviction_does_not_search_the_range_that_a_sweep_has_passed() {
     for removal in [limit(300), purge("s.1.x", 0, 300)] {
         // The even numbers are subjects whose messages stay.
         let keys = (0..1000).map(|number| if number % 2 == 1 { 1 } else { number });
-        let mut bench = stream(FeatureLevel::V6, &[publish(keys, b""), removal.clone(), limit(300)]);
+        let mut bench = stream(FeatureLevel(6), &[publish(keys, b""), removal.clone(), limit(300)]);
         finish(&mut bench);
         bench.view.reads.set(0);
 
@@ -150,7 +154,7 @@ fn an_eviction_does_not_search_the_range_that_a_sweep_has_passed() {
 
 #[test]
 fn raising_the_history_of_a_bucket_reads_and_rewrites_nothing() {
-    let mut bench = stream(FeatureLevel::V6, &[limit(1), publish(0..100, b"")]);
+    let mut bench = stream(FeatureLevel(6), &[limit(1), publish(0..100, b"")]);
     bench.checkpoint();
     bench.view.reads.set(0);
 
@@ -169,7 +173,7 @@ fn a_later_command_does_not_count_the_messages_that_a_sweep_will_remove() {
         for earlier in [rollup(1), purge("s.1.x", 0, 0)] {
             let commands = [publish([2; 10], b""), publish([1; 50], b""), earlier, later.clone()];
             let [whole, mut stepped] =
-                [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &commands));
+                [FeatureLevel(5), FeatureLevel(6)].map(|level| stream(level, &commands));
 
             reload(&mut stepped);
             finish(&mut stepped);
@@ -191,7 +195,7 @@ fn at_level_6_a_lower_size_limit_waits_for_the_sweeps() {
         for removal in [purge("s.1.x", 0, 0), rollup(1)] {
             let commands =
                 [configure(refusing.clone()), publish([2; 10], b""), publish([1; 50], b""), removal];
-            let mut bench = stream(FeatureLevel::V6, &commands);
+            let mut bench = stream(FeatureLevel(6), &commands);
             assert!(!bench.machine.postpones(&started(), 1), "other updates do not wait");
 
             while bench.machine.is_sweeping() {
@@ -208,7 +212,7 @@ fn at_level_6_a_lower_size_limit_waits_for_the_sweeps() {
 
 #[test]
 fn a_reset_reads_only_the_messages_that_it_passes() {
-    let mut bench = stream(FeatureLevel::V6, &[interest(), consumer("one", "s.1.x"), fill()]);
+    let mut bench = stream(FeatureLevel(6), &[interest(), consumer("one", "s.1.x"), fill()]);
     let name = ConsumerName::parse("one").unwrap();
     let reset = |seq| StreamCommand::ResetConsumer { now: NOW, name: name.clone(), seq: Seq(seq) };
 
@@ -221,7 +225,7 @@ fn a_reset_reads_only_the_messages_that_it_passes() {
 
 #[test]
 fn a_fence_completes_a_purge() {
-    let mut bench = stream(FeatureLevel::V6, &[fill(), purge("s.1.x", 0, 0)]);
+    let mut bench = stream(FeatureLevel(6), &[fill(), purge("s.1.x", 0, 0)]);
     let fence = Fence {
         site: "west".into(),
         identity: bench.machine.site().lineage().identity,
@@ -236,7 +240,7 @@ fn a_fence_completes_a_purge() {
 
 #[test]
 fn a_return_to_limits_retention_keeps_what_is_left() {
-    let mut bench = stream(FeatureLevel::V6, &[fill(), interest(), TICK, limit(-1)]);
+    let mut bench = stream(FeatureLevel(6), &[fill(), interest(), TICK, limit(-1)]);
 
     finish(&mut bench);
 
@@ -245,7 +249,7 @@ fn a_return_to_limits_retention_keeps_what_is_left() {
 
 #[test]
 fn a_purge_that_finds_the_queue_full_is_carried_out_at_once() {
-    let mut bench = stream(FeatureLevel::V6, &[fill()]);
+    let mut bench = stream(FeatureLevel(6), &[fill()]);
 
     let queued = (0..100).position(|_| bench.apply(&purge("s.1.x", 0, 0)).reply == Reply::Purged(50));
 
@@ -257,7 +261,7 @@ fn a_purge_that_finds_the_queue_full_is_carried_out_at_once() {
 #[test]
 fn an_update_that_begins_interest_and_lowers_a_limit_evicts_no_message_that_fits_afterward() {
     let both = configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: 50, ..started() });
-    let mut bench = stream(FeatureLevel::V6, &[consumer("one", "s.1.x"), fill(), both]);
+    let mut bench = stream(FeatureLevel(6), &[consumer("one", "s.1.x"), fill(), both]);
 
     finish(&mut bench);
 
@@ -266,7 +270,7 @@ fn an_update_that_begins_interest_and_lowers_a_limit_evicts_no_message_that_fits
 
 #[test]
 fn at_level_6_a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_effect() {
-    let mut bench = stream(FeatureLevel::V6, &[publish(2..8, b""), publish([1; 50], b""), limit(1)]);
+    let mut bench = stream(FeatureLevel(6), &[publish(2..8, b""), publish([1; 50], b""), limit(1)]);
 
     assert_eq!(bench.apply(&purge("", 0, 3)).reply, Reply::Rejected(ApiError::not_available()));
     finish(&mut bench);
@@ -277,7 +281,7 @@ fn at_level_6_a_purge_that_keeps_messages_is_refused_until_an_update_has_taken_e
 
 #[test]
 fn a_purge_that_keeps_a_small_part_reads_only_that_in_bounded_steps() {
-    let mut bench = stream(FeatureLevel::V6, &[fill(), purge("", 0, 40)]);
+    let mut bench = stream(FeatureLevel(6), &[fill(), purge("", 0, 40)]);
 
     for _ in 0..40 / (2 * STEP) {
         bench.view.reads.set(0);
@@ -308,7 +312,7 @@ fn such_a_purge_has_the_same_result_whatever_interrupts_it() {
     for other in others {
         let commands = [fill(), delete(100), delete(380), purge("", 361, 0), TICK, TICK, other.clone()];
         let [whole, mut straight, mut reloaded] =
-            [FeatureLevel::V5, FeatureLevel::V6, FeatureLevel::V6].map(|level| stream(level, &commands));
+            [FeatureLevel(5), FeatureLevel(6), FeatureLevel(6)].map(|level| stream(level, &commands));
         reloaded.view.keeps_removed = true;
 
         while straight.machine.is_sweeping() {
@@ -326,7 +330,7 @@ fn such_a_purge_has_the_same_result_whatever_interrupts_it() {
 
 #[test]
 fn the_ttls_of_replaced_messages_are_dropped_one_slot_at_a_time() {
-    let mut bench = stream(FeatureLevel::V6, &[limit(1)]);
+    let mut bench = stream(FeatureLevel(6), &[limit(1)]);
     for hours in 1..=11 {
         bench.apply(&publish(0..100, format!("NATS/1.0\r\nNats-TTL: {hours}h\r\n\r\n").as_bytes()));
     }
@@ -349,7 +353,7 @@ fn a_former_mirror_searches_for_the_position_of_a_silent_source_once() {
     let source = StreamSource { name: "O".into(), ..StreamSource::default() };
     let mirror = configure(StreamConfig { mirror: Some(source.clone()), ..started() });
     let sourcing = configure(StreamConfig { sources: vec![source], ..started() });
-    let mut bench = stream(FeatureLevel::V6, &[fill(), mirror, limit(-1)]);
+    let mut bench = stream(FeatureLevel(6), &[fill(), mirror, limit(-1)]);
 
     for reads in [400, 0] {
         bench.view.reads.set(0);
@@ -361,7 +365,7 @@ fn a_former_mirror_searches_for_the_position_of_a_silent_source_once() {
 
 #[test]
 fn a_step_among_many_subjects_is_a_quarter_as_large() {
-    let bench = stream(FeatureLevel::V6, &[publish(0..100, b""), purge("", 50, 0), TICK]);
+    let bench = stream(FeatureLevel(6), &[publish(0..100, b""), purge("", 50, 0), TICK]);
 
     assert_eq!(bench.machine.state().messages, 100 - STEP / 4);
 }
@@ -386,7 +390,7 @@ proptest! {
         rounds in prop::collection::vec(prop::option::of(prop::collection::vec(overlapping(), 0..15)), 4),
     ) {
         let setup = [publish(keys, b"")];
-        let [mut whole, mut stepped] = [FeatureLevel::V5, FeatureLevel::V6].map(|level| stream(level, &setup));
+        let [mut whole, mut stepped] = [FeatureLevel(5), FeatureLevel(6)].map(|level| stream(level, &setup));
         for (commands, per_subject) in rounds.into_iter().zip([257, 30, 3, 1]) {
             let Some(commands) = commands else { continue };
             for command in std::iter::once(limit(per_subject)).chain(commands) {
@@ -403,7 +407,7 @@ proptest! {
 
     #[test]
     fn replicas_agree_whatever_interrupts_a_sweep(
-        level in prop::sample::select(vec![FeatureLevel::V6, FeatureLevel::V7]),
+        level in prop::sample::select(vec![FeatureLevel(6), FeatureLevel(7)]),
         steps in prop::collection::vec(step(), 1..60),
     ) {
         let setup = [publish((0..60).map(|number| number % 3), b"")];

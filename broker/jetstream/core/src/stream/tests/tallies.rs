@@ -45,7 +45,7 @@ const QUERIES: [Query; 7] = [
     |machine, filters, _, view| Ok(machine.try_last_for(&filters[0], view)?.into_iter().collect()),
     |machine, filters, _, view| Ok(machine.select_lasts(filters, view)?.iter().collect()),
     |machine, filters, from, view| {
-        Ok(machine.next_match(filters, from, view)?.iter().map(|it| it.seq).collect())
+        Ok(machine.visible_with_expired().next_match(filters, from, view)?.iter().map(|it| it.seq).collect())
     },
     |machine, filters, up_to, view| {
         let Some(mut search) = machine.try_last_up_to(filters, up_to, 5, view)? else {
@@ -148,7 +148,7 @@ proptest! {
     fn results_do_not_depend_on_tallies(
         commands in prop::collection::vec(any_command(), 1..80),
         readers in prop::collection::vec((0..FILTERS.len(), 1..60_u64), 1..4),
-        level in prop::sample::select(vec![FeatureLevel::V5, FeatureLevel::V6]),
+        level in prop::sample::select(vec![FeatureLevel(5), FeatureLevel(6)]),
     ) {
         let (mut tallied, mut plain) = (stream_of(0..18), stream_of(0..18));
         for command in std::iter::once(StreamCommand::RaiseLevel { level }).chain(commands) {

@@ -3,10 +3,10 @@
 
 use levee_protocol::api::site::Role;
 use levee_protocol::api::tiering::{self, LocalRetention, TierInfo};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 
+use crate::old_rules::Rules;
 use crate::stream::reads::Reads;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -51,8 +51,8 @@ impl StreamMachine {
     #[must_use]
     pub fn tiering_obstacle(&self) -> Option<&'static str> {
         self.settings.as_ref()?.local_retention?;
-        if self.level.is_v1() {
-            return Some("tiering needs feature level 2; see `levee upgrade`");
+        if !self.level.has_tiering() {
+            return Some("the stream's feature level has no tiering");
         }
         if self.site().late_arrivals().is_some() {
             return Some("uploads wait until another stream has the messages that a promotion has set aside");
@@ -66,8 +66,8 @@ impl StreamMachine {
         } else if self.site().role() == Role::Standby {
             Some("a standby stays local if its origin has sources, because a promotion reads its messages")
         } else {
-            (self.level < FeatureLevel::V3)
-                .then_some("tiering a stream with sources needs feature level 3; see `levee upgrade`")
+            (!self.level.tiers_streams_with_sources())
+                .then_some("the stream's feature level has no tiering with sources")
         }
     }
 
@@ -81,7 +81,7 @@ impl StreamMachine {
     pub fn upload_plan(&self, now: Timestamp, view: &dyn MessageView) -> Result<UploadPlan, ReadFailed> {
         let whole_objects = |bytes: u64| bytes - bytes % OBJECT_BYTES;
         let (local, stable) = (self.local_bytes(), self.committed_seq());
-        if self.next_live(self.tier().last().next()).is_some_and(|first| first > stable) {
+        if self.stored().first_from(self.tier().last().next()).is_some_and(|first| first > stable) {
             return Ok(UploadPlan::Wait(None));
         }
         Ok(match self.local_retention() {
@@ -140,7 +140,7 @@ impl StreamMachine {
         now: Timestamp,
         view: &dyn MessageView,
     ) -> Result<Option<Overdue>, ReadFailed> {
-        let Some(first) = self.next_live(self.tier().last().next()) else { return Ok(None) };
+        let Some(first) = self.stored().first_from(self.tier().last().next()) else { return Ok(None) };
         let since = self.messages.time_and_bytes(first.0, &Reads::stored_only(view))?.0.plus(age);
         if now < since {
             return Ok(Some(Overdue { since, last: Seq::NONE, bytes: 0 }));

@@ -31,7 +31,7 @@ fn configure(config: StreamConfig, now: Timestamp) -> StreamCommand {
 
 fn stream(config: StreamConfig) -> Bench {
     let mut bench = Bench::default();
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(2) });
     bench.apply(&configure(config, NOW));
     begin_epoch(&mut bench);
     bench
@@ -50,7 +50,7 @@ fn publish(bench: &mut Bench, count: usize, payload_bytes: usize, now: Timestamp
 
 /// The object of the live messages in a range, as an uploader would build it now.
 fn upload(bench: &Bench, first: u64, last: u64) -> Option<UploadedObject> {
-    let is_wanted = |seq: Seq| (first..=last).contains(&seq.0) && bench.machine.is_live(seq);
+    let is_wanted = |seq: Seq| (first..=last).contains(&seq.0) && bench.machine.stored().contains(seq);
     let records: Vec<_> = bench.view.records().filter(|record| is_wanted(record.seq)).collect();
     let mut pages = SummaryPages::default();
     records.iter().for_each(|record| pages.push(record.seq, &record.borrowed()));
@@ -123,19 +123,18 @@ fn a_secure_delete_makes_its_object_stale_also_during_the_upload() {
 }
 
 #[test]
-fn a_stream_with_sources_is_tiered_from_level_3_and_says_so_before() {
+fn a_stream_with_sources_is_tiered_from_level_3() {
     let sources = vec![StreamSource { name: "O".into(), ..StreamSource::default() }];
     let mut bench = stream(StreamConfig { sources, ..config("1h") });
     publish(&mut bench, 10, 1, NOW);
-    assert!(bench.machine.tiering_obstacle().unwrap().contains("feature level 3"));
     assert_eq!(rejection(tier_range(&mut bench, 1, 5)), "the stream is no longer tiered");
 
-    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V3 });
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(3) });
 
     assert_eq!(tier_range(&mut bench, 1, 5).reply, Reply::None);
     // As in a rejoin: the headers that hold the position may be in the tier.
     let position = SourcePosition { key: "O".into(), seq: 7, ..SourcePosition::default() };
-    bench.machine.sources.set_position(&position, FeatureLevel::V3);
+    bench.machine.sources.set_position(&position, FeatureLevel(3));
     bench.machine.forget_source_positions();
     assert_eq!(bench.machine.source("O").seq, 7);
 }

@@ -15,7 +15,7 @@ use crate::stream::messages::{REMOVAL_CHUNK_BYTES, Removals};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::transactions::Hold;
-use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::stream::{MessageView, Outcome, ReadFailed, Reply, Scanned, StreamMachine};
 
 /// The removals of one command. Each may cost a read while the stream is locked.
 const REMOVALS_MAX: usize = 2048;
@@ -136,19 +136,18 @@ impl Compactor {
         // Readers may have got a tombstone only when the last transaction ended, so its retention counts from then.
         let released = machine.last_commit().max(machine.messages.transactions.holds.released_at);
         let released = released.plus(Nanos(-self.policy.lag.0));
-        machine.scan_live((self.next, stable), view, &mut |seq, record| {
-            self.next_time = record.timestamp;
-            if now.since(record.timestamp) < self.policy.lag
+        let visible = machine.visible_with_expired();
+        visible.scan(self.next, stable, view, |Scanned { seq, timestamp, bytes, record }| {
+            self.next_time = timestamp;
+            if now.since(timestamp) < self.policy.lag
                 || self.step_bytes >= REMOVAL_CHUNK_BYTES
                 || self.removals.len() >= REMOVALS_MAX
             {
                 return ControlFlow::Break(());
             }
             self.next = seq.next();
-            self.step_bytes += record.framed_bytes() as u64;
-            if machine.is_purged(seq, record.subject) {
-                return ControlFlow::Continue(());
-            }
+            self.step_bytes += bytes as u64;
+            let Some(record) = record else { return ControlFlow::Continue(()) };
             let alias = self.policy.alias_of(&self.key_rule, &record, &mut buffer);
             let has_alias = alias.is_some();
             self.aliased.extend(alias.map(|alias| (alias.into(), seq.0)));

@@ -16,7 +16,7 @@ impl StreamMachine {
 impl Messages {
     /// Sets [`last_used`](Self::last_used) where it is not stored: below feature level 7, in an archive and in a copy. A gap
     /// is then known by its width, and a narrower run at the end counts as removed messages.
-    pub(in crate::stream) fn derive_last_used(&mut self) {
+    pub(crate) fn derive_last_used(&mut self) {
         let before = self.last_live().unwrap_or_else(|| self.log_start.exact.saturating_sub(1));
         self.last_used = if gap::is_wide(before + 1, self.last) { before } else { self.last };
     }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn the_end_stays_before_a_gap_of_any_width_until_a_message_follows() {
-        let levels = [(FeatureLevel::V7, 1), (FeatureLevel::V7, 4000), (FeatureLevel::V6, WIDTH_MIN)];
+        let levels = [(FeatureLevel(7), 1), (FeatureLevel(7), 4000), (FeatureLevel(6), WIDTH_MIN)];
         for ((level, width), messages) in levels.into_iter().flat_map(|case| [(case, 0), (case, 3)]) {
             let mut stream = with_gap(level, messages, width);
             assert_eq!(stream.machine.log_end(), Seq(messages));
@@ -73,8 +73,17 @@ mod tests {
     }
 
     #[test]
+    fn below_level_7_a_restart_takes_a_narrow_gap_for_removed_messages() {
+        let mut stream = with_gap(FeatureLevel(6), 3, 10);
+
+        restart(&mut stream);
+
+        assert_eq!(stream.machine.log_end(), Seq(13));
+    }
+
+    #[test]
     fn a_removal_never_moves_the_end_back_and_a_purge_moves_it_to_the_start() {
-        let mut stream = with_gap(FeatureLevel::V7, 3, 10);
+        let mut stream = with_gap(FeatureLevel(7), 3, 10);
 
         stream.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(3) });
         assert_eq!(stream.machine.log_end(), Seq(3));
@@ -85,11 +94,11 @@ mod tests {
 
     #[test]
     fn replicas_agree_on_the_end_from_level_7_on_although_only_one_has_restarted() {
-        let mut replicas = [(); 2].map(|()| with_gap(FeatureLevel::V6, 3, 10));
+        let mut replicas = [(); 2].map(|()| with_gap(FeatureLevel(6), 3, 10));
         restart(&mut replicas[0]);
 
         for stream in &mut replicas {
-            stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V7 });
+            stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(7) });
         }
 
         assert_eq!(replicas[0].machine.all_rows(), replicas[1].machine.all_rows());

@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use levee_protocol::api::ApiError;
 use levee_protocol::command::Undecodable;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Lineage;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordRef};
@@ -13,6 +12,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{ProducerBatch, RunClaim};
 use prost::Message;
 
+use crate::old_rules::Rules;
 use crate::rows::{RowKind, StateRow, number_of_key};
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
@@ -253,7 +253,8 @@ impl StreamMachine {
     pub(in crate::stream) fn publish_run(
         &mut self,
         settings: &Settings,
-        (block, position): (&Block, u32),
+        block: &Block,
+        position: u32,
         reads: &mut Reads<'_>,
         removals: &mut Removals,
         replies: &mut Vec<PublishReply>,
@@ -264,13 +265,13 @@ impl StreamMachine {
             return Ok(block.count());
         };
         let last = position + claim.count;
-        let checked = self.admit_ticket(&claim, (block, position)).and_then(|ticket| {
+        let checked = self.admit_ticket(&claim, block, position).and_then(|ticket| {
             // A transaction must not continue behind lost batches of its own.
             let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
-            let allows_gaps = self.level >= FeatureLevel::V4 && !is_open;
+            let allows_gaps = self.level.allows_producer_gaps() && !is_open;
             let known = self.producers.check(&claim, self.site().recorded_lineage(), allows_gaps)?;
             if let (None, Some(ticket)) = (known, &ticket) {
-                self.check_transaction_limits(settings, ticket.id, &claim, (block, position))?;
+                self.check_transaction_limits(settings, ticket.id, &claim, block, position)?;
             }
             Ok((known, ticket))
         });
@@ -287,9 +288,9 @@ impl StreamMachine {
                 let (next, bytes) = (self.messages.last + 1, self.messages.bytes);
                 let lifted = self.lifted_for(settings, &block.record(position));
                 let settings = lifted.as_ref().unwrap_or(settings);
-                self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
+                self.publish_batch(settings, block, first, last, reads, removals, replies)?;
                 if let Some(ticket) = ticket.filter(|_| self.messages.last >= next) {
-                    let bytes = if self.level >= FeatureLevel::V7 {
+                    let bytes = if self.level.counts_bytes_of_records() {
                         // The batch may have removed purged messages to make room.
                         (first..=last).map(|at| block.record(at).stored_bytes(self.messages.storage)).sum()
                     } else {

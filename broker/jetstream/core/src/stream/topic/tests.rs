@@ -24,7 +24,7 @@ fn stream(change: impl FnOnce(&mut StreamConfig)) -> Bench {
         Box::new(StreamConfig { subjects: vec!["s".into(), "s.>".into()], ..StreamConfig::default() });
     change(&mut config);
     let mut stream = Bench::default();
-    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V3 });
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(3) });
     stream.apply(&StreamCommand::Configure { now: at(0), created: at(0), revision: 1, config });
     stream
 }
@@ -46,7 +46,8 @@ pub(crate) fn produce(stream: &mut Bench, claim: RunClaim) -> Result<u64, ApiErr
     let (mut block, mut first) = (BlockBuilder::default(), Vec::new());
     let header = b"NATS/1.0\r\nKafka-Timestamp: 1\r\n\r\n";
     claim.producer.unwrap().write_header(
-        (claim.count, stream.machine.site().lineage().born),
+        claim.count,
+        stream.machine.site().lineage().born,
         header,
         &mut first,
     );
@@ -161,7 +162,7 @@ fn from_level_5_on_replicas_agree_on_the_steps_and_a_restart_takes_none() {
     reload(&mut replicas[0]);
 
     for stream in &mut replicas {
-        stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+        stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(5) });
         publish(stream, at(4), "s", "A: b");
         reload(stream);
 
@@ -181,7 +182,7 @@ fn compaction_keeps_young_records_the_newest_of_each_key_and_those_without_one()
         while let Some(runs) = compactor.step(&stream.machine, &stream.view, now).unwrap() {
             stream.apply(&StreamCommand::Compact { now, runs });
         }
-        stream.machine.live_runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect::<Vec<_>>()
+        stream.machine.stored().runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect::<Vec<_>>()
     };
     ["s.a", "s.b", "s.a", "s", "s"].iter().for_each(|subject| publish(&mut stream, at(1), subject, "A: b"));
 
@@ -218,7 +219,8 @@ fn compaction_finds_the_key_of_a_record_under_another_subject() {
         stream.apply(&StreamCommand::Compact { now: at(90_000), runs });
     }
 
-    let left: Vec<_> = stream.machine.live_runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect();
+    let left: Vec<_> =
+        stream.machine.stored().runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect();
     assert_eq!(left, [3, 4, 6, 8]);
 }
 
@@ -247,7 +249,8 @@ fn a_tombstone_removes_the_earlier_messages_that_consumers_get_with_its_key() {
         stream.apply(&StreamCommand::Compact { now: at(90_000), runs });
     }
 
-    let left: Vec<_> = stream.machine.live_runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect();
+    let left: Vec<_> =
+        stream.machine.stored().runs(0, u64::MAX).flat_map(|(first, last)| first..=last).collect();
     assert_eq!(left, [3, 4, 8, 9]);
 }
 

@@ -29,14 +29,14 @@ pub(crate) struct TimeIndex {
 impl TimeIndex {
     /// Hot path: adds a stream's newest message. `first` is its oldest.
     #[inline]
-    pub(crate) fn append(&mut self, (first, seq): (u64, u64), record: &RecordRef<'_>) {
+    pub(crate) fn append(&mut self, first: u64, seq: u64, record: &RecordRef<'_>) {
         let own = producer_time(record.header).filter(|_| self.is_enabled);
         if own.is_some() || !self.highest.is_empty() {
-            self.raise((first, seq), own, record.timestamp.millis());
+            self.raise(first, seq, own, record.timestamp.millis());
         }
     }
 
-    fn raise(&mut self, (first, seq): (u64, u64), own: Option<i64>, stored: i64) {
+    fn raise(&mut self, first: u64, seq: u64, own: Option<i64>, stored: i64) {
         let (span, time) = (seq / SPAN, own.unwrap_or(stored));
         let time = match self.highest.last_key_value() {
             Some((last, highest)) if *last == span && *highest >= time => return,
@@ -117,23 +117,24 @@ impl TimeSearch {
         let Some((bound, range)) = ranges.last_mut().filter(|(bound, _)| !is_final(*found, *bound)) else {
             return Ok(ControlFlow::Break(*found));
         };
-        let Some(from) = machine.next_kept(Seq(range.start)).filter(|from| from.0 < range.end) else {
+        let visible = machine.visible_with_expired().with_uncommitted();
+        let Some(from) = visible.next_candidate(Seq(range.start)).filter(|from| from.0 < range.end) else {
             ranges.pop();
             return Ok(ControlFlow::Continue(()));
         };
         let mut bytes = 0;
-        machine.scan_live((from, Seq(u64::MAX)), view, &mut |seq, record| {
+        visible.scan(from, Seq(u64::MAX), view, |scanned| {
+            let seq = scanned.seq;
             if seq.0 >= range.end || bytes >= STEP_BYTES || is_final(*found, *bound) {
                 return ControlFlow::Break(());
             }
-            let time = record_time(&record);
-            if Some(time) >= *at_least
-                && !machine.is_purged(seq, record.subject)
+            if let Some(time) = scanned.record.map(|record| record_time(&record))
+                && Some(time) >= *at_least
                 && found.is_none_or(|(_, best)| time > best)
             {
                 *found = Some((seq, time));
             }
-            (range.start, bytes) = (seq.0 + 1, bytes + record.framed_bytes());
+            (range.start, bytes) = (seq.0 + 1, bytes + scanned.bytes);
             ControlFlow::Continue(())
         })?;
         Ok(ControlFlow::Continue(()))

@@ -3,7 +3,7 @@
 use super::*;
 
 fn limited(max_msgs: i64) -> Stream {
-    Stream::new(FeatureLevel::V5, StreamConfig { max_msgs, ..StreamConfig::default() })
+    Stream::new(FeatureLevel(5), StreamConfig { max_msgs, ..StreamConfig::default() })
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn every_reader_skips_a_large_abort_before_and_between_its_ticks() {
         stream.restart();
         let Stream { machine, store, now, .. } = &stream;
         assert_eq!(machine.stable_seq(), Seq(8001));
-        assert!(machine.is_live(Seq(8001)) && !machine.is_readable(Seq(8001)));
+        assert!(machine.stored().contains(Seq(8001)) && !machine.visible_with_expired().may_show(Seq(8001)));
         assert_eq!(stream.readable(">"), kept);
         assert_eq!(stream.readable("s.3999"), [4000]);
         let newest = machine.last_stable_per_subject(&[], store).unwrap();
@@ -99,7 +99,7 @@ fn a_ttl_waits_only_for_the_messages_that_a_transaction_has_held_back() {
         block.push(b"s.b", b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", b"x");
         stream.apply(&StreamCommand::Publish(block.finish(stream.now)));
     };
-    let at_levels = |verdict| [(FeatureLevel::V5, verdict), (FeatureLevel::V6, verdict)];
+    let at_levels = |verdict| [(FeatureLevel(5), verdict), (FeatureLevel(6), verdict)];
     for (level, verdict) in [Verdict::Commit, Verdict::Abort].into_iter().flat_map(at_levels) {
         let mut stream = Stream::new(level, StreamConfig { allow_msg_ttl: true, ..StreamConfig::default() });
         publish(&mut stream);
@@ -116,7 +116,13 @@ fn a_ttl_waits_only_for_the_messages_that_a_transaction_has_held_back() {
         stream.wait(5);
 
         assert_eq!(stream.readable("s.b"), [3]);
-        assert!(!stream.machine.is_expired(Seq(3), &stream.store.0[&Seq(3)].borrowed(), stream.now));
+        assert!(
+            stream
+                .machine
+                .visible(stream.now)
+                .withdrawn(Seq(3), &stream.store.0[&Seq(3)].borrowed())
+                .is_none()
+        );
         stream.wait(5);
         assert!(stream.readable("s.b").is_empty());
     }

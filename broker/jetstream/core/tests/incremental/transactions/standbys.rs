@@ -25,7 +25,7 @@ impl Stream {
 
     /// What a restore of its backup would have.
     fn committed(&self) -> Vec<u64> {
-        let live: Runs = self.machine.live_runs(0, u64::MAX).collect();
+        let live: Runs = self.machine.stored().runs(0, u64::MAX).collect();
         live.without(&self.machine.site().uncommitted())
             .iter()
             .flat_map(|(first, last)| first..=last)
@@ -37,7 +37,7 @@ impl Standby {
     fn of(origin: &mut Stream) -> Self {
         origin.site(SiteCommand::AddStandby(RemoteStream::default()));
         let mut stream = Stream { now: Timestamp(1), ..Stream::default() };
-        stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V4 });
+        stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(4) });
         stream.adopt(standby_config(origin.machine.config().unwrap(), "east", 1));
         Self { stream, sender: None }
     }
@@ -79,7 +79,7 @@ impl Standby {
 }
 
 fn origin() -> Stream {
-    Stream::new(FeatureLevel::V4, StreamConfig { name: "S".into(), ..StreamConfig::default() })
+    Stream::new(FeatureLevel(4), StreamConfig { name: "S".into(), ..StreamConfig::default() })
 }
 
 proptest! {

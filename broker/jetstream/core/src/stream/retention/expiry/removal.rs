@@ -1,9 +1,9 @@
 //! Hot path: removes expired messages when an entry is applied. From feature level 6 on, a publish does that too, so no write is
 //! decided by a message that has expired at its time (broker/design/reads.md). While nothing is due, this reads nothing.
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 
+use crate::old_rules::Rules;
 use crate::stream::messages::Removals;
 use crate::stream::publish::Offered;
 use crate::stream::reads::Reads;
@@ -40,7 +40,9 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        if self.level < FeatureLevel::V6 || self.messages.transactions.holds_any(Hold::Brief, self.clock) {
+        if !self.level.expires_before_a_write()
+            || self.messages.transactions.holds_any(Hold::Brief, self.clock)
+        {
             return Ok(());
         }
         self.expire_by_ttl(settings, reads, removals)
@@ -60,7 +62,7 @@ impl StreamMachine {
             || config.allow_msg_counter
             || config.discard_new_per_subject;
         if !is_conditional
-            || self.level < FeatureLevel::V6
+            || !self.level.expires_before_a_write()
             || !(removals.is_chunk_full()
                 || self.messages.sweeps.suspend_expiry()
                 || self.messages.transactions.holds_any(Hold::Brief, self.clock))
@@ -113,7 +115,7 @@ impl StreamMachine {
         }
         let (stored_at, _) = self.messages.time_and_bytes(seq, reads)?;
         Ok(self.is_past_max_age(seq, stored_at, now)
-            || (self.expiries.is_due(seq, (stored_at, now), now)
+            || (self.expiries.is_due(seq, stored_at, now, now)
                 && !self.messages.transactions.is_held(Hold::Brief, seq, now)))
     }
 }
@@ -122,6 +124,7 @@ impl StreamMachine {
 mod tests {
     use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
     use levee_protocol::command::StreamCommand;
+    use levee_protocol::feature_level::FeatureLevel;
     use levee_protocol::ids::Seq;
     use levee_protocol::record::{BlockBuilder, RecordFlags};
     use levee_protocol::time::{Nanos, Timestamp};
@@ -137,7 +140,7 @@ mod tests {
 
     /// Two streams, in which all messages expire at `END`, by their TTL and by `max_age`. `chunks` large messages precede the
     /// `values` of a key.
-    fn expiring(level: FeatureLevel, config: &StreamConfig, (chunks, values): (u64, usize)) -> [Bench; 2] {
+    fn expiring(level: FeatureLevel, config: &StreamConfig, chunks: u64, values: usize) -> [Bench; 2] {
         [("NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", Nanos::ZERO), ("", Nanos::from_secs(1))].map(
             |(header, max_age)| {
                 let (mut bench, mut block) = (Bench::default(), BlockBuilder::default());
@@ -187,7 +190,7 @@ mod tests {
             let cases = [(&plain, CREATE), (&plain, &*by_filter), (&one_value, "A: b"), (&full, "A: b")];
             for (config, lines) in cases {
                 for flags in [RecordFlags::default(), RecordFlags::IN_BATCH] {
-                    for mut bench in expiring(FeatureLevel::V6, config, (chunks, 1)) {
+                    for mut bench in expiring(FeatureLevel(6), config, chunks, 1) {
                         let stored = [Timestamp(END.0 - 1), END]
                             .map(|now| write(&mut bench, flags, lines, now).is_ok());
 
@@ -200,9 +203,9 @@ mod tests {
 
     #[test]
     fn a_key_that_a_tick_has_hidden_is_not_renewed_by_a_leader_whose_clock_is_behind() {
-        for mut bench in expiring(FeatureLevel::V6, &StreamConfig::default(), (3, 1)) {
+        for mut bench in expiring(FeatureLevel(6), &StreamConfig::default(), 3, 1) {
             bench.apply(&StreamCommand::Tick { now: END });
-            assert!(bench.machine.is_live(Seq(4)));
+            assert!(bench.machine.stored().contains(Seq(4)));
 
             let renewal =
                 write(&mut bench, RecordFlags::default(), "Nats-Expected-Last-Subject-Sequence: 4", STORED);
@@ -213,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_write_that_depends_on_too_many_expired_messages_is_refused_for_now() {
-        for mut bench in expiring(FeatureLevel::V6, &StreamConfig::default(), (2, OUT_OF_TURN_MAX + 1)) {
+        for mut bench in expiring(FeatureLevel(6), &StreamConfig::default(), 2, OUT_OF_TURN_MAX + 1) {
             let attempts = [END, END].map(|now| write(&mut bench, RecordFlags::default(), CREATE, now));
 
             assert_eq!(attempts, [Err(ApiError::not_available()), Ok(())]);
@@ -222,7 +225,7 @@ mod tests {
 
     #[test]
     fn below_level_6_a_key_stays_for_readers_and_writers_until_a_tick_ends_its_slot() {
-        let [mut bench, _] = expiring(FeatureLevel::V5, &StreamConfig::default(), (0, 1));
+        let [mut bench, _] = expiring(FeatureLevel(5), &StreamConfig::default(), 0, 1);
         let slot_end = bench.machine.next_tick().unwrap();
         bench.apply(&StreamCommand::Tick { now: END });
 

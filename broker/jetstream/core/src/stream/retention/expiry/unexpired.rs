@@ -25,8 +25,7 @@ impl StreamMachine {
     }
 
     /// Whether a live message has passed the stream's `max_age` or its own `Nats-TTL` at `now`.
-    #[must_use]
-    pub fn is_expired(&self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> bool {
+    pub(in crate::stream) fn is_expired(&self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> bool {
         self.is_past_max_age(seq.0, record.timestamp, now) || self.is_past_ttl(seq.0, record, now)
     }
 
@@ -69,7 +68,7 @@ impl StreamMachine {
         }
         for seq in candidates.into_iter().rev().filter(|seq| self.is_kept(Seq(*seq))) {
             let record = reads.record(seq)?;
-            if !self.is_gone(record.seq, &record.borrowed(), now) {
+            if self.visible(now).withdrawn(record.seq, &record.borrowed()).is_none() {
                 return Ok(ControlFlow::Break(Some(record)));
             }
             if messages.exempt.is_empty() && self.is_past_max_age(seq, record.timestamp, now) {
@@ -106,7 +105,7 @@ impl StreamMachine {
         let minimum = self.settings.as_ref().and_then(|settings| settings.ttl_min());
         let spans = [Some(ttl), minimum.filter(|minimum| *minimum > ttl)].into_iter().flatten();
         let mut ends = spans.map(|span| record.timestamp.plus(span));
-        ends.any(|end| self.expiries.is_due(seq, (end, end), now))
+        ends.any(|end| self.expiries.is_due(seq, end, end, now))
             && !self.messages.transactions.is_held(Hold::Brief, seq, now)
     }
 
@@ -147,7 +146,7 @@ mod tests {
     /// A stream with messages of these subjects and TTLs. An empty string means no TTL.
     fn stream(config: StreamConfig, messages: &[(&str, &str)]) -> Bench {
         let (mut bench, mut block) = (Bench::default(), BlockBuilder::default());
-        bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V6 });
+        bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(6) });
         configure(&mut bench, config);
         for (subject, ttl) in messages {
             let header =
@@ -247,7 +246,7 @@ mod tests {
 
         bench.apply(&StreamCommand::Tick { now: after(1999) });
 
-        assert_eq!([1, 2].map(|seq| bench.machine.is_live(Seq(seq))), [true, false]);
+        assert_eq!([1, 2].map(|seq| bench.machine.stored().contains(Seq(seq))), [true, false]);
         assert_eq!([1999, 2000].map(|millis| bench.machine.has_overdue(after(millis))), [false, true]);
     }
 }

@@ -15,7 +15,8 @@ impl StreamMachine {
     pub(in crate::stream) fn newest_unkept(
         &self,
         settings: &Settings,
-        (filter, keep): (&Filter, u64),
+        filter: &Filter,
+        keep: u64,
         reads: &Reads<'_>,
     ) -> Result<Option<u64>, ReadFailed> {
         let messages = &self.messages;

@@ -4,13 +4,11 @@
 //! Such a message is *purged*. It is still live, so the totals and the subject index include it, but no reader or writer finds
 //! it. A subject's purged messages are always its oldest.
 //!
-//! Rules ask [`Messages`], which knows no purged message below feature level 7. Readers ask [`StreamMachine`], which also hides
-//! what a rollup has replaced at level 6, because that rollup is acknowledged already.
+//! Rules ask [`Messages`], which knows no purged message below feature level 7. Readers ask [`Visible`](crate::stream::Visible),
+//! which also hides what a rollup has replaced at level 6, because that rollup is acknowledged already.
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Filter;
-use levee_protocol::time::Timestamp;
 
 use super::{Rule, Sweep, Sweeps};
 use crate::invariants::{Checked, require};
@@ -68,36 +66,36 @@ impl Sweeps {
 impl Messages {
     /// Whether any live message may be purged.
     #[inline]
-    pub(crate) fn has_purges(&self) -> bool {
+    pub(in crate::stream) fn has_purges(&self) -> bool {
         self.sweeps.purges().next().is_some()
     }
 
     /// Whether a purge or a rollup has taken this message.
     #[inline]
-    pub(crate) fn is_purged(&self, seq: u64, subject: &[u8]) -> bool {
+    pub(in crate::stream) fn is_purged(&self, seq: u64, subject: &[u8]) -> bool {
         self.sweeps.purges().any(|sweep| sweep.takes(seq, subject))
     }
 
     /// Whether the message is live and not purged.
-    pub(crate) fn is_present(&self, seq: u64, subject: &[u8]) -> bool {
+    pub(in crate::stream) fn is_present(&self, seq: u64, subject: &[u8]) -> bool {
         self.is_live(seq) && !self.is_purged(seq, subject)
     }
 
     /// Whether a message of some subject would be purged at this sequence.
     #[inline]
-    pub(crate) fn may_be_purged(&self, seq: u64) -> bool {
+    pub(in crate::stream) fn may_be_purged(&self, seq: u64) -> bool {
         self.sweeps.purges().any(|sweep| seq <= sweep.last)
     }
 
     /// The sequence up to which the messages of a subject are purged, or 0.
     #[inline]
-    pub(crate) fn purged_through(&self, subject: &[u8]) -> u64 {
+    pub(in crate::stream) fn purged_through(&self, subject: &[u8]) -> u64 {
         self.sweeps.purges().filter(|sweep| sweep.covers(subject)).map(|sweep| sweep.last).max().unwrap_or(0)
     }
 
     /// The sequence below which the messages of all subjects are purged, or 0.
     #[inline]
-    pub(crate) fn purged_below(&self) -> u64 {
+    pub(in crate::stream) fn purged_below(&self) -> u64 {
         let covers_all = |sweep: &&Sweep| match &sweep.rule {
             Rule::Purge { filter, .. } => filter.as_bytes() == b">",
             Rule::Truncate(_) => true,
@@ -108,13 +106,13 @@ impl Messages {
 
     /// Whether a subject has a message that is not purged. Its last one then is such a message.
     #[inline]
-    pub(crate) fn has_present(&self, entry: &SubjectEntry) -> bool {
+    pub(in crate::stream) fn has_present(&self, entry: &SubjectEntry) -> bool {
         !self.is_purged(entry.last, entry.subject())
     }
 
     /// The index entry of a subject, unless all its messages are purged.
     #[inline]
-    pub(crate) fn present_subject(&self, subject: &[u8]) -> Option<&SubjectEntry> {
+    pub(in crate::stream) fn present_subject(&self, subject: &[u8]) -> Option<&SubjectEntry> {
         self.subjects.get(subject).filter(|entry| self.has_present(entry))
     }
 
@@ -131,7 +129,7 @@ impl Messages {
 
     /// The newest message that matches and is not purged, given the newest live one. Examines the subjects only if that may be
     /// purged.
-    pub(crate) fn last_present(&self, filters: &[Filter], last_live: Option<u64>) -> Option<u64> {
+    pub(in crate::stream) fn last_present(&self, filters: &[Filter], last_live: Option<u64>) -> Option<u64> {
         let last_live = last_live.filter(|seq| *seq >= self.purged_below())?;
         if !self.may_be_purged(last_live) {
             return Some(last_live);
@@ -142,14 +140,10 @@ impl Messages {
 }
 
 impl StreamMachine {
-    /// See [`Messages::has_purges`].
-    pub(crate) fn has_purges(&self) -> bool {
-        self.messages.has_purges()
-    }
-
-    /// The first sequence, or the one at which a purge of all subjects ends.
-    pub(crate) fn first_present(&self) -> Seq {
-        Seq(self.messages.first.max(self.messages.purged_below()))
+    /// Whether the stream keeps only the newest message of each subject, like a KV bucket without history.
+    pub(crate) fn has_only_newest(&self) -> bool {
+        let keeps_one = self.config().is_some_and(|config| config.max_msgs_per_subject == 1);
+        keeps_one && self.messages.count == self.messages.subjects.len() as u64 && !self.messages.has_purges()
     }
 
     /// Whether the counts may include purged messages.
@@ -159,28 +153,42 @@ impl StreamMachine {
         self.messages.sweeps.hiding().next().is_some()
     }
 
-    /// Whether a purge or a rollup has taken this live message.
-    #[inline]
+    /// The log index of the last purge or rollup that ticks have to continue. The earlier ones end before it.
     #[must_use]
-    pub fn is_purged(&self, seq: Seq, subject: &[u8]) -> bool {
-        self.messages.sweeps.hiding().any(|sweep| sweep.takes(seq.0, subject))
+    pub fn last_purge(&self) -> Option<u64> {
+        self.last_entry(Sweep::is_purge)
     }
 
-    /// Whether readers must skip a live message, because it is purged or has expired at `now`.
-    #[inline]
+    /// The same for rollups alone.
     #[must_use]
-    pub fn is_gone(&self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> bool {
-        self.is_purged(seq, record.subject) || self.is_expired(seq, record, now)
+    pub fn last_rollup(&self) -> Option<u64> {
+        self.last_entry(|sweep| matches!(sweep.rule, Rule::Rollup(_)))
+    }
+
+    fn last_entry(&self, counts: fn(&Sweep) -> bool) -> Option<u64> {
+        let last = self.messages.sweeps.queue.iter().rfind(|sweep| counts(sweep));
+        last.filter(|_| self.is_sweeping()).map(|sweep| sweep.entry)
+    }
+
+    /// Whether a purge or a rollup has taken this live message.
+    #[inline]
+    pub(in crate::stream) fn is_purged(&self, seq: Seq, subject: &[u8]) -> bool {
+        self.messages.sweeps.hiding().any(|sweep| sweep.takes(seq.0, subject))
     }
 
     /// Whether the sweep of a purge, a rollup or a release is going to remove this message, if no consumer changes.
     #[must_use]
     pub fn awaits_sweep(&self, Seq(seq): Seq, subject: &[u8]) -> bool {
         self.messages.sweeps.queue.iter().any(|sweep| match (&sweep.rule, &self.settings) {
-            (Rule::Unneeded(before), Some(settings)) => {
-                let rules = (settings.config.retention, self.level);
+            // The consumers of a standby are parked, and would seem to need nothing.
+            (Rule::Unneeded(before), Some(settings)) if !settings.is_frozen => {
                 (sweep.next..=sweep.last).contains(&seq)
-                    && retention::unneeded(rules, &self.consumers, before.as_deref())(seq, subject)
+                    && retention::unneeded(
+                        settings.config.retention,
+                        self.level,
+                        &self.consumers,
+                        before.as_deref(),
+                    )(seq, subject)
             }
             _ => sweep.takes(seq, subject),
         })

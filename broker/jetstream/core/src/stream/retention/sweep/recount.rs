@@ -72,7 +72,7 @@ impl Recount {
         self.through = seq_after(messages, self.through + 1, COUNTED_PER_REMOVED * messages.sweeps.step) - 1;
         self.count = messages.live_within(last + 1, self.through);
         let from = self.totals.through.max(last) + 1;
-        self.totals.add(messages, (from, self.through), reads)?;
+        self.totals.add(messages, from, self.through, reads)?;
         if self.totals.count != self.count {
             return Err(ReadFailed::Other(format!(
                 "messages between {from} and {} should be stored and are not",
@@ -82,7 +82,7 @@ impl Recount {
         if self.through < messages.last {
             return Ok(false);
         }
-        for (first, last) in messages.deleted.gaps(messages.first, last) {
+        for (first, last) in messages.deleted.runs_outside(messages.first, last) {
             removals.push(first, last);
         }
         messages.advance_to(last + 1);
@@ -98,7 +98,8 @@ impl Totals {
     fn add(
         &mut self,
         messages: &Messages,
-        (from, through): (u64, u64),
+        from: u64,
+        through: u64,
         reads: &Reads<'_>,
     ) -> Result<(), ReadFailed> {
         self.through = through;

@@ -24,7 +24,8 @@ impl StreamMachine {
     /// Removes at most `count` messages one by one, and narrows the sweep's range.
     pub(super) fn step(
         &mut self,
-        (sweep, count): (&mut Sweep, u64),
+        sweep: &mut Sweep,
+        count: u64,
         settings: &Settings,
         reads: &Reads<'_>,
         removals: &mut Removals,
@@ -77,9 +78,15 @@ impl StreamMachine {
                 messages.remove_found(&found, count, removals).unwrap_or(run.1)
             }
             Rule::Unneeded(before) => {
-                let rules = (settings.config.retention, self.level);
-                let store = (messages, reads, removals);
-                retention::remove_unneeded(rules, &self.consumers, (before.as_deref(), run), store)?;
+                let store = retention::Store { messages, reads, removals };
+                retention::remove_unneeded(
+                    settings.config.retention,
+                    self.level,
+                    &self.consumers,
+                    before.as_deref(),
+                    run,
+                    store,
+                )?;
                 run.1
             }
             Rule::SubjectLimit => {

@@ -5,6 +5,7 @@ use levee_protocol::api::{AckPolicy, StreamSource};
 use levee_protocol::command::progress::{DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement};
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Changes, OriginState};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::BlockBuilder;
@@ -125,7 +126,7 @@ fn standby_of(origin: &Bench, until: u64) -> Bench {
             through: answer.through,
         };
         let copier = Copier::of_mirror(&StreamSource::default()).unwrap();
-        let block = copier.block((&standby.machine, &standby.view), &copied, START, &mut || 0);
+        let block = copier.block(&standby.machine, &standby.view, &copied, START, &mut || 0);
         standby.apply(&StreamCommand::Publish(block.unwrap().unwrap().unwrap()));
     }
     standby
@@ -150,12 +151,8 @@ fn conflicts(stream: &Bench) -> Vec<(String, ConflictEffect)> {
 }
 
 #[test]
-fn level_three_restores_the_consumers_that_level_two_reports_and_drops() {
-    let blocked = ["limited", "pushed", "wide"].map(|name| (name.to_owned(), ConflictEffect::Blocked));
-    let adapted = [("wide".to_owned(), ConflictEffect::Adapted)];
-    for (level, expected, restored) in
-        [(FeatureLevel::V2, &blocked[..], 1), (FeatureLevel::V3, &adapted[..], 4)]
-    {
+fn level_three_restores_the_consumers_that_level_two_drops() {
+    for (level, restored) in [(FeatureLevel(2), 1), (FeatureLevel(3), 4)] {
         let mut origin = stream(config(RetentionPolicy::Interest), level);
         create(&mut origin, "first", ConsumerConfig::default());
         create(&mut origin, "limited", ConsumerConfig::default());
@@ -175,21 +172,21 @@ fn level_three_restores_the_consumers_that_level_two_reports_and_drops() {
         );
         let mut standby = standby_of(&origin, 0);
 
-        assert_eq!(conflicts(&standby), expected);
+        assert_eq!(conflicts(&standby), [("wide".to_owned(), ConflictEffect::Adapted)]);
         promote(&mut standby, at(1));
 
         assert_eq!(standby.machine.consumers().count(), restored);
         let expires =
             standby.machine.consumers().any(|(_, ledger)| !ledger.config().inactive_threshold.is_zero());
-        assert_eq!(expires, level == FeatureLevel::V2);
+        assert_eq!(expires, level == FeatureLevel(2));
     }
 }
 
 #[test]
 fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_that_is_raised() {
-    let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel::V4);
+    let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel(4));
     let (mut behind, mut raised) = (standby_of(&origin, 0), standby_of(&origin, 0));
-    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(5) });
     let mut worker = ConsumerConfig::default();
     worker.metadata.insert("levee.keep_options".into(), "true".into());
     create(&mut origin, "worker", worker);
@@ -199,7 +196,7 @@ fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_
         assert_eq!(conflicts(standby), [("worker".to_owned(), ConflictEffect::Blocked)]);
     }
 
-    raised.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    raised.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(5) });
     promote(&mut behind, at(1));
     promote(&mut raised, at(1));
 
@@ -215,7 +212,7 @@ fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_
 
 #[test]
 fn a_consumer_of_the_standby_that_a_promotion_replaces_is_reported() {
-    let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel::V3);
+    let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel(3));
     let mut standby = standby_of(&origin, 0);
     create(&mut standby, "both", ConsumerConfig::default());
     create(&mut standby, "own", ConsumerConfig::default());
@@ -234,7 +231,7 @@ fn an_unreadable_consumer_stays_parked_and_holds_messages_until_it_is_deleted_or
         (RetentionPolicy::Interest, false, 2),
         (RetentionPolicy::WorkQueue, true, 1),
     ] {
-        let mut origin = stream(config(retention), FeatureLevel::V3);
+        let mut origin = stream(config(retention), FeatureLevel(3));
         create(
             &mut origin,
             "worker",
@@ -275,15 +272,14 @@ fn a_dead_letter_keeps_its_id_and_a_new_message_under_its_sequence_gets_another(
     let letter = |stream: &Bench, seq| {
         let ledger = stream.machine.consumer(&name("worker")).unwrap();
         let record = stream.view.record(Seq(seq)).unwrap().unwrap();
-        let letter =
-            dead_letter::compose(("S", ledger), "dead", record, (&ledger.ack_state.dead[&Seq(seq)], 1));
+        let letter = dead_letter::compose("S", ledger, "dead", record, &ledger.ack_state.dead[&Seq(seq)], 1);
         let id = levee_protocol::wire::headers::HeaderBlock(&letter.header)
             .get_str("Nats-Msg-Id")
             .unwrap()
             .to_owned();
         (id, ledger.ack_state.dead[&Seq(seq)].detail.clone())
     };
-    let mut origin = stream(config(RetentionPolicy::WorkQueue), FeatureLevel::V3);
+    let mut origin = stream(config(RetentionPolicy::WorkQueue), FeatureLevel(3));
     let metadata = [("levee.dead_letter".to_owned(), "dead".to_owned())].into();
     create(&mut origin, "worker", ConsumerConfig { metadata, ..ConsumerConfig::default() });
     for seq in 1..=2 {
@@ -321,7 +317,7 @@ fn a_promotion_fires_the_occurrences_that_the_origin_has_not() {
             allow_rollup_hdrs: true,
             ..config(RetentionPolicy::Limits)
         };
-        let mut origin = stream(schedules, FeatureLevel::V3);
+        let mut origin = stream(schedules, FeatureLevel(3));
         let first_mark = origin.machine.schedule_mark().unwrap();
         publish(
             &mut origin,
@@ -351,7 +347,7 @@ fn a_promotion_fires_the_occurrences_that_the_origin_has_not() {
 #[test]
 fn a_stream_that_is_set_aside_holds_no_messages_for_its_stranded_consumers() {
     let origin = config(RetentionPolicy::Interest);
-    let mut promoted = standby_of(&stream(origin.clone(), FeatureLevel::V4), 0);
+    let mut promoted = standby_of(&stream(origin.clone(), FeatureLevel(4)), 0);
     let unreadable = ConsumerState { name: "new".into(), document: "{}".into() };
     follow(&mut promoted, Changes { consumers: vec![unreadable], ..Changes::default() });
     promote(&mut promoted, at(1));
@@ -376,7 +372,7 @@ fn put_ephemeral(stream: &mut Bench, text: &str, seconds: i64, config: ConsumerC
 fn from_level_7_on_a_consumer_with_a_long_inactive_threshold_is_parked_and_promoted() {
     let acked = || ConsumerConfig { ack_policy: AckPolicy::Explicit, ..ConsumerConfig::default() };
     let ordered = ConsumerConfig { ack_policy: AckPolicy::None, mem_storage: true, ..acked() };
-    for (level, expected) in [(FeatureLevel::V6, vec![]), (FeatureLevel::V7, vec![("long", Seq(1))])] {
+    for (level, expected) in [(FeatureLevel(6), vec![]), (FeatureLevel(7), vec![("long", Seq(1))])] {
         let mut origin = stream(config(RetentionPolicy::Limits), level);
         (0..2).for_each(|_| publish(&mut origin, "s.a", "", START));
         put_ephemeral(&mut origin, "long", 60, acked());
