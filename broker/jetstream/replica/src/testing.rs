@@ -19,6 +19,7 @@ use levee_meta::{Identity, Meta};
 use levee_protocol::api::{AccountLimits, ServerLimits, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::Timestamp;
 use levee_raft::{Groups, JoinMode, LocalNetwork};
@@ -63,12 +64,13 @@ pub fn lonely(node: NodeId, disk: &MemoryDisk, network: &Arc<LocalNetwork>) -> A
     host(node, peers(node, "", Vec::new()), disk, network)
 }
 
-/// Opens the meta group on a node, with these founders.
+/// Opens the meta group on a node, with these founders. Its copy gets the level that the first leader would set.
 pub async fn open_meta(host: &StreamHost, founders: &[NodeId]) {
     let machine = Box::new(Machine::new(Arc::clone(host.nodes.meta())));
     let birth = JoinMode::Bootstrap(founders.iter().copied().collect());
     let group = host.server.groups().open(GroupId::META, Sync::Always, machine, birth).await.unwrap();
     host.nodes.meta().attach(group);
+    apply(host.nodes.meta(), 0, &MetaCommand::RaiseLevel { level: FeatureLevel::LATEST });
 }
 
 /// Three nodes whose meta group is current, and their disks.
@@ -116,6 +118,7 @@ pub fn create(host: &StreamHost, name: &str, on: NodeId) -> StreamAssignment {
         alive: vec![on],
         limits: AccountLimits::default(),
         restoring: false,
+        has_default_replicas: false,
     };
     apply(host.nodes.meta(), 1, &MetaCommand::RegisterNode { now, node });
     match apply(host.nodes.meta(), 2, &create) {
@@ -157,6 +160,7 @@ pub async fn decide(
         alive: vec![host.nodes.node()],
         limits: AccountLimits::default(),
         restoring,
+        has_default_replicas: false,
     };
     match host.nodes.meta().propose(&command).await.unwrap() {
         MetaReply::Created(assignment) => *assignment,

@@ -112,7 +112,11 @@ impl ArchiveCursor {
             let mut tiered = std::mem::take(&mut state.tiered);
             let next_wanted = |from| tiered.next_wanted(machine, from);
             let view = replica.tier_reader.messages(tiered.objects(), view, &next_wanted);
-            let more = state.slice(&|seq| machine.is_live(seq) || tiered.was_removed(seq), &view, &mut slice);
+            let more = state.slice(
+                &|seq| machine.stored().contains(seq) || tiered.was_removed(seq),
+                &view,
+                &mut slice,
+            );
             tiered.advance(state.next);
             state.tiered = tiered;
             more

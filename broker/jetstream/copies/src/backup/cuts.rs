@@ -12,6 +12,7 @@ use levee_broker_core::threshold::Threshold;
 use levee_meta::unavailable;
 use levee_protocol::api::backup::{Base, Messages, Page, ReadRequest};
 use levee_protocol::api::{ApiError, StreamState};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
@@ -28,7 +29,7 @@ use crate::backup::{Transfers, snapshot, standby};
 const PAGE_BYTES: Threshold<usize> = Threshold::new("backup.page", 1 << 20, 256);
 /// Pages that wait for their request. The task stops reading while they do.
 const PAGES_AHEAD: usize = 2;
-/// After this long, a cut that waits for a sweep is refused, and the client repeats its request.
+/// A cut waits this long for the end of all sweeps, which spares it their messages. Then it carries them, or is refused.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// A cut ends when its client has requested no page for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,7 +66,7 @@ pub async fn read(transfers: &Transfers, replica: Arc<Replica>, request: ReadReq
 }
 
 async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadRequest) -> Result<(), ApiError> {
-    let _ = timeout(SWEEP_TIMEOUT, replica.swept()).await;
+    let _ = timeout(SWEEP_TIMEOUT, replica.sweep_until(|machine| !machine.is_sweeping())).await;
     let permit = transfers.acquire_snapshot_permit(&replica.assignment().account);
     let permit = permit.map_err(|error| ApiError::backup_cut_ended(error.description))?;
     // The cut must have everything that was acknowledged before the backup began.
@@ -75,11 +76,11 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
         .await
         .map_err(|error| unavailable::because("confirming a leader for a backup", error))?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
-    let takes_uncommitted = request.takes_uncommitted;
+    let ReadRequest { takes_uncommitted, takes_sweeps, .. } = *request;
     let begun = tasks::offload(move || -> Result<_, ApiError> {
         let after = |base: Option<&Base>| {
             stream.try_read_messages(|machine, view| -> Result<_, ReadFailed> {
-                if let Err(refusal) = check(machine, takes_uncommitted) {
+                if let Err(refusal) = check(machine, takes_uncommitted, takes_sweeps) {
                     return Ok(Err(refusal));
                 }
                 let (draft, state) = (machine.backup_draft(base, view)?, machine.state());
@@ -114,11 +115,14 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
 }
 
 /// Why the stream's present state would not be restored correctly.
-fn check(machine: &StreamMachine, takes_uncommitted: bool) -> Result<(), ApiError> {
+fn check(machine: &StreamMachine, takes_uncommitted: bool, takes_sweeps: bool) -> Result<(), ApiError> {
     // A new stream has a leader a moment before it has a configuration.
     machine.config().ok_or_else(ApiError::not_available)?;
     standby::check_whole(machine)?;
-    if machine.is_sweeping() {
+    // Until the upgrade is finalized, the command of 0.7.0 may restore the backup, and would bring the purged messages back.
+    let carries_sweeps = takes_sweeps && machine.level() >= FeatureLevel::V8;
+    let has_sweeps = machine.is_sweeping() || !machine.sweeps().is_empty();
+    if machine.is_releasing() || (has_sweeps && !carries_sweeps) {
         return Err(snapshot::sweeping());
     }
     if !takes_uncommitted && !machine.site().uncommitted().is_empty() {

@@ -7,8 +7,8 @@ use levee_protocol::time::Timestamp;
 
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 const BLOCK_MESSAGES_MAX: Threshold<usize> = Threshold::new("restore.block", 2048, 2);
-/// Longest sequence gap filled with placeholder records; a longer one starts a new block.
-const GAP_WRITTEN_MAX: u64 = 32;
+/// Longest run of absent sequences that is filled with placeholder records; a longer one starts a new block.
+const ABSENT_WRITTEN_MAX: u64 = 32;
 
 /// The block that is being filled.
 #[derive(Default)]
@@ -20,12 +20,12 @@ pub(super) struct BlockPacker {
 impl BlockPacker {
     /// Adds a message. Returns the previous block if the message does not fit into it.
     pub(super) fn put(&mut self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> Option<Block> {
-        let gap = seq.0.saturating_sub(self.next);
+        let missing = seq.0.saturating_sub(self.next);
         let size = record.subject.len() + record.header.len() + record.payload.len();
         let goes_in = self.block.as_ref().is_some_and(|block| {
             block.bytes() + size <= BLOCK_BYTES_MAX
                 && block.len() < BLOCK_MESSAGES_MAX.get()
-                && gap <= GAP_WRITTEN_MAX
+                && missing <= ABSENT_WRITTEN_MAX
         });
         let full = if goes_in { None } else { self.take(now) };
         let block = self.block.get_or_insert_with(|| {
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn small_gaps_are_written_and_large_ones_begin_another_block() {
+    fn short_absent_runs_are_written_and_long_ones_begin_another_block() {
         assert_eq!(blocks(&[(7, 1), (8, 1), (41, 1)]), [(7, 35)]);
         assert_eq!(blocks(&[(7, 1), (8, 1), (42, 1), (43, 1)]), [(7, 2), (42, 2)]);
     }

@@ -13,7 +13,9 @@ use levee_meta::advisory::publish_one;
 use levee_protocol::api::advisory::{self, Advisory};
 use levee_protocol::api::{ApiError, SnapshotRequest, StreamConfig, StreamState};
 use levee_protocol::archive::{self, Writer, consumer::ArchivedConsumer};
-use levee_protocol::ids::AccountName;
+use levee_protocol::feed::Sweep;
+use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::record::RecordRef;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::stream::tier_reads::FetchFailed;
 use levee_replica::stream::{ArchiveReader, Replica, StreamHost};
@@ -21,7 +23,7 @@ use levee_router::{MessageRef, RouteBatch, Router};
 use levee_runtime::{clock, tasks};
 use levee_tier::Fetch;
 
-use crate::backup::cursor::ArchiveCursor;
+use crate::backup::cursor::{ArchiveCursor, MessageSink};
 use crate::backup::permits::{TransferPermit, WaitBudget};
 use crate::backup::{Backups, ENTRY_BYTES_MAX, TransferRegistration};
 
@@ -43,6 +45,8 @@ pub struct Snapshot {
     consumers: Vec<(String, ArchivedConsumer)>,
     cursor: Arc<ArchiveCursor>,
     created: i64,
+    /// The unfinished purges and rollups, whose messages only the state's counts include.
+    sweeps: Vec<Sweep>,
     /// The transfer permit.
     _permit: TransferPermit,
 }
@@ -70,7 +74,7 @@ enum SnapshotAborted {
 
 impl Snapshot {
     /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit, a transaction is open, or a
-    /// sweep is unfinished.
+    /// release is unfinished.
     pub fn begin(backups: &Backups, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
         let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
         replica.read(|machine, _| {
@@ -79,7 +83,7 @@ impl Snapshot {
             if machine.has_unstable() || machine.has_released_excess() {
                 return Err(ApiError::transactions_open("a snapshot, unlike `levee backup create`,"));
             }
-            if machine.is_sweeping() {
+            if machine.is_releasing() {
                 return Err(sweeping());
             }
             let mut state = machine.state();
@@ -101,6 +105,7 @@ impl Snapshot {
                 state,
                 consumers,
                 created: backups.host.server.clock().now().0,
+                sweeps: machine.sweeps(),
                 _permit: place,
             })
         })
@@ -131,7 +136,19 @@ impl Snapshot {
     }
 }
 
-/// The error for a copy that would begin during a sweep. A restored stream would keep the rest of its messages for good.
+/// Adds the messages to an archive that none of the sweeps has taken.
+struct Unpurged<'a>(&'a mut Writer, &'a [Sweep]);
+
+impl MessageSink for Unpurged<'_> {
+    fn add(&mut self, seq: Seq, record: RecordRef<'_>) {
+        if !self.1.iter().any(|sweep| sweep.has_taken(seq.0, record.subject)) {
+            self.0.add(seq, record);
+        }
+    }
+}
+
+/// The error for a copy that would begin during a sweep which it cannot carry. A restored stream would keep the rest of its
+/// messages for good.
 #[must_use]
 pub fn sweeping() -> ApiError {
     ApiError::backup_cut_ended("a large removal has yet to end")
@@ -227,8 +244,9 @@ impl Sending {
             let _fetch =
                 snapshot.fetch(replica).await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
+            let sweeps = snapshot.sweeps.clone();
             let read = tasks::offload(move || {
-                let more = reading.slice(&replica, &mut writer);
+                let more = reading.slice(&replica, &mut Unpurged(&mut writer, &sweeps));
                 (writer, more)
             });
             let (read, more) = read.await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use levee_broker_core::stream::StreamMachine;
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::backup::STANDBY_BEHIND;
@@ -23,7 +23,6 @@ use crate::replication::describe;
 
 /// How long one request waits. The client repeats it for as long as its operator wants.
 const WAIT: Duration = Duration::from_millis(500);
-const POLL_PAUSE: Duration = Duration::from_millis(20);
 /// An awaited state is dropped when its cut has not been requested for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Further cuts wait for their origin's latest state in each request.
@@ -76,8 +75,9 @@ pub async fn catch_up(
         None => {
             request_at(
                 server,
-                (site, &stream.account),
-                (Endpoint::SiteInfo, &lag.stream),
+                RemoteAccount { site, account: &stream.account },
+                Endpoint::SiteInfo,
+                &lag.stream,
                 &InfoRequest::default(),
             )
             .await
@@ -90,14 +90,8 @@ pub async fn catch_up(
         Err(error) => return Err(behind(&error.description)),
     };
     transfers.awaited.keep(key, origin.clone());
-    let begun = clock::monotonic();
-    loop {
-        let checked = led.replica.read(|machine, _| check_reached(machine, &origin));
-        if checked.is_ok() || begun.elapsed() >= WAIT {
-            return checked;
-        }
-        tokio::time::sleep(POLL_PAUSE).await;
-    }
+    let check = || led.replica.read(|machine, _| check_reached(machine, &origin));
+    tokio::time::timeout(WAIT, led.replica.wait_until(|| check().is_ok())).await.or_else(|_| check())
 }
 
 fn check_reached(machine: &StreamMachine, origin: &Replication) -> Result<(), ApiError> {

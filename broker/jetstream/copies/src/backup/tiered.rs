@@ -57,7 +57,7 @@ impl TieredPart {
 
     /// The first message from a sequence on that is live, or [was removed](Self::was_removed).
     pub(super) fn next_wanted(&self, machine: &StreamMachine, from: Seq) -> Option<Seq> {
-        machine.next_live(from).into_iter().chain(self.next_removed(from)).min()
+        machine.stored().first_from(from).into_iter().chain(self.next_removed(from)).min()
     }
 
     fn next_removed(&self, from: Seq) -> Option<Seq> {

@@ -113,7 +113,7 @@ impl Attached {
             return answer;
         }
         if !answer.attached {
-            // An older release does not support attach requests.
+            // The consumer was deleted after its reset.
             return unreachable();
         }
         let now = server.clock().now();

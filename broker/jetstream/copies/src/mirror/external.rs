@@ -26,7 +26,6 @@ use levee_protocol::api::{
     SourceConsumer, StreamSource, call, code,
 };
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
@@ -205,21 +204,20 @@ impl External {
         let page = (request.until == terms::REQUEST).then_some(terms::LATEST);
         let asked_at = clock::ticks();
         let Response { info, identity: current } =
-            self.ask(&mut api, (&config, &presented), reader, page).await?;
+            self.ask(&mut api, &config, &presented, reader, page).await?;
         distance.on_round_trip(clock::since(asked_at));
         if self.rewind(&mut api, &info, reader, state).await {
             return Ok(unreachable());
         }
         let lineage = info.config.as_ref().filter(|_| request.follows_epochs).and_then(shown_lineage);
         let extent = info.config.as_ref().and_then(shown_extent);
-        let is_level_4 = server.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V4);
         // The identity in the header changes with a restore or a promotion. That of the stream's first creation does not.
         let identity = match &lineage {
             Some(lineage) if !current.is_empty() && current != known => {
                 incarnation_id(Timestamp(lineage.born))
             }
-            // A mirror and a user-created consumer get no header. An earlier release would take this for another stream.
-            Some(lineage) if current.is_empty() && is_level_4 => lineage.identity.clone(),
+            // A mirror and a user-created consumer get no header.
+            Some(lineage) if current.is_empty() => lineage.identity.clone(),
             Some(_) | None => current.clone(),
         };
         // The origin took the reader for one of another stream, and the consumer starts at the beginning.
@@ -236,7 +234,7 @@ impl External {
         let report = match &info.config {
             Some(shown) if offers_terms(shown) && lineage.is_some() && !is_misplaced => {
                 let all =
-                    self.all_terms(&mut api, (&config, &current), reader, shown, &mut state.terms).await?;
+                    self.all_terms(&mut api, &config, &current, reader, shown, &mut state.terms).await?;
                 Some(all.map_or_else(unreachable, |all| {
                     response_with(&TermReport { lineage: lineage.clone(), ..all })
                 }))
@@ -271,7 +269,8 @@ impl External {
     async fn ask(
         &self,
         api: &mut OriginApi,
-        (config, identity): (&ConsumerConfig, &str),
+        config: &ConsumerConfig,
+        identity: &str,
         reader: &Reader,
         page: Option<u64>,
     ) -> Result<Response, Error> {
@@ -289,7 +288,8 @@ impl External {
     async fn all_terms(
         &self,
         api: &mut OriginApi,
-        request: (&ConsumerConfig, &str),
+        config: &ConsumerConfig,
+        identity: &str,
         reader: &Reader,
         shown: &ConsumerConfig,
         known: &mut Terms,
@@ -297,7 +297,7 @@ impl External {
         let Some(latest) = shown_terms(shown) else { return Ok(None) };
         let mut pages = TermPages::new(&latest.terms, known);
         while let Some(end) = pages.next_end() {
-            let Response { info, .. } = self.ask(api, request, reader, Some(end)).await?;
+            let Response { info, .. } = self.ask(api, config, identity, reader, Some(end)).await?;
             if !info.config.as_ref().and_then(shown_terms).is_some_and(|page| pages.add(&page.terms)) {
                 return Ok(None);
             }
@@ -406,7 +406,7 @@ impl External {
             Some(consumer) => (call::consumer_reset(&self.source.name, &consumer.name, 0), INVALID_RESET),
             None => (self.create_call(config), INVALID_CREATE),
         };
-        api.probe_with((server.router(), &self.account), (&attach, body), self.probe_waits.clone())
+        api.probe_with(server.router(), &self.account, &attach, body, self.probe_waits.clone())
     }
 
     fn config(

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use levee_broker_core::feed::FeedReader;
+use levee_broker_core::feed::{Delay, FeedReader};
 use levee_broker_core::mirror::terms;
 use levee_broker_core::mirror::window::FeedWindow;
 use levee_cluster::site::{Channel, LinkError, Service};
@@ -16,8 +16,7 @@ use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::feed::{Progress, StandbyPosition, Subscribe, Update};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchRequest, Reader};
-use levee_protocol::record::Block;
-use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::time::Nanos;
 use levee_replica::stream::ingest::StandbySeqs;
 use levee_runtime::clock::Clock;
 use parking_lot::Mutex;
@@ -50,8 +49,7 @@ struct Status {
     leader: Option<String>,
     open_feeds: usize,
     average_bytes: u64,
-    /// How much newer the origin's last message is than the first of the update that is being stored.
-    behind: Nanos,
+    delay: Delay,
 }
 
 /// An open feed.
@@ -121,6 +119,7 @@ impl RemoteOrigin {
     async fn open(&self, server: &Server, leader: Option<&str>) -> Result<Feed, Failed> {
         let opened = server.links().open(&self.site, &self.account, Service::Feed, leader).await;
         let channel = opened.map_err(|error| link_failed(&error))?;
+        levee_meta::site_levels::require_floor(server, &self.site, &self.account).await?;
         self.status.lock().open_feeds += 1;
         let mut share = Share { busy_feeds: Arc::clone(&server.permits().busy_feeds), is_busy: false };
         share.set_busy(true);
@@ -151,7 +150,7 @@ impl RemoteOrigin {
             connected: status.open_feeds > 0 && info.error.is_none() && info.active > 0,
             messages: info.lag,
             bytes: info.lag.saturating_mul(status.average_bytes),
-            time: if info.lag == 0 { Nanos::ZERO } else { status.behind },
+            time: if info.lag == 0 { Nanos::ZERO } else { status.delay.time() },
             last_contact: (info.active > 0).then_some(Nanos(info.active)),
             error: info.error.as_ref().map(|error| error.description.clone()).unwrap_or_default(),
         }
@@ -233,13 +232,9 @@ impl Feed {
     }
 
     fn note(&self, update: &Update) {
-        // The checksum is compared when the messages are stored.
-        let block = Block::parse_compared(update.answer.block.clone()).ok().filter(|block| block.count() > 0);
         let mut status = self.status.lock();
         status.average_bytes = update.average_bytes;
-        if let Some(block) = block {
-            status.behind = Timestamp(update.last_time).since(block.record(0).timestamp).max(Nanos::ZERO);
-        }
+        status.delay.on_update(update, self.clock.now());
     }
 
     fn malformed(&self, why: impl std::fmt::Display) -> Failed {

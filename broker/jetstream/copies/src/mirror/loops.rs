@@ -4,7 +4,7 @@
 //! may source each other as long as no subject passes all filters on the way. Subjects that are rewritten are not followed,
 //! as within a cluster.
 
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo, StreamSource};
@@ -60,7 +60,9 @@ async fn config_of(
         return server.nodes.meta().read(|meta| Some(meta.stream(account, &stream)?.config.clone()));
     }
     let body = serde_json::json!({});
-    let info = request_at::<StreamInfo>(server, (site, account), (Endpoint::StreamInfo, name), &body).await;
+    let info =
+        request_at::<StreamInfo>(server, RemoteAccount { site, account }, Endpoint::StreamInfo, name, &body)
+            .await;
     info.ok().map(|info| info.config)
 }
 

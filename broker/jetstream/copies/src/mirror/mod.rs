@@ -33,7 +33,7 @@ mod remote;
 use std::sync::Arc;
 
 use levee_broker_core::mirror::{Copier, MirrorStatus};
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{InfoRequest, Lag, Replication, Role};
@@ -201,8 +201,8 @@ impl Duty for Receivers {
     }
 }
 
-/// Deregisters the receivers of a stream that has become a standby, if its new origin reads under other names, as it does below
-/// feature level 4. In doubt they stay registered, because a consumer too many loses no message.
+/// Deregisters the receivers of a stream that has become a standby, if its new origin reads under other names, as after a promotion
+/// by an old release. In doubt they stay registered, because a consumer too many loses no message.
 async fn leave_unless_inherited(
     server: Arc<Server>,
     standby: Arc<StreamAssignment>,
@@ -211,9 +211,10 @@ async fn leave_unless_inherited(
     let Some((site, origin)) = standby.config.standby_of().zip(standby.config.mirror.as_ref()) else {
         return;
     };
-    let (at, request) = ((site, &standby.account), InfoRequest::default());
+    let at = RemoteAccount { site, account: &standby.account };
+    let request = InfoRequest::default();
     let Ok(successor) =
-        request_at::<Replication>(&server, at, (Endpoint::SiteInfo, &origin.name), &request).await
+        request_at::<Replication>(&server, at, Endpoint::SiteInfo, &origin.name, &request).await
     else {
         return;
     };

@@ -17,7 +17,6 @@ use levee_broker_core::stream::mirror::{Occupancy, Origin};
 use levee_protocol::api::site::{IMPORT_SITE, Lag};
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Home;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
@@ -316,8 +315,13 @@ impl Receiver {
         let stored = request.from.checked_sub(1).map_or(stored, |checked| checked.min(stored));
         let reader = Some(Reader { stored, ..self.reader(&replica, &has) });
         let witness = if is_attached { 0 } else { has.witness };
-        let follows_epochs = follows_epochs(&replica);
-        Some(FetchRequest { reader, follows_epochs, witness, until: self.next_until(&replica), ..request })
+        Some(FetchRequest {
+            reader,
+            follows_epochs: true,
+            witness,
+            until: self.next_until(&replica),
+            ..request
+        })
     }
 
     fn reader(&self, replica: &Replica, has: &Origin) -> Reader {
@@ -421,7 +425,7 @@ impl Receiver {
         let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return Err(NotStored(None));
         };
-        let (has, level) = replica.read(|machine, _| (machine.source(""), machine.level()));
+        let has = replica.read(|machine, _| machine.source(""));
         let is_recreated =
             !has.identity.is_empty() && !answer.identity.is_empty() && has.identity != answer.identity;
         let first_new = answer.first_seq.max(answer.restored_to + 1).max(source.opt_start_seq);
@@ -432,15 +436,11 @@ impl Receiver {
         if answer.last_seq < has.seq {
             return Err(NotStored(Some(error)));
         }
-        let is_recorded = level >= FeatureLevel::V4;
-        let is_news = if is_recorded { has.unread_to != has.seq } else { !answer.seqs.is_empty() };
-        if !is_news {
+        if has.unread_to == has.seq {
             return Ok(());
         }
-        if is_recorded {
-            let block = self.copier.pass_over(&has, replica.now(host.server.clock()));
-            propose_claim(&host, &replica, &block, &mut proposer.route, &mut proposer.rng).await?;
-        }
+        let block = self.copier.pass_over(&has, replica.now(host.server.clock()));
+        propose_claim(&host, &replica, &block, &mut proposer.route, &mut proposer.rng).await?;
         let name = &replica.assignment().config.name;
         tracing::warn!("stream '{name}' continues to mirror '{}': {}", self.origin(), error.description);
         Ok(())
@@ -587,7 +587,7 @@ impl Receiver {
                 }
                 let stored = self.copier.stored(machine, &copied);
                 let copied = copied.truncated(stored.saturating_add(backpressure.window()));
-                self.copier.block((machine, view), &copied, now, &mut || rng.draw())
+                self.copier.block(machine, view, &copied, now, &mut || rng.draw())
             });
             // An oversized message can never be stored, so do not write it to the log on every retry.
             if let Ok(Ok(Some(block))) = &next
@@ -643,7 +643,7 @@ impl Receiver {
         let has = Origin { seq: self.replaced_after.lock().unwrap_or(has.seq), ..has };
         let request = FetchRequest {
             reader: Some(Reader { leaves: true, ..self.reader(&replica, &has) }),
-            follows_epochs: follows_epochs(&replica),
+            follows_epochs: true,
             // A work queue settles what the reader has, and must keep the messages that have used those sequences again.
             from: has.seq.saturating_add(1),
             witness: has.witness,
@@ -703,11 +703,6 @@ fn skips_recreated(seq: u64) -> ApiError {
 /// The stream's stored position in the origin.
 fn stored_position(replica: &Replica, copier: &Copier) -> Origin {
     replica.read(|machine, _| machine.source(copier.key()))
-}
-
-/// An earlier release that leads this stream would take a position with a history for one in another origin.
-fn follows_epochs(replica: &Replica) -> bool {
-    replica.read(|machine, _| machine.level()) >= FeatureLevel::V3
 }
 
 fn leads(replica: &Replica) -> bool {

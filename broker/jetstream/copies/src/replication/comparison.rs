@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
+use levee_meta::remote_request::RemoteAccount;
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId};
@@ -130,8 +131,10 @@ pub(super) async fn pass(
             unrecorded.push(stream);
         }
     }
-    let sites: Vec<_> =
-        pairs.iter().map(|((site, account), pairs)| with_site(&replicator, (site, account), pairs)).collect();
+    let sites: Vec<_> = pairs
+        .iter()
+        .map(|((site, account), pairs)| with_site(&replicator, RemoteAccount { site, account }, pairs))
+        .collect();
     let (unsettled, ()) = join(join_all(sites), record(&replicator, &unrecorded)).await;
     unsettled.concat()
 }
@@ -146,19 +149,19 @@ async fn record(replicator: &Replicator, streams: &[Arc<StreamAssignment>]) {
     }
 }
 
-async fn with_site(replicator: &Replicator, at: (&str, &AccountName), pairs: &[Pair]) -> Vec<GroupId> {
+async fn with_site(replicator: &Replicator, remote: RemoteAccount<'_>, pairs: &[Pair]) -> Vec<GroupId> {
     let (server, mut settled) = (&replicator.host.server, Vec::new());
-    pairs.iter().for_each(|pair| pair.notify_through_gateway(server));
+    pairs.iter().for_each(|pair| pair.notify_through_cluster_gateway(server));
     for page in pairs.chunks(PAGE) {
         let notices: Vec<_> = page.iter().map(|pair| pair.notify(server)).collect();
         let notified = join_all(notices).await;
         let mut request = names::Request::new();
         page.iter().for_each(|pair| pair.add_names(&mut request));
-        let Ok(reports) = names::request(server, at, request).await else { break };
+        let Ok(reports) = names::request(server, remote, request).await else { break };
         let steps: Vec<_> = page
             .iter()
             .zip(notified)
-            .map(|(pair, notified)| pair.settle(replicator, reports.as_ref(), notified))
+            .map(|(pair, notified)| pair.settle(replicator, &reports, notified))
             .collect();
         settled.extend(join_all(steps).await.iter().map(Result::is_ok));
     }

@@ -17,8 +17,6 @@ use serde::de::IgnoredAny;
 use crate::replication::follower::Follower;
 use crate::replication::{Finding, Replicator, fencing, late};
 
-/// How often a rejoined standby checks whether it has copied all of its seed.
-const SEED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_RETRY: Duration = Duration::from_secs(2);
 
 /// They end when this server stops leading the stream.
@@ -192,16 +190,25 @@ async fn refresh(replicator: Arc<Replicator>, replica: Arc<Replica>) {
         let assignment = replica.assignment();
         let config = &assignment.config;
         let Some(site) = config.standby_of() else { return };
-        let (is_outdated, last_seq) = replica.read(|machine, _| {
-            let wanted = machine.site().origin_config().map(|origin| refreshed_config(config, origin, site));
-            (wanted.is_some_and(|wanted| wanted != *config), machine.last_seq().0)
-        });
-        if is_outdated || assignment.seed.is_some_and(|seed| last_seq >= seed.through) {
-            let endpoint = (Endpoint::SiteRefresh, config.name.as_str());
-            let refreshed = replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &());
+        let is_due = || {
+            replica.read(|machine, _| {
+                let wanted =
+                    machine.site().origin_config().map(|origin| refreshed_config(config, origin, site));
+                wanted.is_some_and(|wanted| wanted != *config)
+                    || assignment.seed.is_some_and(|seed| machine.last_seq().0 >= seed.through)
+            })
+        };
+        let is_reassigned = || !Arc::ptr_eq(&replica.assignment(), &assignment);
+        if is_due() {
+            let refreshed = replicator.api.send::<IgnoredAny>(
+                &assignment.account,
+                Endpoint::SiteRefresh,
+                config.name.as_str(),
+                &(),
+            );
             match refreshed.await {
                 Ok(_) if assignment.seed.is_none() => return,
-                Ok(_) => {}
+                Ok(_) => drop(tokio::time::timeout(REFRESH_RETRY, replica.wait_until(is_reassigned)).await),
                 Err(error) => {
                     if reported.replace(error.clone()).as_ref() != Some(&error) {
                         tracing::warn!(
@@ -214,7 +221,8 @@ async fn refresh(replicator: Arc<Replicator>, replica: Arc<Replica>) {
             }
         } else if assignment.seed.is_none() {
             return;
+        } else {
+            replica.wait_until(|| is_reassigned() || is_due()).await;
         }
-        tokio::time::sleep(SEED_CHECK_INTERVAL).await;
     }
 }

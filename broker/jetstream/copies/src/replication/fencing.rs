@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::feed::standby;
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
@@ -14,7 +14,6 @@ use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, Rollback, SiteCommand};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::StandbyPosition;
 use levee_replica::stream::Replica;
 use levee_replica::stream::ingest::Ingest;
@@ -35,7 +34,8 @@ const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 pub(super) async fn check_history(
     server: &Server,
     replica: &Replica,
-    (standby, last_term): (&StandbyPosition, i64),
+    standby: &StandbyPosition,
+    last_term: i64,
     remote: &RemoteStream,
 ) -> Result<(), ApiError> {
     let (is_of_other_term, role) = replica
@@ -46,29 +46,21 @@ pub(super) async fn check_history(
         )));
     }
     let rolled_back = replica.read_messages(|machine, view| {
-        (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| {
-            (machine.level(), machine.site().lineage().epoch(), standby::shared_seq(machine, view, standby))
+        (is_of_other_term || standby::is_rolled_back(machine, view, standby)).then(|| Rollback {
+            epoch: machine.site().lineage().epoch(),
+            shared_seq: standby::shared_seq(machine, view, standby),
         })
     });
     if rolled_back.is_none()
         && let Some(why) =
-            replica.read_messages(|machine, view| standby::doubt(machine, view, (standby, last_term), remote))
+            replica.read_messages(|machine, view| standby::doubt(machine, view, standby, last_term, remote))
     {
         return Err(ApiError::replication_refused(format_args!(
             "this standby may have diverged from its origin, which {why}; run `{REJOIN}`"
         )));
     }
-    let Some((level, epoch, shared_seq)) = rolled_back else { return Ok(()) };
-    if level < FeatureLevel::V3 {
-        return Err(ApiError::replication_refused(
-            "the origin has lost messages that this standby has. Promote or delete the standby",
-        ));
-    }
-    let command = if level >= FeatureLevel::V4 {
-        SiteCommand::RolledBackTo(Rollback { epoch, shared_seq })
-    } else {
-        SiteCommand::RolledBack(epoch)
-    };
+    let Some(rollback) = rolled_back else { return Ok(()) };
+    let command = SiteCommand::RolledBackTo(rollback);
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.commit(&command).await.map_err(|error| replica.failed("recording a rollback", &error))?;
     let (name, site) = (&replica.assignment().config.name, &remote.site);
@@ -81,10 +73,7 @@ pub(super) async fn check_history(
 /// Stops writes at a stream that this server leads, if `request` concerns it.
 pub async fn accept(server: &Server, replica: &Replica, request: FenceRequest) -> Result<(), ApiError> {
     let FenceRequest { site, identity, epoch, planned } = request;
-    let (level, role) = replica.read(|machine, _| (machine.level(), machine.site().role()));
-    if level < FeatureLevel::V2 {
-        return Err(ApiError::not_available());
-    }
+    let role = replica.read(|machine, _| machine.site().role());
     let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.commit(&command).await.map_err(|error| replica.failed("fencing", &error))?;
@@ -104,10 +93,17 @@ pub(super) async fn report(replicator: Arc<Replicator>, replica: Arc<Replica>) {
         {
             return;
         }
-        let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
-        // Below feature level 4, this waits for the end of the upgrade.
         if assignment.shares_role()
-            && replicator.api.send::<IgnoredAny>(&assignment.account, endpoint, &()).await.is_ok()
+            && replicator
+                .api
+                .send::<IgnoredAny>(
+                    &assignment.account,
+                    Endpoint::SiteRefresh,
+                    assignment.config.name.as_str(),
+                    &(),
+                )
+                .await
+                .is_ok()
         {
             return;
         }
@@ -146,10 +142,11 @@ pub(super) fn announce(
 async fn announce_to(server: &Server, replica: &Replica, standby: &RemoteStream) -> bool {
     let (assignment, notice) =
         (replica.assignment(), LeaderNotice { server: server.nodes.identity().name.clone() });
-    let (at, endpoint) =
-        ((standby.site.as_str(), &assignment.account), (Endpoint::SiteLeader, standby.stream.as_str()));
+    let at = RemoteAccount { site: standby.site.as_str(), account: &assignment.account };
     loop {
-        match request_at::<Replication>(server, at, endpoint, &notice).await {
+        match request_at::<Replication>(server, at, Endpoint::SiteLeader, standby.stream.as_str(), &notice)
+            .await
+        {
             Ok(other) => return other.role != Role::Standby,
             Err(error) if error.code == 503 => tokio::time::sleep(ANNOUNCE_RETRY).await,
             Err(error) => return error.err_code == STREAM_NOT_FOUND,

@@ -10,7 +10,6 @@ use levee_meta::local_api::LocalApi;
 use levee_meta::server::Server;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Runs, StandbyPosition};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_replica::stream::ingest::StandbySeqs;
@@ -92,8 +91,8 @@ impl Follower {
     /// Stores the updates of one feed, and returns why it ended.
     async fn follow(&self, host: &StreamHost, replica: &Replica) -> Failed {
         loop {
-            let level = replica.read(|machine, _| machine.level());
             let (position, witness) = position(host.replicas(), replica)?;
+            let takes_sweeps = position.takes_sweeps;
             let request = FetchRequest { witness, ..self.request(false) };
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
@@ -101,7 +100,7 @@ impl Follower {
                 () = self.leader_changed.notified() => continue,
             };
             let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
-                Ok(feed) => self.store_updates(host, replica, (feed, level)).await,
+                Ok(feed) => self.store_updates(host, replica, feed, takes_sweeps).await,
                 Err(failed) => Err(failed),
             };
             if let Err(failed) = stored {
@@ -110,12 +109,13 @@ impl Follower {
         }
     }
 
-    /// Returns without an error when the origin has a new leader, or the standby a new feature level.
+    /// Returns without an error when the origin has a new leader, or when the standby has begun to take sweeps.
     async fn store_updates(
         &self,
         host: &StreamHost,
         replica: &Replica,
-        (mut feed, level): (Feed, FeatureLevel),
+        mut feed: Feed,
+        takes_sweeps: bool,
     ) -> Result<(), Failed> {
         loop {
             // Both are cancel safe.
@@ -124,9 +124,9 @@ impl Follower {
                 () = self.leader_changed.notified() => return Ok(()),
             };
             self.puller.lock().on_response(&update.answer, host.server.clock().now());
-            store((host, &self.api), replica, update, Some(&self.overdraft)).await?;
+            store(host, &self.api, replica, update, Some(&self.overdraft)).await?;
             self.puller.lock().on_stored();
-            let (stored, seqs, has_new_level) = replica.read(|machine, _| {
+            let (stored, seqs, is_outdated) = replica.read(|machine, _| {
                 let (kept, transactions) =
                     (machine.site().promotion_point(), machine.site().confirmed_transactions());
                 let seqs = standby::confirmed_seq(machine).map(|confirmed| StandbySeqs {
@@ -134,10 +134,10 @@ impl Follower {
                     confirmed,
                     transactions,
                 });
-                (machine.last_seq().0, seqs, machine.level() != level)
+                (machine.last_seq().0, seqs, machine.follows_sweeps() != takes_sweeps)
             });
             feed.confirm(stored, seqs.ok_or(None)?).await;
-            if has_new_level {
+            if is_outdated {
                 return Ok(());
             }
         }

@@ -82,7 +82,7 @@ pub async fn take(
             records::inherit(replicator, &replica.assignment(), origin);
         }
         check(replica, &update)?;
-        store((&replicator.host, &replicator.api), replica, update, None).await?;
+        store(&replicator.host, &replicator.api, replica, update, None).await?;
     }
     let state = replica.read(|machine, _| machine.state());
     Ok(ImportResponse { first_seq: state.first_seq.0, last_seq: state.last_seq.0, messages: state.messages })

@@ -79,7 +79,7 @@ impl Mover<'_> {
         if is_filling {
             self.fill().await?;
             let request = PromoteRequest { from: IMPORT_SITE.to_owned(), planned: false };
-            api.send::<IgnoredAny>(self.account, (Endpoint::SitePromote, name), &request).await?;
+            api.send::<IgnoredAny>(self.account, Endpoint::SitePromote, name, &request).await?;
         }
         let now = self.replica.now(self.replicator.host.server.clock());
         let release = StreamCommand::Site { now, command: SiteCommand::ReleaseLate(self.late.last_seq) };
@@ -94,13 +94,13 @@ impl Mover<'_> {
     async fn target_info(&self) -> Result<StreamInfo, ApiError> {
         let (api, target) = (&self.replicator.api, &self.target);
         let name = target.name.as_str();
-        let info = api.send::<StreamInfo>(self.account, (Endpoint::StreamInfo, name), &()).await;
+        let info = api.send::<StreamInfo>(self.account, Endpoint::StreamInfo, name, &()).await;
         if !info.as_ref().is_err_and(|error| error.err_code == code::STREAM_NOT_FOUND) {
             return info;
         }
         let standby = standby_config(target, IMPORT_SITE, target.num_replicas);
         let config = StreamConfig { placement: target.placement.clone(), ..standby };
-        api.send(self.account, (Endpoint::StreamCreate, name), &config).await
+        api.send(self.account, Endpoint::StreamCreate, name, &config).await
     }
 
     async fn fill(&self) -> Result<(), ApiError> {
@@ -142,9 +142,11 @@ impl Mover<'_> {
     async fn import(&self, answer: FetchAnswer, changes: Option<Changes>) -> Result<u64, ApiError> {
         let data = Update { answer, changes, ..Update::default() }.encode_to_vec();
         let part = ImportPart { offset: 0, total_bytes: data.len() as u64, data: data.into() };
-        let endpoint = (Endpoint::SiteImport, self.target.name.as_str());
-        let response: ImportResponse =
-            self.replicator.api.send_encoded(self.account, endpoint, part.encode_to_vec()).await?;
+        let response: ImportResponse = self
+            .replicator
+            .api
+            .send_encoded(self.account, Endpoint::SiteImport, self.target.name.as_str(), part.encode_to_vec())
+            .await?;
         Ok(response.last_seq)
     }
 }

@@ -103,7 +103,7 @@ pub fn start(replicator: &Arc<Replicator>) {
         .serve(Service::Feed, move |incoming| Box::pin(origin::accept(weak.clone(), incoming)));
     let (due, connected) = (Arc::clone(&replicator.shared.due), replicator.host.server.links().connected());
     tasks::spawn("compare sites", comparison::run(Arc::downgrade(replicator), due, connected));
-    tasks::spawn("sweep protected names", records::sweep(Arc::downgrade(replicator)));
+    tasks::spawn("prune protected names", records::prune(Arc::downgrade(replicator)));
     tasks::spawn("keep accounts protected", policies::run(Arc::downgrade(replicator)));
     tasks::spawn("protect new streams", protect::run(Arc::downgrade(replicator)));
 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use levee_broker_core::feed::writers::Holding;
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::meta::protected::ProtectedName;
-use levee_meta::remote_request::{REQUEST_TIMEOUT, request_as_server};
+use levee_meta::remote_request::{REQUEST_TIMEOUT, RemoteAccount, request_as_server};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
@@ -46,39 +46,35 @@ pub(super) struct Report {
     pub(super) deleted_group: Option<u64>,
 }
 
-/// `None` if the other site runs a release that does not know the request.
 pub(super) async fn request(
     server: &Server,
-    (site, account): (&str, &AccountName),
+    RemoteAccount { site, account }: RemoteAccount<'_>,
     mut names: Request,
-) -> Result<Option<Reports>, ApiError> {
+) -> Result<Reports, ApiError> {
     let mut reports = Reports::new();
     while !names.is_empty() {
         let page: Request = std::iter::from_fn(|| names.pop_first()).take(PAGE).collect();
         let body = serde_json::to_vec(&page).expect("names are plain JSON");
-        let response = request_as_server(server.links(), site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
-        let Some(response) = response.await? else { return Ok(None) };
+        let response = request_as_server(server.links(), site, account, SUBJECT, &body, REQUEST_TIMEOUT);
+        let response = response.await?;
         let page: Result<Reports, ApiError> = serde_json::from_slice(&response)
             .map_err(|error| ApiError::remote_request_failed(site, error))?;
         reports.extend(page?);
     }
-    Ok(Some(reports))
+    Ok(reports)
 }
 
-/// Whether a site remembers a stream of this name and identity that it no longer has. One that has lost its disks does not. `None` if
-/// it runs a release that keeps no records.
+/// Whether a site remembers a stream of this name and identity that it no longer has. One that has lost its disks does not.
 pub async fn deletion(
     server: &Server,
-    at: (&str, &AccountName),
+    remote: RemoteAccount<'_>,
     name: &str,
     identity: &str,
-) -> Result<Option<Deletion>, ApiError> {
-    let reports = request(server, at, Request::from([(name.to_owned(), false)])).await?;
-    Ok(reports.map(|mut reports| {
-        let Report { exists, holding, .. } = reports.remove(name).unwrap_or_default();
-        let is_on_record = holding.former.is_some_and(|former| former.identity == identity);
-        Deletion { is_deleted: is_on_record && !exists, is_replaced: is_on_record && exists }
-    }))
+) -> Result<Deletion, ApiError> {
+    let mut reports = request(server, remote, Request::from([(name.to_owned(), false)])).await?;
+    let Report { exists, holding, .. } = reports.remove(name).unwrap_or_default();
+    let is_on_record = holding.former.is_some_and(|former| former.identity == identity);
+    Ok(Deletion { is_deleted: is_on_record && !exists, is_replaced: is_on_record && exists })
 }
 
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
@@ -98,16 +94,12 @@ async fn reports(
         return Err(ApiError::not_available());
     }
     let reports: Vec<_> =
-        names.iter().map(|(name, is_protected)| report(replicator, account, (name, *is_protected))).collect();
+        names.iter().map(|(name, is_protected)| report(replicator, account, name, *is_protected)).collect();
     let reports = join_all(reports).await;
     Ok(names.into_keys().zip(reports).filter(|(_, report)| *report != Report::default()).collect())
 }
 
-async fn report(
-    replicator: &Replicator,
-    account: &AccountName,
-    (name, is_protected): (&str, bool),
-) -> Report {
+async fn report(replicator: &Replicator, account: &AccountName, name: &str, is_protected: bool) -> Report {
     let (holder, mut report) = replicator.host.nodes.meta().read(|meta| {
         let find = |name: &str| StreamName::parse(name).ok().and_then(|name| meta.stream(account, &name));
         let stream = find(name);
@@ -133,7 +125,7 @@ async fn report(
         (holder.filter(|config| config.standby_of().is_none()).map(|config| config.name.clone()), report)
     });
     if let Some(name) = holder.filter(|_| is_protected || report.holding.is_protected()) {
-        let info = replicator.api.send::<Replication>(account, (Endpoint::SiteInfo, name.as_str()), &());
+        let info = replicator.api.send::<Replication>(account, Endpoint::SiteInfo, name.as_str(), &());
         match tokio::time::timeout(STREAM_TIMEOUT, info).await {
             Ok(Ok(state)) => report.holding = Holding::new(&state, report.holding.former.as_ref()),
             Ok(Err(_)) | Err(_) => report.is_unknown = true,

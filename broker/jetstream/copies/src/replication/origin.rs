@@ -7,12 +7,12 @@ use bytes::Bytes;
 use levee_broker_core::feed::{FeedSender, Next, standby};
 use levee_broker_core::mirror::readers;
 use levee_cluster::site::{Channel, ChannelReceiver, Incoming};
+use levee_meta::remote_request::RemoteAccount;
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::DIVERGED_FROM_KEY;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Registration, RemoteStream, SiteCommand};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
@@ -61,7 +61,11 @@ pub(super) async fn accept(replicator: Weak<Replicator>, incoming: Incoming) {
     let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
     let Ok(Ok(Some(frame))) = tokio::time::timeout(SUBSCRIBE_TIMEOUT, receiver.recv()).await else { return };
     let Some(replicator) = replicator.upgrade() else { return };
-    let Some(subscribe) = authenticated(frame, (&site, &account), replicator.host.nodes.domain()) else {
+    let Some(subscribe) = authenticated(
+        frame,
+        RemoteAccount { site: &site, account: &account },
+        replicator.host.nodes.domain(),
+    ) else {
         return tracing::warn!("refused a feed to site {site}: its subscription is malformed");
     };
     let (report, progress) = watch::channel(Progress::default());
@@ -81,7 +85,11 @@ pub(super) async fn accept(replicator: Weak<Replicator>, incoming: Incoming) {
 }
 
 /// The subscription in a frame, with the site and account that the link has authenticated.
-fn authenticated(frame: Bytes, (site, account): (&str, &AccountName), own_site: &str) -> Option<Subscribe> {
+fn authenticated(
+    frame: Bytes,
+    RemoteAccount { site, account }: RemoteAccount<'_>,
+    own_site: &str,
+) -> Option<Subscribe> {
     let mut subscribe = Subscribe::decode(frame).ok()?;
     let request = &mut subscribe.request;
     request.account = account.as_str().to_owned();
@@ -200,7 +208,7 @@ async fn stream(replicator: &Replicator, led: &LeaderHandle, mut subscribe: Subs
     tokio::select! {
         biased;
         ended = reports => ended,
-        ended = send_updates(&replicator.host.server, (led, &name), &sender, ends, &renewed) => ended,
+        ended = send_updates(&replicator.host.server, led, &name, &sender, ends, &renewed) => ended,
         () = displaced(led, &name) => Ended::NotLeader,
     }
 }
@@ -212,15 +220,12 @@ async fn register(
     subscribe: &Subscribe,
     standby: &RemoteStream,
 ) -> Result<(), ApiError> {
-    server.nodes.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
     let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
+    levee_meta::site_levels::require_floor(server, &standby.site, &replica.assignment().account).await?;
     if let Some(position) = &subscribe.standby {
-        fencing::check_history(server, replica, (position, subscribe.request.witness), standby).await?;
+        fencing::check_history(server, replica, position, subscribe.request.witness, standby).await?;
     }
     let is_changed = replica.read(|machine, _| {
-        if machine.level() < FeatureLevel::V2 {
-            return Err(ApiError::not_available());
-        }
         let is_known = machine.site().standbys().contains(standby);
         if leaves {
             return Ok(is_known);
@@ -274,7 +279,8 @@ async fn keep_lease(
 
 async fn send_updates(
     server: &Server,
-    (led, name): (&LeaderHandle, &str),
+    led: &LeaderHandle,
+    name: &str,
     sender: &Mutex<FeedSender>,
     ends: &Ends,
     renewed: &Notify,

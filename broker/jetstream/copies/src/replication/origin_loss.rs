@@ -1,16 +1,16 @@
 //! Records in a standby's metadata that its origin was deleted or created again.
 //!
 //! The error that tells a standby so lasts only until the origin's site is gone or the standby's leader changes, and that is
-//! when `levee site promote` needs it. A site that returns with empty disks sends the same error, so from feature level 7 on that
+//! when `levee site promote` needs it. A site that returns with empty disks sends the same error, so that
 //! site must also have a record of the deletion. See broker/design/failover.md.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::api::site::protection::{Deletion, OriginLossRequest};
+use levee_meta::remote_request::RemoteAccount;
+use levee_protocol::api::site::protection::OriginLossRequest;
 use levee_protocol::api::site::{InfoRequest, OriginLoss};
 use levee_protocol::api::{ApiError, call};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::Replica;
 use tokio::sync::watch;
 
@@ -100,10 +100,12 @@ async fn is_confirmed(replicator: &Replicator, replica: &Replica) -> Result<bool
     else {
         return Ok(true);
     };
-    if server.nodes.meta().read(|meta| meta.level() < FeatureLevel::V7) {
-        return Ok(true);
-    }
-    let deletion =
-        names::deletion(server, (site, &assignment.account), &source.name, &lineage.identity).await?;
-    Ok(deletion.is_none_or(Deletion::is_on_record))
+    let deletion = names::deletion(
+        server,
+        RemoteAccount { site, account: &assignment.account },
+        &source.name,
+        &lineage.identity,
+    )
+    .await?;
+    Ok(deletion.is_on_record())
 }

@@ -7,19 +7,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::meta::{MetaMachine, protection};
-use levee_meta::remote_request::call_at;
+use levee_meta::remote_request::{RemoteAccount, call_at};
 use levee_meta::server::Server;
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::site::protection::{Notice, Policy};
 use levee_protocol::api::site::records::{Stopped, UnreadableRecord};
 use levee_protocol::api::{ApiError, call};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 
 use crate::replication::Replicator;
 
 const TICK: Duration = Duration::from_secs(1);
-/// Everything is sent again after this many ticks, because the other site may have been upgraded, or have lost its disks.
+/// Everything is sent again after this many ticks, because the other site may have lost its disks.
 const REPEAT_TICKS: u64 = 30;
 /// Notices in flight.
 const CONCURRENCY: usize = 64;
@@ -39,7 +38,7 @@ pub(super) async fn run(replicator: Weak<Replicator>) {
             sent.clear();
             tried.clear();
         }
-        if is_leading && meta.read(|meta| meta.level() >= FeatureLevel::V6) {
+        if is_leading {
             cover_new_accounts(&replicator, &mut tried).await;
             send_notices(&replicator.host.server, &mut sent).await;
         }
@@ -51,14 +50,15 @@ pub async fn notify(server: &Server, account: &AccountName, site: &str) -> Resul
     let notice = server
         .nodes
         .meta()
-        .read(|meta| notice(server, meta, (account, site), protection::has_rule(meta, account, site)))?;
-    call_at(server, (site, account), call::site_notice(&notice)).await
+        .read(|meta| notice(server, meta, account, site, protection::has_rule(meta, account, site)))?;
+    call_at(server, RemoteAccount { site, account }, call::site_notice(&notice)).await
 }
 
 fn notice(
     server: &Server,
     meta: &MetaMachine,
-    (account, site): (&AccountName, &str),
+    account: &AccountName,
+    site: &str,
     protects: bool,
 ) -> Result<Notice, UnreadableRecord> {
     Ok(Notice {
@@ -81,7 +81,7 @@ async fn send_notices(server: &Server, sent: &mut BTreeMap<Key, Notice>) {
         let mut all = BTreeMap::new();
         for (account, site, protects) in stopped.chain(rules) {
             // Otherwise the other site keeps the last notice.
-            if let Ok(notice) = notice(server, meta, (account, site), protects) {
+            if let Ok(notice) = notice(server, meta, account, site, protects) {
                 all.insert((account.clone(), site.to_owned()), notice);
             }
         }
@@ -91,7 +91,9 @@ async fn send_notices(server: &Server, sent: &mut BTreeMap<Key, Notice>) {
     for page in due.chunks(CONCURRENCY) {
         let requests: Vec<_> = page
             .iter()
-            .map(|((account, site), notice)| call_at(server, (site, account), call::site_notice(notice)))
+            .map(|((account, site), notice)| {
+                call_at(server, RemoteAccount { site, account }, call::site_notice(notice))
+            })
             .collect();
         let results = join_all(requests).await;
         sent.extend(
@@ -125,7 +127,7 @@ async fn cover(replicator: &Replicator, account: &AccountName, mut policy: Polic
     let (server, site) = (&replicator.host.server, policy.rule.from.clone());
     let result = if server.nodes.meta().read(|meta| protection::has_replaced(meta, &site)) {
         policy.rule = ProtectRule { from: server.nodes.domain().to_owned(), ..ProtectRule::default() };
-        call_at(server, (&site, account), call::site_policy(&policy)).await
+        call_at(server, RemoteAccount { site: &site, account }, call::site_policy(&policy)).await
     } else {
         replicator.api.call(account, call::site_policy(&policy)).await
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::meta::protection;
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::PruneRequest;
@@ -148,7 +148,8 @@ async fn missing(
     let mut names = Vec::new();
     loop {
         let body = json!({ "offset": names.len() });
-        let page: Names = request_at(server, (site, account), (Endpoint::StreamNames, ""), &body).await?;
+        let page: Names =
+            request_at(server, RemoteAccount { site, account }, Endpoint::StreamNames, "", &body).await?;
         let before = names.len();
         names.extend(page.streams.unwrap_or_default());
         if names.len() >= page.total || names.len() == before {
@@ -183,9 +184,14 @@ async fn protect(
     namesake: Namesake,
 ) -> Result<bool, ApiError> {
     let request = InfoRequest { config: true, ..InfoRequest::default() };
-    let origin: Replication =
-        request_at(&replicator.host.server, (&rule.from, account), (Endpoint::SiteInfo, name), &request)
-            .await?;
+    let origin: Replication = request_at(
+        &replicator.host.server,
+        RemoteAccount { site: &rule.from, account },
+        Endpoint::SiteInfo,
+        name,
+        &request,
+    )
+    .await?;
     let is_writable = matches!(origin.role, Role::Origin | Role::Mirror);
     let config = origin.origin_config.as_deref();
     let Some(config) =
@@ -194,10 +200,10 @@ async fn protect(
         return Ok(false);
     };
     if namesake.is_none() {
-        delete_unpartitioned(replicator, (&rule.from, account), config).await?;
+        delete_unpartitioned(replicator, RemoteAccount { site: &rule.from, account }, config).await?;
         return create_standby(replicator, account, rule, config).await.map(|()| true);
     }
-    let local: Replication = replicator.api.send(account, (Endpoint::SiteInfo, name), &()).await?;
+    let local: Replication = replicator.api.send(account, Endpoint::SiteInfo, name, &()).await?;
     // The status of a copy of the same stream says what is left to do.
     if local.lineage.zip(origin.lineage).is_some_and(|(local, origin)| local.identity == origin.identity) {
         return Ok(false);
@@ -209,7 +215,7 @@ async fn protect(
 /// then, and has become the first partition.
 async fn delete_unpartitioned(
     replicator: &Replicator,
-    (site, account): (&str, &AccountName),
+    RemoteAccount { site, account }: RemoteAccount<'_>,
     partition: &StreamConfig,
 ) -> Result<(), ApiError> {
     let whole = partition.whole_name();
@@ -223,15 +229,21 @@ async fn delete_unpartitioned(
         return Ok(());
     }
     let (first, request) = (partition_name(whole, 0), InfoRequest::default());
-    let first: Replication =
-        request_at(&replicator.host.server, (site, account), (Endpoint::SiteInfo, &first), &request).await?;
+    let first: Replication = request_at(
+        &replicator.host.server,
+        RemoteAccount { site, account },
+        Endpoint::SiteInfo,
+        &first,
+        &request,
+    )
+    .await?;
     let deleted = async {
-        let own: Replication = replicator.api.send(account, (Endpoint::SiteInfo, whole), &()).await?;
+        let own: Replication = replicator.api.send(account, Endpoint::SiteInfo, whole, &()).await?;
         if own.lineage.is_some_and(|own| first.lineage.is_none_or(|first| first.born != own.born)) {
             return Ok(());
         }
         let request = PruneRequest { orphan_of: site.to_owned() };
-        replicator.api.send::<IgnoredAny>(account, (Endpoint::StreamDelete, whole), &request).await.map(drop)
+        replicator.api.send::<IgnoredAny>(account, Endpoint::StreamDelete, whole, &request).await.map(drop)
     };
     // All partitions try this at once.
     deleted.await.or_else(|error| if follows() { Err(error) } else { Ok(()) })
@@ -247,7 +259,7 @@ async fn create_standby(
         i32::try_from(replicator.host.nodes.meta().read(|meta| meta.nodes().count())).unwrap_or(i32::MAX);
     let replicas = if rule.replicas > 0 { rule.replicas } else { origin.num_replicas.min(servers) };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
-    replicator.api.send::<IgnoredAny>(account, (Endpoint::StreamCreate, name), &standby).await?;
+    replicator.api.send::<IgnoredAny>(account, Endpoint::StreamCreate, name, &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);
     Ok(())
 }

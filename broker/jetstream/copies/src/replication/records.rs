@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::meta::MetaReply;
+use levee_meta::remote_request::RemoteAccount;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::Replication;
 use levee_protocol::api::{ApiError, StreamConfig, call};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::OriginState;
 use levee_protocol::ids::{AccountName, StreamName};
 
@@ -19,8 +19,8 @@ use crate::replication::{Replicator, names};
 
 /// A stream whose leader hangs can still be deleted. Its record is then that of its last comparison.
 const STATE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A record is dropped when two sweeps in a row find it needless. Meanwhile the other sites learn of the deletion.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// A record is dropped when two passes in a row find it needless. Meanwhile the other sites learn of the deletion.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Has the meta leader [`update`] the record of a stream that is led here.
 pub(super) async fn request_update(
@@ -33,7 +33,7 @@ pub(super) async fn request_update(
 /// On the meta leader: records the state of a stream, or of all its partitions. A deletion and a replacement do that first.
 pub async fn update(replicator: &Replicator, account: &AccountName, name: &str) {
     let (server, meta) = (&replicator.host.server, replicator.host.nodes.meta());
-    if server.links().sites_of(account).is_empty() || meta.read(|meta| meta.level() < FeatureLevel::V5) {
+    if server.links().sites_of(account).is_empty() {
         return;
     }
     let streams = meta.read(|meta| meta.streams_named(account, name));
@@ -43,7 +43,7 @@ pub async fn update(replicator: &Replicator, account: &AccountName, name: &str) 
 
 async fn update_one(replicator: &Replicator, stream: &StreamAssignment) {
     let (nodes, name) = (&replicator.host.nodes, stream.config.name.as_str());
-    let info = replicator.api.send::<Replication>(&stream.account, (Endpoint::SiteInfo, name), &());
+    let info = replicator.api.send::<Replication>(&stream.account, Endpoint::SiteInfo, name, &());
     let Ok(Ok(state)) = tokio::time::timeout(STATE_TIMEOUT, info).await else { return };
     // Twice, because a concurrent update may have recorded an earlier state.
     for _ in 0..2 {
@@ -78,10 +78,10 @@ pub(super) fn inherit(replicator: &Replicator, stream: &StreamAssignment, origin
 }
 
 /// Runs for as long as the server does, and acts while it leads the meta group.
-pub(super) async fn sweep(replicator: Weak<Replicator>) {
+pub(super) async fn prune(replicator: Weak<Replicator>) {
     let mut before = BTreeMap::new();
     loop {
-        tokio::time::sleep(SWEEP_INTERVAL).await;
+        tokio::time::sleep(PRUNE_INTERVAL).await;
         let Some(replicator) = replicator.upgrade() else { return };
         let meta = replicator.host.nodes.meta();
         let is_leading = meta.group().is_some_and(|meta| meta.leadership().borrow().leading);
@@ -114,7 +114,10 @@ async fn needless(replicator: &Replicator) -> BTreeMap<(AccountName, String), Me
         }
     });
     for ((account, site), request) in requests {
-        let reports = names::request(server, (&site, &account), request.clone()).await.ok().flatten();
+        let reports =
+            names::request(server, RemoteAccount { site: &site, account: &account }, request.clone())
+                .await
+                .ok();
         for name in request.into_keys() {
             if reports.as_ref().is_none_or(|reports| reports.get(&name).is_some_and(|report| report.exists)) {
                 needless.remove(&(account.clone(), name));

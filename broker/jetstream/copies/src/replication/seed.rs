@@ -15,7 +15,7 @@ pub(super) async fn trim(host: &StreamHost, api: &LocalApi, standby: &Replica, n
     let Some((seed, first)) = assignment.seed.zip(next.seqs.first()) else { return false };
     let seq = seed.through.saturating_add(1).min(*first);
     let is_trimmed = host.replica(seed.group).is_some_and(|seed| {
-        seed.read(|machine, _| machine.next_live(Seq(1)).is_none_or(|oldest| oldest.0 >= seq))
+        seed.read(|machine, _| machine.stored().first_from(Seq(1)).is_none_or(|oldest| oldest.0 >= seq))
     });
     // A purge without a sequence would remove everything.
     if is_trimmed || seq <= 1 {
@@ -24,5 +24,5 @@ pub(super) async fn trim(host: &StreamHost, api: &LocalApi, standby: &Replica, n
     let name = host.nodes.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
     let Some(name) = name else { return false };
     let purge = PurgeRequest { seq, ..PurgeRequest::default() };
-    api.send::<IgnoredAny>(&assignment.account, (Endpoint::StreamPurge, &name), &purge).await.is_ok()
+    api.send::<IgnoredAny>(&assignment.account, Endpoint::StreamPurge, &name, &purge).await.is_ok()
 }

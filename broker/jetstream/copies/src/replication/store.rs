@@ -56,7 +56,8 @@ enum Room<'a> {
 
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
 pub(super) async fn store(
-    (host, api): (&StreamHost, &LocalApi),
+    host: &StreamHost,
+    api: &LocalApi,
     replica: &Replica,
     mut update: Update,
     overdraft: Option<&Overdraft>,
@@ -89,7 +90,7 @@ pub(super) async fn store(
     {
         let from = update.answer.from.max(last + 1);
         let part = seed
-            .read_messages(|machine, view| seed::resolve(&update, messages.as_ref(), from, (machine, view)));
+            .read_messages(|machine, view| seed::resolve(&update, messages.as_ref(), from, machine, view));
         if let Err(ReadFailed::Tiered(seq)) = part {
             _fetch = seed.fetch_tiered(seq).await.map_err(|error| unreadable(&error))?;
             continue;

@@ -11,7 +11,6 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_runtime::rng::Rng;
@@ -103,9 +102,7 @@ pub(super) async fn carry(peers: &Peers, leader: NodeId, subscribe: &Subscribe, 
         let response = peers.call(leader, FeedTunnelRpc, request, CALL_TIMEOUT).await;
         response.ok().flatten().map(|Update(update)| update)
     };
-    if !peers.supports(leader, FeatureLevel::V2)
-        || call(kind::OPEN, subscribe.encode_to_vec()).await.is_none()
-    {
+    if call(kind::OPEN, subscribe.encode_to_vec()).await.is_none() {
         return;
     }
     let Ends { mut progress, updates } = ends;

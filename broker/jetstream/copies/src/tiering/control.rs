@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use levee_cluster::Peers;
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::tiering::{TierAccess, TierServer, TierStatus};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_replica::tier_ownership::claim::OwnerEpoch;
 use levee_replica::tier_ownership::{Ownership, Report, Standing};
@@ -59,15 +58,9 @@ impl Control<'_> {
         let Standing { report, others, .. } = self.ownership.standing.borrow().clone();
         reports.insert(self.node, report);
         for node in members {
-            let is_old = self.peers.is_connected(node) && !self.peers.supports(node, FeatureLevel::V3);
-            let problem = if is_old {
-                "it runs an earlier release, which deletes objects unchecked"
-            } else {
-                "it does not respond"
-            };
             reports
                 .entry(node)
-                .or_insert_with(|| Report { problem: problem.to_owned(), ..Report::default() });
+                .or_insert_with(|| Report { problem: "it does not respond".to_owned(), ..Report::default() });
         }
         let server = |(node, Report { url, epoch, access, problem, .. })| TierServer {
             name: self.nodes.name(node),

@@ -24,10 +24,10 @@ use levee_storage::Failpoint;
 use levee_tier::Tier;
 use tokio::time::Instant;
 
-use super::sweeper::{DELETES_PER_STEP, SECOND_SWEEP_AFTER, SWEEP_INTERVAL};
+use super::collector::{COLLECTION_INTERVAL, DELETES_PER_STEP, SECOND_COLLECTION_AFTER};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The second sweep after a deletion finds the uploads that were in flight. Slow ones are left to the third.
+/// The second collection after a deletion finds the uploads that were in flight. Slow ones are left to the third.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,7 @@ fn group_of(directory: &str) -> Option<GroupId> {
 pub async fn delete_abandoned(host: Weak<StreamHost>, tier: Arc<Tier>) {
     // The count of deleted streams at the last check; `None` while this node does not lead.
     let mut seen = None;
-    let (mut due, mut sweeps, mut is_failing) = (Instant::now(), 0_u32, false);
+    let (mut due, mut collections, mut is_failing) = (Instant::now(), 0_u32, false);
     // The directories of deleted streams, and when this leader found each.
     let mut abandoned = BTreeMap::new();
     loop {
@@ -60,29 +60,30 @@ pub async fn delete_abandoned(host: Weak<StreamHost>, tier: Arc<Tier>) {
         let leads = host.nodes.meta().group().is_some_and(|group| group.leadership().borrow().leading);
         let deleted = leads.then(|| host.nodes.meta().read(MetaMachine::deleted_streams));
         if std::mem::replace(&mut seen, deleted) != deleted {
-            (due, sweeps) = (Instant::now(), 0);
+            (due, collections) = (Instant::now(), 0);
         }
-        let is_sweep_due = due <= Instant::now();
-        if deleted.is_none_or(|deleted| deleted == 0) || (is_failing && !is_sweep_due) {
+        let is_collection_due = due <= Instant::now();
+        if deleted.is_none_or(|deleted| deleted == 0) || (is_failing && !is_collection_due) {
             continue;
         }
-        let mut swept = if is_sweep_due { find(&host.nodes, &tier, &mut abandoned).await } else { Ok(()) };
-        if swept.is_ok() {
-            swept = delete(&tier, host.tier_ownership(), &mut abandoned).await;
+        let mut collected =
+            if is_collection_due { find(&host.nodes, &tier, &mut abandoned).await } else { Ok(()) };
+        if collected.is_ok() {
+            collected = delete(&tier, host.tier_ownership(), &mut abandoned).await;
         }
-        if let (Err(error), false) = (&swept, is_failing) {
+        if let (Err(error), false) = (&collected, is_failing) {
             tracing::warn!("can not delete the objects of deleted streams yet: {error}");
         }
-        is_failing = swept.is_err();
+        is_failing = collected.is_err();
         if is_failing {
             due = Instant::now() + RETRY_INTERVAL;
-        } else if is_sweep_due {
-            sweeps += 1;
+        } else if is_collection_due {
+            collections += 1;
             due = Instant::now()
-                + match sweeps {
+                + match collections {
                     1 => IN_FLIGHT_WAIT,
-                    2 => SECOND_SWEEP_AFTER,
-                    _ => SWEEP_INTERVAL,
+                    2 => SECOND_COLLECTION_AFTER,
+                    _ => COLLECTION_INTERVAL,
                 };
         }
     }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `uploader` | the leader's task that uploads, rewrites and commits objects |
 //! | `packer` | messages to the blocks and the summary of one object |
-//! | `sweeper` | the leader's task that deletes dropped objects and orphans |
+//! | `collector` | the leader's task that deletes dropped objects and orphans |
 //! | `directories` | the names of streams' directories, and the deletion of those of deleted streams |
 //! | `retry` | backoff, and the failures that stream info shows |
 //! | `checker` | each server's task that renews its claim and judges the others |
@@ -12,12 +12,12 @@
 //! | `control` | the requests of `levee tier` |
 
 pub mod checker;
+mod collector;
 pub mod control;
 pub mod directories;
 mod leadership;
 pub mod packer;
 mod retry;
-mod sweeper;
 mod uploader;
 
 use std::collections::HashMap;
@@ -30,7 +30,6 @@ use levee_protocol::api::skip::name_sequences;
 use levee_protocol::api::tiering::{self, LocalRetention};
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
 use levee_protocol::command::tier::ObjectId;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_replica::stream::duty::{Duty, DutyRegistry};
 use levee_replica::stream::{Leader, Replica, StreamHost};
@@ -54,7 +53,7 @@ struct TierTasks {
     tasks: tasks::Scope,
 }
 
-/// What the leader, the uploader and the sweeper share.
+/// What the leader, the uploader and the collector share.
 #[derive(Default)]
 struct Shared {
     /// Wakes the uploader: the stream has changed.
@@ -62,8 +61,8 @@ struct Shared {
     /// Objects that are not in the manifest and never will be, and when this leader found that out.
     garbage: Mutex<HashMap<ObjectId, Instant>>,
     /// Set when an epoch has begun, so that the orphans of earlier ones can be found.
-    is_sweep_due: AtomicBool,
-    /// Wakes the sweeper.
+    is_collection_due: AtomicBool,
+    /// Wakes the collector.
     has_garbage: Notify,
     failures: Failures,
 }
@@ -140,8 +139,9 @@ impl Duty for TierTasks {
         let shared = || Arc::clone(&self.shared);
         let uploader = uploader::run(Arc::clone(host), Arc::clone(replica), Arc::clone(tier), shared());
         self.tasks.spawn("tier uploader", uploader);
-        let sweeper = sweeper::run(Arc::clone(replica), Arc::clone(tier), Arc::clone(ownership), shared());
-        self.tasks.spawn("tier sweeper", sweeper);
+        let collector =
+            collector::run(Arc::clone(replica), Arc::clone(tier), Arc::clone(ownership), shared());
+        self.tasks.spawn("tier collector", collector);
         self.tasks.spawn("tier read watcher", watch_reads(Arc::clone(replica), shared()));
     }
 
@@ -187,7 +187,6 @@ pub fn check_config(server: &Server, account: &AccountName, config: &StreamConfi
         if retention.is_none() || is_inherited {
             return Ok(());
         }
-        meta.require_level("tiered storage", FeatureLevel::V2)?;
         server.tier().map(drop).ok_or_else(|| tiering::refused(NOT_CONFIGURED))
     })
 }

@@ -91,7 +91,7 @@ impl Packer {
     /// Notes which messages of an inclusive range are live. They are then read without the stream's lock.
     pub(super) fn new(machine: &StreamMachine, first: Seq, last: Seq) -> Self {
         let mut count = 0;
-        let runs = machine.live_runs(first.0, last.0).take_while(|(first, last)| {
+        let runs = machine.stored().runs(first.0, last.0).take_while(|(first, last)| {
             let has_room = count < u64::from(MESSAGES_MAX.get());
             count += last - first + 1;
             has_room

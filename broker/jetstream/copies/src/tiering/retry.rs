@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use levee_replica::stream::Replica;
+use levee_runtime::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-const DELAY_MIN: Duration = Duration::from_millis(500);
-const DELAY_MAX: Duration = Duration::from_secs(15);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 
 /// The kinds of work. Each backs off by itself, so that one that fails does not hold up the others.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -17,7 +17,7 @@ pub(super) enum Work {
     Upload,
     Rewrite,
     Delete,
-    Sweep,
+    Collect,
     Read,
 }
 
@@ -27,7 +27,7 @@ impl Work {
             Self::Upload => "upload messages",
             Self::Rewrite => "rewrite an object",
             Self::Delete => "delete objects",
-            Self::Sweep => "collect orphaned objects",
+            Self::Collect => "collect orphaned objects",
             Self::Read => "read messages",
         }
     }
@@ -66,13 +66,13 @@ impl Failures {
 /// When one kind of work may run next.
 pub(super) struct Retry {
     work: Work,
-    delay: Duration,
+    backoff: Backoff,
     not_before: Instant,
 }
 
 impl Retry {
     pub(super) fn new(work: Work) -> Self {
-        Self { work, delay: DELAY_MIN, not_before: Instant::now() }
+        Self { work, backoff: BACKOFF, not_before: Instant::now() }
     }
 
     /// The end of the current backoff, if there is one.
@@ -89,13 +89,12 @@ impl Retry {
     ) -> Option<T> {
         match result {
             Ok(value) => {
-                self.delay = DELAY_MIN;
+                self.backoff = BACKOFF;
                 failures.clear(self.work, replica);
                 Some(value)
             }
             Err(error) => {
-                self.not_before = Instant::now() + self.delay;
-                self.delay = (self.delay * 2).min(DELAY_MAX);
+                self.not_before = Instant::now() + self.backoff.next_delay();
                 failures.record(self.work, replica, error);
                 None
             }

@@ -35,7 +35,7 @@ const CONCURRENT_UPLOADS_MAX: usize = 4;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after an object that is not full. It bounds the requests of a stream with a tiny retention.
 const SMALL_OBJECT_PAUSE: Duration = Duration::from_secs(1);
-/// Poll interval when nothing is due, in case the clock was adjusted or the feature level raised.
+/// Poll interval when nothing is due, in case the clock was adjusted.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Why an upload or a rewrite failed. Clients see the text in stream info.
@@ -265,7 +265,7 @@ impl Uploader {
         };
         Failpoint::TierBegun.reached();
         self.epoch = Some(epoch);
-        self.shared.is_sweep_due.store(true, Ordering::Release);
+        self.shared.is_collection_due.store(true, Ordering::Release);
         self.shared.has_garbage.notify_one();
         Ok(epoch)
     }

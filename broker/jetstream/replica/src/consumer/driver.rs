@@ -218,7 +218,7 @@ impl<H: Host> Driver<H> {
             dispatch.bind(&interest, now);
             let info = match beginning {
                 StartReason::Created | StartReason::Deferred => {
-                    match info_or_scan(&mut dispatch, &mut known, (machine, view), now) {
+                    match info_or_scan(&mut dispatch, &mut known, machine, view, now) {
                         Ok(Ok(info)) => Some(Box::new(info)),
                         Ok(Err(unread)) => {
                             if !dispatch.begin_estimate(&unread, AWAITED_OUTLINES_MAX.get(), machine, view) {
@@ -328,7 +328,7 @@ impl<H: Host> Driver<H> {
         let Some(consumers) = self.consumers.upgrade() else { return true };
         // The read lock keeps entries from being applied meanwhile.
         replica.read(|machine, _| {
-            if dispatch.num_open() > OPEN_MAX || !dispatch.open().all(|seq| machine.is_live(seq)) {
+            if dispatch.num_open() > OPEN_MAX || !dispatch.open().all(|seq| machine.stored().contains(seq)) {
                 return false;
             }
             consumers.listeners.watch(&self.name, self, dispatch.open(), || self.has_ended());
@@ -667,7 +667,7 @@ impl<H: Host> Driver<H> {
                 self.flush_if_full(&mut dispatch, route);
                 match dispatch.poll(machine, view, &has_interest, now)? {
                     Step::Deliver(delivery) => {
-                        self.deliver(route, (&stream, is_push), &delivery, scratch);
+                        self.deliver(route, &stream, is_push, &delivery, scratch);
                         bytes += delivery.record.header.len() + delivery.record.payload.len();
                         if bytes >= BYTES_PER_FLUSH {
                             break;

@@ -15,7 +15,6 @@ use levee_broker_core::consumer::{CarriedPin, Dispatch, WorkerState};
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_runtime::clock;
@@ -88,7 +87,7 @@ impl InheritedPins {
 /// Sends the pins of the leader of `raft_term` to the nodes that may follow it.
 pub(crate) async fn send(peers: &Peers, to: &[NodeId], group: GroupId, raft_term: u64, pins: &[ConsumerPin]) {
     let mut calls = Vec::new();
-    for node in to.iter().filter(|node| peers.supports(**node, FeatureLevel::V5)) {
+    for node in to {
         for pins in pins.chunks(PINS_PER_CALL) {
             let request = Pins { group: group.0, raft_term, pins: pins.to_vec() };
             calls.push(peers.call(*node, PinsRpc, Proto(request), TIMEOUT));
@@ -115,8 +114,7 @@ struct Pins {
     pins: Vec<ConsumerPin>,
 }
 
-/// A [`CarriedPin`] and its consumer. Without a pin, the group is empty, and so none of the consumer's. Level 5 ignores the workers,
-/// and level 6 their states.
+/// A [`CarriedPin`] and its consumer. Without a pin, the group is empty, and so none of the consumer's.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ConsumerPin {
     #[prost(string, tag = "1")]

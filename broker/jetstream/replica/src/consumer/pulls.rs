@@ -162,7 +162,8 @@ impl Pulls {
         client: Option<&ClientInfo>,
         account: &AccountName,
         request: &api::endpoints::Request<'_>,
-        (batch, item): (&Inbound, &InboundItem),
+        batch: &Inbound,
+        item: &InboundItem,
         arrival: Arrival,
     ) -> Option<NodeId> {
         let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
@@ -196,7 +197,7 @@ impl Pulls {
             return None;
         }
         let leader = self.leader(group).filter(|_| !self.is_stopping());
-        if payload.len() <= BODY_BYTES_MAX && leader.is_none_or(Holder::sends_reports) {
+        if payload.len() <= BODY_BYTES_MAX {
             return self.accept_whole(pull, leader);
         }
         let _in_transit = self.reply_subjects.begin(account, group, reply);
@@ -290,15 +291,9 @@ impl Pulls {
         if leader.node == self.node {
             return self.serve(&pull);
         }
-        let end = if !leader.sends_reports() {
-            // No consumer spans partitions while a leader runs an earlier release.
-            PullEnd::Missing
-        } else if self.peers.forward(leader.node, Forward::Pull, pull.encode(tracking)).is_err() {
-            PullEnd::Returned
-        } else {
-            return;
-        };
-        self.on_reports(leader.node, pull.group, &[Report::ended(tracking.ticket, end)]);
+        if self.peers.forward(leader.node, Forward::Pull, pull.encode(tracking)).is_err() {
+            self.on_reports(leader.node, pull.group, &[Report::ended(tracking.ticket, PullEnd::Returned)]);
+        }
     }
 
     /// Puts a request into its consumer's inbox.

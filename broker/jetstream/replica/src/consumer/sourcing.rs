@@ -68,7 +68,7 @@ pub fn show_terms(config: &mut ConsumerConfig, machine: &StreamMachine, raft_ter
     config.metadata.insert(TERMS_KEY.to_owned(), serde_json::to_string(&report).expect("it has no maps"));
 }
 
-/// Whether an origin's response is about its terms too. Those of nats-server and of earlier releases are not.
+/// Whether an origin's response is about its terms too. Those of nats-server are not.
 pub fn offers_terms(config: &ConsumerConfig) -> bool {
     config.metadata.contains_key(TERMS_KEY)
 }
@@ -90,12 +90,12 @@ pub fn show_lineage(config: &mut ConsumerConfig, machine: &StreamMachine) {
     config.metadata.insert(EXTENT_KEY.to_owned(), serde_json::to_string(&extent).expect("it has no maps"));
 }
 
-/// The lineage in an origin's response. nats-server and earlier releases show none.
+/// The lineage in an origin's response. nats-server shows none.
 pub fn shown_lineage(config: &ConsumerConfig) -> Option<Lineage> {
     serde_json::from_str(config.metadata.get(LINEAGE_KEY)?).ok()
 }
 
-/// The extent in an origin's response. nats-server and releases up to the third show none.
+/// The extent in an origin's response. nats-server shows none.
 pub fn shown_extent(config: &ConsumerConfig) -> Option<Extent> {
     serde_json::from_str(config.metadata.get(EXTENT_KEY)?).ok()
 }

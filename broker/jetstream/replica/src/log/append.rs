@@ -4,7 +4,6 @@
 use futures::future::FutureExt;
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_protocol::api::ApiError;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
 use levee_protocol::time::Timestamp;
@@ -48,7 +47,7 @@ pub struct Run {
     pub is_published: bool,
     /// Makes the run part of its producer's transaction.
     pub ticket: Option<Ticket>,
-    /// Whether it is stored even if the account, the disk or, from feature level 5 on, the stream is full. The caller bounds such runs.
+    /// Whether it is stored even if the account, the disk or the stream is full. The caller bounds such runs.
     pub is_free: bool,
 }
 
@@ -269,20 +268,20 @@ impl Log {
         rng: &mut Rng,
     ) -> Block {
         let memory = self.host.server.storage().buffer_pool();
-        let (born, level) = self.replica.read(|machine, _| (machine.site().born(), machine.level()));
+        let born = self.replica.read(|machine, _| machine.site().born());
         let (mut block, mut first_header) = (memory.builder(bytes), Vec::new());
         for (Run { messages, producer, follows_first, ticket, is_free, .. }, _) in runs {
             let count = u32::try_from(messages.items.len()).expect("the frontend bounds a run");
             let claim = RunClaim { count, producer: *producer, follows_first: *follows_first };
             let ticket = ticket.as_ref().map(Ticket::encode_to_vec).unwrap_or_default();
-            let mark: &[u8] = if *is_free && level >= FeatureLevel::V5 { FREE_RUN } else { b"" };
+            let mark: &[u8] = if *is_free { FREE_RUN } else { b"" };
             block.push_flagged(RUN_CLAIM, mark, &ticket, &claim.encode_to_vec());
             let mut unannounced = *producer;
             for item in &messages.items {
                 let (subject, mut header) = (messages.subject(item), messages.header(item));
                 if let Some(batch) = unannounced.take() {
                     first_header.clear();
-                    batch.write_header((count, born), header, &mut first_header);
+                    batch.write_header(count, born, header, &mut first_header);
                     header = &first_header;
                 }
                 let transformed =
@@ -319,7 +318,7 @@ impl Log {
                 }
             }
             route.flush_streams();
-            proposed.republish(&self.host, &self.replica, (&block, &replies), &mut route, &mut rng);
+            proposed.republish(&self.host, &self.replica, &block, &replies, &mut route, &mut rng);
             route.flush();
             // This covers duplicates, whose first attempt may never have reached the standby.
             let last = self.replica.read(|machine, _| machine.last_seq());

@@ -58,8 +58,7 @@ impl Log {
             for SeqRange { first, last } in ranges {
                 let mut next = Some(Seq(first));
                 while let Some(from) = next {
-                    let read =
-                        with_tier(&self.replica, |machine, view| page(machine, view, (from, Seq(last))));
+                    let read = with_tier(&self.replica, |machine, view| page(machine, view, from, Seq(last)));
                     // The stream's other readers report a message that can not be read.
                     let Ok((messages, rest)) = read.await else { break };
                     next = rest;
@@ -90,17 +89,18 @@ impl Log {
 fn page(
     machine: &StreamMachine,
     view: &dyn MessageView,
-    range: (Seq, Seq),
+    from: Seq,
+    last: Seq,
 ) -> Result<(Inbound, Option<Seq>), ReadFailed> {
     let (mut chunk, mut items, mut rest) = (Vec::new(), Vec::new(), None);
-    machine.scan_live(range, view, &mut |seq, record| {
+    // An earlier transaction may still be open.
+    let visible = machine.visible_with_expired().with_uncommitted();
+    visible.scan(from, last, view, |scanned| {
         if chunk.len() >= PAGE_BYTES {
-            rest = Some(seq);
+            rest = Some(scanned.seq);
             return ControlFlow::Break(());
         }
-        if machine.is_purged(seq, record.subject) {
-            return ControlFlow::Continue(());
-        }
+        let Some(record) = scanned.record else { return ControlFlow::Continue(()) };
         let (subject, header, payload) = (record.subject, record.header, record.payload);
         items.push(InboundItem::append(&mut chunk, MessageRef { subject, header, payload, reply: b"" }));
         ControlFlow::Continue(())

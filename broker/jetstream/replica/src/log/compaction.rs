@@ -7,7 +7,6 @@ use std::time::Duration;
 use levee_broker_core::stream::topic::Compactor;
 use levee_broker_core::stream::{Reply, StreamMachine};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::Compaction;
 use levee_runtime::tasks;
 
@@ -44,8 +43,7 @@ impl Duty for CompactionDuty {
 
 /// A standby gets its removals from its origin.
 fn policy(machine: &StreamMachine) -> Option<Compaction> {
-    let config =
-        machine.config().filter(|_| machine.level() >= FeatureLevel::V3 && !machine.site().is_frozen())?;
+    let config = machine.config().filter(|_| !machine.site().is_frozen())?;
     Compaction::of(config).ok()?
 }
 

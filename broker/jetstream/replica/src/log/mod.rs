@@ -24,7 +24,6 @@ use std::time::Duration;
 
 pub use levee_broker_core::stream::LossCount;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::GroupId;
 
 pub use self::append::Run;
@@ -56,12 +55,11 @@ pub struct Log {
 }
 
 impl Log {
-    /// `None` unless this server leads the stream, and its log has its configuration and feature level 3.
+    /// `None` unless this server leads the stream, and its log has its configuration.
     #[must_use]
     pub fn open(host: &Arc<StreamHost>, group: GroupId) -> Option<Self> {
         let LeaderHandle { replica, leader } = host.local_leader(group)?;
-        let is_ready =
-            replica.read(|machine, _| machine.level() >= FeatureLevel::V3 && machine.config().is_some());
+        let is_ready = replica.read(|machine, _| machine.config().is_some());
         is_ready.then(|| Self { host: Arc::clone(host), replica, leader })
     }
 

@@ -10,7 +10,6 @@ use levee_broker_core::stream::StreamMachine;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::site::Role;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Lineage;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_protocol::transaction::OpenTransaction;
@@ -38,7 +37,6 @@ pub struct Position {
     /// Its identity and epochs.
     pub lineage: Lineage,
     /// The last sequence that it has restored from an archive, or 0.
-    #[serde(default)]
     pub restored_to: u64,
     /// The first sequence that readers of committed messages may not see, unless they see all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,8 +44,7 @@ pub struct Position {
     /// The [summaries](OpenTransaction::summary) of its open transactions, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transactions: Vec<OpenTransaction>,
-    /// The latest consecutive sequences that its limits have removed. Earlier releases neither send nor read it.
-    #[serde(default)]
+    /// The latest consecutive sequences that its limits have removed.
     pub evicted: Range<u64>,
 }
 
@@ -126,7 +123,6 @@ pub async fn positions(host: &StreamHost, groups: &[GroupId]) -> BTreeMap<GroupI
         }
     }
     let peers = host.nodes.peers();
-    remote.retain(|node, _| peers.supports(*node, FeatureLevel::V3));
     let calls = remote.into_iter().map(|(node, groups)| {
         peers.call(node, PositionsRpc, Json(groups), peers.timeout_for(node, CALL_TIMEOUT))
     });

@@ -3,10 +3,11 @@
 use std::ops::ControlFlow;
 
 use levee_broker_core::stream::topic::{SteppedStart, TimeSearch};
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, Visible};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
+use levee_protocol::time::Timestamp;
 use tokio::sync::futures::OwnedNotified;
 
 use crate::log::Log;
@@ -44,7 +45,7 @@ impl Log {
         bytes_max: usize,
         visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
-        self.read_to(StreamMachine::stable_seq, from, bytes_max, visit).await
+        self.read_visible(StreamMachine::visible, from, bytes_max, visit).await
     }
 
     /// Like [`read`](Self::read), but also visits the records of open transactions and the messages behind them.
@@ -54,12 +55,13 @@ impl Log {
         bytes_max: usize,
         visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
-        self.read_to(StreamMachine::last_seq, from, bytes_max, visit).await
+        self.read_visible(|machine, now| machine.visible(now).with_uncommitted(), from, bytes_max, visit)
+            .await
     }
 
-    async fn read_to(
+    async fn read_visible(
         &self,
-        end: fn(&StreamMachine) -> Seq,
+        visible: fn(&StreamMachine, Timestamp) -> Visible<'_>,
         from: Seq,
         bytes_max: usize,
         mut visit: impl FnMut(Seq, RecordRef<'_>),
@@ -68,21 +70,22 @@ impl Log {
         let (mut next, mut bytes) = (from, 0);
         let page = |machine: &StreamMachine, view: &dyn MessageView| {
             let last = machine.log_end();
-            let end = end(machine).min(last);
-            let scanned = machine.scan_live((next, end), view, &mut |seq, record| {
-                bytes += record.framed_bytes();
+            let visible = visible(machine, now);
+            let end = visible.last_seq().min(last);
+            let scanned = visible.scan(next, end, view, |scanned| {
+                bytes += scanned.bytes;
                 if bytes > bytes_max && next > from {
                     return ControlFlow::Break(());
                 }
-                if !machine.is_gone(seq, &record, now) {
-                    visit(seq, record);
+                if let Some(record) = scanned.record {
+                    visit(scanned.seq, record);
                 }
-                next = seq.next();
+                next = scanned.seq.next();
                 ControlFlow::Continue(())
             });
             // The next read meets the same error.
             scanned.or_else(|error| if next > from && !error.is_uncached() { Ok(()) } else { Err(error) })?;
-            let through = machine.next_kept(next).map_or(end, |unread| end.min(unread.previous()));
+            let through = visible.next_candidate(next).map_or(end, |unread| end.min(unread.previous()));
             Ok(Page { through, last, stable: machine.stable_seq().min(last) })
         };
         with_tier(&self.replica, page).await

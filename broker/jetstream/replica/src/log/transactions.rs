@@ -11,7 +11,6 @@ use levee_meta::directory::Directory;
 use levee_meta::unavailable::{self, Failure as _};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_protocol::transaction::{self, Ended, OpenTransaction, Ticket, TransactionId, Verdict};
 use levee_runtime::clock::monotonic;
@@ -69,10 +68,6 @@ impl Log {
 
     /// Commits or aborts a transaction, and refuses its later batches. After an error it must be repeated.
     pub async fn end_transaction(&self, id: TransactionId, verdict: Verdict) -> Result<Ended, ApiError> {
-        // The coordinator may have reached the level before this log.
-        if self.replica.read(|machine, _| machine.level() < FeatureLevel::V4) {
-            return Err(ApiError::not_available());
-        }
         let _write = self.leader.ingest.begin_direct().await.ok_or_else(ApiError::not_available)?;
         // A producer commits only when all its batches are acknowledged.
         let ranges = self.replica.read(|machine, _| {
@@ -149,9 +144,7 @@ async fn leader_of(host: &StreamHost, group: GroupId) -> Result<NodeId, ApiError
             return Err(ApiError::stream_not_found());
         }
     }
-    let is_able =
-        |node: &NodeId| *node == host.nodes.node() || host.nodes.peers().supports(*node, FeatureLevel::V4);
-    host.server.directory().leader(group).filter(is_able).ok_or_else(ApiError::not_available)
+    host.server.directory().leader(group).ok_or_else(ApiError::not_available)
 }
 
 struct EndRpc;

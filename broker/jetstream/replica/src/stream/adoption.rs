@@ -17,6 +17,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::{RetentionPolicy, code};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::{MetaCommand, StreamCommand};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::mirror::FetchRequest;
 use serde::{Deserialize, Serialize};
@@ -104,6 +105,20 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
         }
         changed.notified().await;
     }
+}
+
+/// One attempt to raise a new or an old log to the cluster's level. `None` if its level is served. Each replica replays its own
+/// tail by the old rules, and then applies the same raise.
+pub(super) fn reach_floor(server: &Server, replica: &Arc<Replica>) -> Option<BoxFuture<'static, ()>> {
+    if replica.read(|machine, _| machine.level()) >= FeatureLevel::FLOOR {
+        return None;
+    }
+    let (level, replica) = (server.nodes.meta().read(|meta| meta.level()), Arc::clone(replica));
+    Some(Box::pin(async move {
+        if replica.commit(&StreamCommand::RaiseLevel { level }).await.is_err() {
+            tokio::time::sleep(RETRY).await;
+        }
+    }))
 }
 
 /// One attempt to record a `levee recover` in the stream's log, which begins a history. `None` if the log has them all.
@@ -246,7 +261,7 @@ fn registrations(server: &Server, replica: &Replica) -> Option<Vec<StreamCommand
 mod tests {
     use super::*;
 
-    /// The text is what the first release sends and must not change.
+    /// Peers of the previous release send this text.
     #[test]
     fn sent_names_are_pinned() {
         let arrival = r#"{"group":16,"replicas":[1,2]}"#;

@@ -124,8 +124,10 @@ impl CachedMessages<'_> {
     /// Scans what was loaded and what is cached, in turns. `visited` counts the calls of `visit`.
     fn scan_with<V>(
         &self,
-        (from, detail): (Seq, Detail),
-        (visit, visited): (&mut V, &Cell<usize>),
+        from: Seq,
+        detail: Detail,
+        visit: &mut V,
+        visited: &Cell<usize>,
         scan_loaded: impl Fn(&Window, Seq, &mut V) -> ControlFlow<()>,
         scan_cached: impl Fn(Seq, &mut V) -> Result<(), Uncached>,
     ) -> Result<(), ReadFailed> {
@@ -180,8 +182,10 @@ impl MessageView for CachedMessages<'_> {
             visit(seq, record)
         };
         self.scan_with(
-            (from, Detail::Contents),
-            (&mut counting, &visited),
+            from,
+            Detail::Contents,
+            &mut counting,
+            &visited,
             |window, at, visit| window.scan(at, visit),
             |at, visit| self.replica.messages.scan_cached(at, visit),
         )
@@ -198,8 +202,10 @@ impl MessageView for CachedMessages<'_> {
             visit(seq, outline)
         };
         self.scan_with(
-            (from, Detail::Outlines),
-            (&mut counting, &visited),
+            from,
+            Detail::Outlines,
+            &mut counting,
+            &visited,
             |window, at, visit| window.outlines(at, visit),
             |at, visit| self.replica.messages.cached_summaries(at, visit),
         )

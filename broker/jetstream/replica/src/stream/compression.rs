@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use bytes::Bytes;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::compression::CompressionInfo;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::compressed::{Codec, compress};
 use levee_runtime::blocking::run_blocking;
 
@@ -47,15 +46,7 @@ impl Replica {
     /// equals that of nats-server.
     pub(super) fn compression_info(&self, config: &StreamConfig) -> Option<CompressionInfo> {
         let codec = config.codec()?;
-        let error = if self.assignment().level < FeatureLevel::V3 {
-            "new messages are not compressed before `levee upgrade finalize`"
-        } else {
-            ""
-        };
-        (self.bytes() > 0 || !error.is_empty()).then(|| CompressionInfo {
-            codec,
-            stored_bytes: self.messages.compressed_size(self.bytes()),
-            error: error.to_owned(),
-        })
+        (self.bytes() > 0)
+            .then(|| CompressionInfo { codec, stored_bytes: self.messages.compressed_size(self.bytes()) })
     }
 }

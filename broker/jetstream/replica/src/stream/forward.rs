@@ -29,7 +29,7 @@ pub fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch:
     encode_between(prefix, account, group, batch, None)
 }
 
-/// Like [`encode`], with a trailer if there is one. Only for frames of requests, of which every release skips the items that have
+/// Like [`encode`], with a trailer if there is one. Only for frames of requests, whose receiver skips the items that have
 /// no API subject.
 #[must_use]
 pub fn encode_with_trailer(

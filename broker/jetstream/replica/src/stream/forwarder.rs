@@ -27,7 +27,6 @@ use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
 use levee_config::memory::Memory;
 use levee_meta::directory::Directory;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink, SinkId};
@@ -37,12 +36,12 @@ use levee_runtime::{clock, tasks};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::stream::StreamHost;
 use crate::stream::forward::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::forward::receipt::{self, Fate, Ticket};
 use crate::stream::forwarder::groups::GroupsSink;
 use crate::stream::forwarder::partitioned::PartitionedSink;
 use crate::stream::ingest::{Admission, Ingest};
-use crate::stream::{StreamHost, forward};
 
 /// How often streams are checked while any of them holds batches.
 const STALLED_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -81,15 +80,14 @@ struct Stream {
     pending: Mutex<Pending>,
     /// Notified when `pending` may no longer be full.
     room: Notify,
+    /// Notified when batches may have left `pending`.
+    settled: Notify,
 }
 
 /// The route to a stream's leader.
 enum Route {
     Local(Arc<Ingest>),
-    /// To a peer that sends receipts.
-    Tracked(NodeId),
-    /// To a peer at feature level 1. It answers publishers itself, or not at all.
-    Untracked(NodeId),
+    Peer(NodeId),
 }
 
 impl Forwarder {
@@ -158,6 +156,7 @@ impl Forwarder {
         tokens.for_each(|token| pending.settle(token, fate));
         let (is_holding, is_full) = (pending.is_holding(), pending.is_full(false));
         drop(pending);
+        stream.settled.notify_waiters();
         // Whether it was full says nothing about waiting publishers, because other streams change its share.
         if !is_full {
             stream.room.notify_waiters();
@@ -177,23 +176,48 @@ impl Forwarder {
         }))
     }
 
+    /// Completes when the plain publishes that a connection has sent to a stream so far are stored or have failed. `None` if
+    /// they all are.
+    pub fn plain_publishes_settled(&self, group: GroupId, cid: u64) -> Option<BoxFuture<'static, ()>> {
+        let stream = self.find(group)?;
+        let last = stream.pending.lock().newest_plain(cid)?;
+        Some(Box::pin(async move {
+            loop {
+                let settled = stream.settled.notified();
+                if stream.pending.lock().plain_through(last).is_none() {
+                    return;
+                }
+                settled.await;
+            }
+        }))
+    }
+
     fn publish(
         self: &Arc<Self>,
         group: GroupId,
         from: &ClientInfo,
-        messages: Inbound,
+        mut messages: Inbound,
     ) -> Option<BoxFuture<'static, ()>> {
+        self.refuse_wide_rollups(group, from, &mut messages);
+        if messages.items.is_empty() {
+            return None;
+        }
         let (by_node, now) = (!from.may_request(), clock::monotonic());
         let is_unattended = by_node && messages.items.iter().all(|item| messages.reply(item).is_empty());
-        let batch = Batch {
+        // Clients without a number are not told apart.
+        let has_plain =
+            from.cid != 0 && !by_node && messages.items.iter().any(|item| messages.reply(item).is_empty());
+        let mut batch = Batch {
             account: from.account.clone(),
             messages,
             accepted_at: now,
             is_in_doubt: false,
             is_unattended,
+            plain: None,
         };
         let stream = self.find(group).unwrap_or_else(|| self.activate(group));
         let mut pending = stream.pending.lock();
+        batch.plain = has_plain.then(|| pending.next_plain(from.cid));
         let was_holding = pending.is_holding();
         // Under the lock, so that no batch follows the report to a stopping peer that none is in flight.
         let (destination, route) = self.route(group).unzip();
@@ -212,7 +236,7 @@ impl Forwarder {
         }
         let leader_has_room = match route {
             Some(Route::Local(ingest)) => ingest.proceed(Some(from.cid).filter(|_| !by_node)),
-            Some(Route::Tracked(node) | Route::Untracked(node)) => self.peers.wait_for_drain([node]),
+            Some(Route::Peer(node)) => self.peers.wait_for_drain([node]),
             None => None,
         };
         if !by_node && self.is_stopping.load(Ordering::SeqCst) {
@@ -233,11 +257,7 @@ impl Forwarder {
         let (raft_term, node) = self.directory.leader_id(group)?;
         let connection = self.peers.lasting_connection(node)?;
         let destination = Destination { node, raft_term, connection: Some(connection) };
-        if connection.level >= FeatureLevel::V2 {
-            return Some((destination, Route::Tracked(node)));
-        }
-        // Such a peer rejects publishes, with no retry, until it is ready.
-        (self.directory.ready_leader(group) == Some(node)).then_some((destination, Route::Untracked(node)))
+        Some((destination, Route::Peer(node)))
     }
 
     fn find(&self, group: GroupId) -> Option<Arc<Stream>> {
@@ -255,7 +275,7 @@ impl Forwarder {
         }
         Arc::clone(streams.active.entry(group).or_insert_with(|| {
             let pending = Mutex::new(Pending::with_share(self.budget.share()));
-            Arc::new(Stream { pending, room: Notify::new() })
+            Arc::new(Stream { pending, room: Notify::new(), settled: Notify::new() })
         }))
     }
 
@@ -265,6 +285,7 @@ impl Forwarder {
         let mut pending = stream.pending.lock();
         if pending.is_idle() {
             // Another publisher's call may have emptied it.
+            stream.settled.notify_waiters();
             stream.room.notify_waiters();
             return false;
         }
@@ -282,6 +303,7 @@ impl Forwarder {
         pending.advance(now, destination, &mut sending);
         let is_holding = pending.is_holding();
         drop(pending);
+        stream.settled.notify_waiters();
         stream.room.notify_waiters();
         if let Some(Route::Local(ingest)) = route.filter(|_| had_unsent) {
             // Publishers wait for `pending`, which counts the same batches.
@@ -362,19 +384,15 @@ impl Effects for Sending<'_> {
         let Forwarder { node: here, peers, .. } = self.forwarder;
         match self.route {
             Some(Route::Local(ingest)) => {
-                match ingest.enqueue(account, messages.clone(), (*here, ticket), Arrival::Client) {
+                match ingest.enqueue(account, messages.clone(), *here, ticket, Arrival::Client) {
                     Admission::Queued => Sent::Tracked,
                     Admission::Answered => Sent::Finished,
                     Admission::Returned => Sent::Refused,
                 }
             }
-            Some(Route::Tracked(node)) => {
+            Some(Route::Peer(node)) => {
                 let frame = ticket.encode(account, self.group, messages);
                 peers.forward(*node, Forward::TrackedPublish, frame).map_or(Sent::Refused, |()| Sent::Tracked)
-            }
-            Some(Route::Untracked(node)) => {
-                let frame = forward::encode(account, self.group, messages);
-                peers.forward(*node, Forward::Publish, frame).map_or(Sent::Refused, |()| Sent::Finished)
             }
             None => Sent::Refused,
         }

@@ -49,7 +49,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::Admission;
-pub use self::admission::{take_forwarded, take_tracked};
+pub use self::admission::take_tracked;
 use self::copy_backlog::CopyBacklog;
 pub(crate) use self::direct::DirectWrite;
 use self::in_flight::InFlight;
@@ -451,7 +451,7 @@ impl Ingest {
         let charged: usize = batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum();
         let arrived = batches.iter().map(|arrived| (arrived.account.clone(), arrived.batch.clone()));
         let (composed, mut at_once) = replica
-            .read(|machine, view| composer.compose(&self.stream, composition, (machine, view), arrived, now));
+            .read(|machine, view| composer.compose(&self.stream, composition, machine, view, arrived, now));
         at_once.advise(&host.server, &self.stream);
         replica.note_errors(at_once.errors());
         let is_partial = !at_once.left.is_empty();
@@ -682,7 +682,9 @@ impl PubAckStream {
     pub(super) fn encode(
         &self,
         reply: &PublishReply,
-        (value, batch, count): (&str, &str, u64),
+        value: &str,
+        batch: &str,
+        count: u64,
         out: &mut Vec<u8>,
     ) {
         let (stream, domain) = (self.name.as_str(), self.domain.as_str());
@@ -734,7 +736,7 @@ impl PubAckStream {
                     continue;
                 }
                 text.clear();
-                self.encode(&reply, ("", "", 0), text);
+                self.encode(&reply, "", "", 0, text);
                 route.answer(account, to, text);
             }
         }
@@ -761,7 +763,7 @@ fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fa
 #[cfg(test)]
 mod tests {
     use levee_protocol::api::Republish;
-    use levee_protocol::ids::Seq;
+    use levee_protocol::ids::{NodeId, Seq};
     use levee_router::local_client::LocalClient;
     use levee_router::{Arrival, MessageRef};
     use levee_runtime::testing::wait_until;
@@ -770,6 +772,14 @@ mod tests {
     use crate::stream::LeaderHandle;
     use crate::stream::forward::receipt::Origin;
     use crate::testing::{Publishes, lead, serving};
+
+    const PEER: Origin = Origin::Tracked { node: NodeId(2), token: 1 };
+
+    fn publish(ingest: &Arc<Ingest>) {
+        let mut queue = ingest.queue.lock();
+        queue.push(&AccountName::global(), message(b"s"), Arrival::Forwarded, PEER);
+        ingest.propose_or_wake(queue);
+    }
 
     async fn leading(host: &Arc<StreamHost>, subject: &str, republish: Option<Republish>) -> LeaderHandle {
         let config = StreamConfig {
@@ -800,7 +810,7 @@ mod tests {
         let batch = Inbound { chunk: vec![0_u8; 250_000].into(), items: vec![InboundItem::default()] };
         let mut queue = Queue::default();
         for _ in 0..=ANSWERED_AT_ONCE_MAX {
-            queue.push(&AccountName::global(), batch.clone(), Arrival::Client, Origin::Untracked);
+            queue.push(&AccountName::global(), batch.clone(), Arrival::Client, PEER);
         }
         queue.take(usize::MAX).unwrap()
     }
@@ -813,7 +823,7 @@ mod tests {
             ingest.done(BlockSource::Plain(large_block()), Err(Refused::OutcomeUnknown));
         }
 
-        ingest.queue.lock().push(&AccountName::global(), message(b"s"), Arrival::Client, Origin::Untracked);
+        ingest.queue.lock().push(&AccountName::global(), message(b"s"), Arrival::Client, PEER);
         assert!(!ingest.propose_next(&mut composer));
 
         while ingest.answer_next(&mut composer, &mut room) {}
@@ -824,7 +834,7 @@ mod tests {
     async fn an_idle_stream_frees_its_cached_routes() {
         let host = serving().await;
         let leader = leading(&host, "s", None).await.leader;
-        assert!(leader.ingest.accept_untracked(&AccountName::global(), message(b"s")).is_ok());
+        publish(&leader.ingest);
         leader.ingest.barrier().await.unwrap();
         let remembers = || leader.ingest.answering.lock().route.is_some();
         assert!(remembers());
@@ -844,20 +854,15 @@ mod tests {
             let mut chunk = b"copy".to_vec();
             chunk.resize(32 << 20, 0);
             let mut queue = copies.ingest.queue.lock();
-            queue.push(
-                &account,
-                Inbound { chunk: chunk.into(), ..message(b"copy") },
-                Arrival::Client,
-                Origin::Untracked,
-            );
+            queue.push(&account, Inbound { chunk: chunk.into(), ..message(b"copy") }, Arrival::Client, PEER);
             // Nothing of it is stored for now.
             queue.proposing = true;
             assert!(queue.is_full());
         }
 
-        assert!(source.ingest.accept_untracked(&account, message(b"s")).is_ok());
+        publish(&source.ingest);
         wait_until("there is a copy", || subscriber.next().is_some()).await;
-        assert!(source.ingest.accept_untracked(&account, message(b"s")).is_ok());
+        publish(&source.ingest);
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!source.ingest.queue.lock().is_empty(), "it waits");
 
@@ -870,7 +875,7 @@ mod tests {
     async fn republishing_may_exceed_the_queue_of_a_stream_that_is_itself_blocked() {
         let (_host, _replica, ingest) = idle().await;
         let batch = Inbound { chunk: vec![0; 32 << 20].into(), ..message(b"s") };
-        ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client, Origin::Untracked);
+        ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client, PEER);
         let (mut client, mut copier) = (ingest.wait_for_capacity(false), ingest.wait_for_capacity(true));
         assert!(futures::poll!(&mut client).is_pending() && futures::poll!(&mut copier).is_pending());
 

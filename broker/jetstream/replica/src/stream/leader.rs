@@ -81,8 +81,9 @@ pub struct Leader {
 /// Tracks the group's leadership while the replica is open. A leader serves only once it knows that the
 /// stream still exists: a node that was down learns of deletions from meta. Until then the stream counts as
 /// leaderless. After a power cut or a recovery it first records the loss, because any of its tasks could use a lost sequence again.
+/// It also raises a log whose feature level is not served.
 pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
-    let mut caught_up = host.nodes.meta().caught_up();
+    let (mut caught_up, mut meta_changes) = (host.nodes.meta().caught_up(), host.nodes.meta().changes());
     let host = Arc::downgrade(host);
     let mut leadership = replica.group().leadership();
     let replica = Arc::downgrade(&replica);
@@ -105,6 +106,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                     now.leading && leader.as_ref().is_none_or(|leader| leader.leadership_number != now.epoch);
                 let first_duty = || {
                     early_acks::record_loss(&host.server, &replica, now.raft_term)
+                        .or_else(|| adoption::reach_floor(&host.server, &replica))
                         .or_else(|| adoption::record_recovery(&host.server, &replica))
                 };
                 preparation = is_new.then(first_duty).flatten();
@@ -154,6 +156,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 () = rebuild_requested.notified(), if pause.is_none() => {}
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 Ok(()) = caught_up.changed(), if is_held_back => {}
+                Ok(()) = meta_changes.changed(), if is_held_back => {}
                 Some(()) = OptionFuture::from(preparation) => {}
             }
         }
@@ -457,7 +460,15 @@ impl Replica {
     /// Proposes a command and waits for its reply, and for the removals that it causes. Fails on every node but the leader.
     pub async fn commit(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         self.tally_before(command);
-        let (index, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
+        let payload = command.encode().into_bytes();
+        let proposal = match command {
+            // Without these, a stream on a full disk would not serve reads or removals.
+            StreamCommand::RaiseLevel { .. } | StreamCommand::SkipUnsynced { .. } => {
+                self.group().propose_essential(INLINE, payload)
+            }
+            _ => self.group().propose(INLINE, payload),
+        };
+        let (index, reply) = proposal.await?;
         let reply = *reply.downcast::<Reply>().expect("a stream machine answers with a Reply");
         self.after_sweep(index, reply).await
     }

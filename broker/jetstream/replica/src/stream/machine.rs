@@ -197,7 +197,7 @@ fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Rep
                 replica.messages.stored(log_index, block, first_seq, &holes);
                 replica.note_stored(log_index, block, first_seq, &holes);
             }
-            Change::Removed { first, last } => remove(&replica.messages, (first, last), &outcome.erased)?,
+            Change::Removed { first, last } => remove(&replica.messages, first, last, &outcome.erased)?,
             Change::Tiered { first, last, summary } => replica.messages.tiered(first, last, summary)?,
         }
     }
@@ -222,7 +222,7 @@ fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Rep
 }
 
 /// Removes a range from the store, and has those of its messages overwritten that are in `erased`.
-fn remove(messages: &MessageStore, (mut first, last): (Seq, Seq), erased: &[Seq]) -> Result<(), Error> {
+fn remove(messages: &MessageStore, mut first: Seq, last: Seq, erased: &[Seq]) -> Result<(), Error> {
     for seq in erased[erased.partition_point(|seq| *seq < first)..].iter().take_while(|seq| **seq <= last) {
         if first < *seq {
             messages.removed(first, Seq(seq.0 - 1))?;
@@ -307,6 +307,7 @@ impl ReplicatedMachine for Machine {
         {
             leader.on_events(&events);
         }
+        self.replica.changed.notify_waiters();
     }
 
     fn unwritten_rows(&self) -> usize {

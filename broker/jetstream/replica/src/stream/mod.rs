@@ -56,6 +56,7 @@ use levee_raft::Group;
 use levee_runtime::clock::Clock;
 use levee_storage::{MessageStore, Storage};
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 
 pub use self::host::StreamHost;
 pub use self::leader::Leader;
@@ -102,6 +103,8 @@ pub struct Replica {
     pub tier_reader: TierReader,
     refusals: Mutex<refusals::Refusals>,
     leader: ArcSwapOption<Leader>,
+    /// Notified after each batch of applied entries, a snapshot, and a change of `assignment` or `leader`.
+    changed: Notify,
 }
 
 impl Replica {
@@ -137,6 +140,7 @@ impl Replica {
             tier_reader: TierReader::default(),
             refusals: Mutex::default(),
             leader: ArcSwapOption::empty(),
+            changed: Notify::new(),
         }))
     }
 
@@ -175,6 +179,19 @@ impl Replica {
         (own != RELOADING).then(|| own.max(self.group().applied_next()))
     }
 
+    /// Waits until `is_reached`, which may depend only on the applied state, the assignment and the leader state. It is called
+    /// after each batch of entries, so it must be cheap. The wait does not end when the replica closes.
+    pub async fn wait_until(&self, is_reached: impl Fn() -> bool) {
+        loop {
+            // Made first, so that it gets the notification of a change that the check misses.
+            let changed = self.changed.notified();
+            if is_reached() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// The stored messages, without the state machine's lock. They may include removed ones.
     pub fn stored_messages(&self) -> &MessageStore {
         &self.messages
@@ -184,6 +201,7 @@ impl Replica {
     pub fn assign(&self, assignment: StreamAssignment) {
         self.early_acks.on_assigned(&assignment);
         self.assignment.store(Arc::new(assignment));
+        self.changed.notify_waiters();
     }
 
     /// The leader state, while this node leads.
@@ -198,6 +216,7 @@ impl Replica {
             self.events.lock().clear();
         }
         self.leader.store(leader);
+        self.changed.notify_waiters();
     }
 
     /// The timestamp for a command: now, but never before one that the stream has seen, whatever happened to

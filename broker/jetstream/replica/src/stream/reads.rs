@@ -74,7 +74,7 @@ impl<'a> Lookup<'a> {
             && machine.has_unstable()
             && machine
                 .try_last_for(&Filter::parse(filter)?, view)?
-                .is_some_and(|last| !machine.is_readable(last))
+                .is_some_and(|last| !machine.visible_with_expired().may_show(last))
         {
             self.before = Some(machine.stable_seq().next());
         }
@@ -83,14 +83,14 @@ impl<'a> Lookup<'a> {
             return Ok(step.map_continue(|before| self.before = Some(before)));
         }
         let portion = view.budgeted(0);
-        let found = find(machine, &portion, &self.selector);
+        let found = find_with_expired(machine, &portion, &self.selector);
         if let Some(next) = portion.resume_at()
             && self.continue_from(next)
         {
             return Ok(ControlFlow::Continue(()));
         }
         let expired = match found? {
-            Some(record) if machine.is_expired(record.seq, &record.borrowed(), self.now) => record.seq,
+            Some(record) if is_expired(machine, &record, self.now) => record.seq,
             found => return Ok(ControlFlow::Break(found)),
         };
         if let MessageSelector::Last(_) = self.selector {
@@ -126,12 +126,12 @@ pub fn replace_expired(
 ) -> Result<Vec<Seq>, LookupFailed> {
     let mut unexpired = Vec::with_capacity(last_of_subjects.len());
     for (at, seq) in last_of_subjects.iter().copied().enumerate() {
-        let found = find(machine, view, &MessageSelector::Seq(seq));
+        let found = find_with_expired(machine, view, &MessageSelector::Seq(seq));
         if let Err(LookupFailed::Read(error)) = &found {
             view.load_also(error, last_of_subjects[at + 1..].iter().copied());
         }
         let Some(record) = found? else { continue };
-        if !machine.is_expired(seq, &record.borrowed(), now) {
+        if !is_expired(machine, &record, now) {
             unexpired.push(seq);
             continue;
         }
@@ -149,25 +149,29 @@ pub fn replace_expired(
     Ok(unexpired)
 }
 
-/// Finds the message unless it was removed or purged, or is not stable. It may have expired.
-pub fn find(
+/// Finds a visible or an [expired](is_expired) message.
+pub fn find_with_expired(
     machine: &StreamMachine,
     view: &dyn MessageView,
     selector: &MessageSelector<'_>,
 ) -> Result<Option<Record>, LookupFailed> {
     let filter = filters(selector)?;
-    let next = |from: Seq| machine.next_match(&Filters::from_iter(filter.clone()), from, view);
-    let found = match selector {
-        MessageSelector::Seq(seq) if machine.is_readable(*seq) => view.record(*seq)?,
-        MessageSelector::Seq(_) => None,
+    let visible = machine.visible_with_expired();
+    let next = |from: Seq| visible.next_match(&Filters::from_iter(filter.clone()), from, view);
+    Ok(match selector {
+        MessageSelector::Seq(seq) => visible.get(*seq, view)?,
         MessageSelector::Last(_) => {
-            match filter.as_ref().map_or(Ok(None), |filter| machine.try_last_for(filter, view))? {
-                Some(seq) if machine.is_readable(seq) => view.record(seq)?,
-                Some(_) | None => None,
-            }
+            let last = filter.as_ref().map_or(Ok(None), |filter| machine.try_last_for(filter, view))?;
+            last.map_or(Ok(None), |seq| visible.get(seq, view))?
         }
         MessageSelector::NextFrom(from, _) => next(*from)?,
         MessageSelector::NextAt(at, _) => next(machine.first_since(*at, view)?)?,
-    };
-    Ok(found.filter(|record| !machine.is_purged(record.seq, &record.subject)))
+    })
+}
+
+/// Whether a message that was just found has expired at `now`.
+#[inline]
+#[must_use]
+pub fn is_expired(machine: &StreamMachine, record: &Record, now: Timestamp) -> bool {
+    machine.visible(now).withdrawn(record.seq, &record.borrowed()).is_some()
 }

@@ -13,7 +13,6 @@ use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::api::{ApiError, StreamInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -94,13 +93,12 @@ pub async fn adopted(
     // A leader that is still sweeping responds only at the end of its patience.
     let mut may_sweep = clock::monotonic() >= began + PATIENCE_MAX
         && infos.len() == wanted.len()
-        && infos.values().any(|info| info.state.messages > 0)
-        && streams.iter().all(|one| one.level >= FeatureLevel::V6);
+        && infos.values().any(|info| info.state.messages > 0);
     // A leader may also fall silent because it was replaced, so the next one is asked again.
     while std::mem::take(&mut may_sweep) {
         loop {
             let mut sweeping = BTreeMap::new();
-            query_leaders(host, &wanted, (timeout, Detail::Sweeping), &mut sweeping).await;
+            query_leaders(host, &wanted, timeout, Detail::Sweeping, &mut sweeping).await;
             if sweeping.is_empty() {
                 break;
             }
@@ -153,20 +151,17 @@ struct StreamInfosRequest {
     wanted: Vec<(GroupId, u64)>,
     patience_ms: u64,
     /// Query any replica instead of the leader.
-    #[serde(default)]
     held: bool,
-    #[serde(default)]
     detail: Detail,
 }
 
 /// The fields of the stream info to return.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 enum Detail {
-    #[default]
     All,
     /// Only bytes and consumer count.
     Size,
-    /// Like `Size`, and only of the streams whose configuration takes its full effect after a sweep. Feature level 6.
+    /// Like `Size`, and only of the streams whose configuration takes its full effect after a sweep.
     Sweeping,
 }
 
@@ -208,7 +203,7 @@ pub async fn from_leaders(
     let gather = async {
         while let Some(&first) = wanted.keys().next() {
             let mut wait = host.server.directory().leader_wait(first, deadline);
-            query_leaders(host, &wanted, (timeout, Detail::All), &mut found).await;
+            query_leaders(host, &wanted, timeout, Detail::All, &mut found).await;
             wanted.retain(|group, _| !found.contains_key(group));
             if wanted.is_empty() || !wait.next_attempt(POLL_INTERVAL).await {
                 return;
@@ -227,7 +222,7 @@ pub async fn available_sizes(
     wanted: BTreeMap<GroupId, u64>,
 ) -> BTreeMap<GroupId, StreamState> {
     let mut found = BTreeMap::new();
-    query_leaders(host, &wanted, (ADOPTION_TIMEOUT, Detail::Size), &mut found).await;
+    query_leaders(host, &wanted, ADOPTION_TIMEOUT, Detail::Size, &mut found).await;
     found.into_iter().map(|(group, info)| (group, info.state)).collect()
 }
 
@@ -258,7 +253,8 @@ pub async fn from_replicas(
 async fn query_leaders(
     host: &StreamHost,
     wanted: &BTreeMap<GroupId, u64>,
-    (timeout, detail): (Duration, Detail),
+    timeout: Duration,
+    detail: Detail,
     found: &mut BTreeMap<GroupId, StreamInfo>,
 ) {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
@@ -323,9 +319,7 @@ fn meta_followers(server: &Server) -> Vec<NodeId> {
 
 /// Connected nodes without JetStream that keep a copy of the stream directory.
 fn proxies(nodes: &Nodes) -> Vec<NodeId> {
-    let peers = nodes.peers();
-    let without_jetstream = peers.peers().into_iter().filter(|peer| !peer.jetstream).map(|peer| peer.node);
-    without_jetstream.filter(|node| peers.supports(*node, FeatureLevel::V2)).collect()
+    nodes.peers().peers().into_iter().filter(|peer| !peer.jetstream).map(|peer| peer.node).collect()
 }
 
 async fn reachable_here(server: &Server, group: GroupId, revision: u64) {
@@ -447,7 +441,7 @@ mod tests {
     use super::*;
     use crate::testing::{create, lonely};
 
-    /// The text is what the first release sends and must not change.
+    /// Servers of two releases exchange this text, so it must not change.
     #[test]
     fn sent_names_are_pinned() {
         for detail in ["All", "Size"] {

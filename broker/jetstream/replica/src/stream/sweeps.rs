@@ -3,13 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use levee_broker_core::stream::Reply;
+use levee_broker_core::stream::{Reply, StreamMachine};
 use levee_raft::ProposeError;
-use levee_runtime::clock::monotonic;
 
 use crate::stream::Replica;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this long, a request reports counts that lag, so that its client does not time out.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A stream that applies no entry for this long is not waited for.
@@ -20,17 +18,20 @@ impl Replica {
         self.is_sweeping.load(Ordering::Acquire)
     }
 
-    /// Returns true when the stream has no sweep, and false when this node cannot end them.
-    pub async fn swept(&self) -> bool {
-        !self.is_sweeping()
-            || Box::pin(self.while_advancing(|| (!self.is_sweeping()).then_some(()))).await.is_some()
+    /// Returns true when the sweeps have got so far, and false when this node cannot take them there.
+    pub async fn sweep_until(&self, is_done: impl Fn(&StreamMachine) -> bool) -> bool {
+        let poll = || self.read(|machine, _| is_done(machine)).then_some(());
+        Box::pin(self.while_advancing(poll)).await.is_some()
     }
 
-    /// Gives the sweeps of purges and rollups a moment to correct the counts. Takes the stream's lock only during a sweep.
-    pub async fn settle_counts(&self) {
-        if self.is_sweeping() {
-            let are_exact = || self.read(|machine, _| !machine.counts_purged()).then_some(());
-            let _ = Box::pin(tokio::time::timeout(COUNTS_TIMEOUT, self.while_advancing(are_exact))).await;
+    /// Gives the sweep of the `awaited` entry a moment to correct the counts. Later sweeps are not awaited, because they may never
+    /// end. Takes the stream's lock only during a sweep.
+    pub async fn settle_counts(&self, awaited: fn(&StreamMachine) -> Option<u64>) {
+        if self.is_sweeping()
+            && let Some(entry) = self.read(|machine, _| awaited(machine))
+        {
+            let swept = self.sweep_until(|machine| machine.swept_by(entry).is_some());
+            let _ = Box::pin(tokio::time::timeout(COUNTS_TIMEOUT, swept)).await;
         }
     }
 
@@ -46,20 +47,15 @@ impl Replica {
         Ok(if let Reply::Purged(at_once) = reply { Reply::Purged(at_once + swept) } else { reply })
     }
 
-    /// Polls for as long as this node leads the stream and applies entries.
+    /// Polls after each batch of entries, for as long as this node leads the stream and applies some.
     async fn while_advancing<T>(&self, poll: impl Fn() -> Option<T>) -> Option<T> {
-        let (mut applied, mut applied_at) = (self.applied_next(), monotonic());
         loop {
+            let changed = self.changed.notified();
             if let Some(result) = poll() {
                 return Some(result);
             }
-            if applied != self.applied_next() {
-                (applied, applied_at) = (self.applied_next(), monotonic());
-            }
-            if self.leader().is_none() || monotonic() > applied_at + STUCK_AFTER {
-                return None;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.leader()?;
+            tokio::time::timeout(STUCK_AFTER, changed).await.ok()?;
         }
     }
 }

@@ -55,7 +55,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
-    use crate::stream::reads::find;
+    use crate::stream::reads::find_with_expired;
     use crate::stream::testing::{Logged, create_consumer};
 
     #[test]
@@ -78,8 +78,9 @@ mod tests {
             |filter| replica.read(|machine, _| machine.tally_for_start(&name, &watcher(filter)).is_some());
         assert_eq!(["*.7", "s.*"].map(lacks), [true, true]);
 
-        let found =
-            replica.try_read_messages(|machine, view| find(machine, view, &MessageSelector::Last("*.7")));
+        let found = replica.try_read_messages(|machine, view| {
+            find_with_expired(machine, view, &MessageSelector::Last("*.7"))
+        });
         replica.tally_before(&create_consumer(now, &name, watcher("s.*")));
 
         assert_eq!(found.unwrap().unwrap().seq, Seq(7));

@@ -243,7 +243,7 @@ mod tests {
 
         wait_until("the other is published", || last(&replica) >= Seq(3)).await;
 
-        assert!(replica.read(|machine, _| machine.is_live(Seq(1))), "it is still to come");
+        assert!(replica.read(|machine, _| machine.stored().contains(Seq(1))), "it is still to come");
         let applied = replica.group().applied_next();
         tokio::time::sleep(10 * TICK_SPACING).await;
         let entries = replica.group().applied_next() - applied;

@@ -142,11 +142,11 @@ impl Replica {
     /// before and after each read.
     pub async fn confirm_tier_damage(&self) -> Result<Vec<(Seq, Seq)>, Error> {
         let mut weight = 0;
-        let suspects = self.tier_damage().into_iter().take_while(|suspect| {
-            weight += if matches!(suspect.cause, Error::Missing(_)) { 1 } else { CORRUPT_WEIGHT };
+        let reports = self.tier_damage().into_iter().take_while(|report| {
+            weight += if matches!(report.cause, Error::Missing(_)) { 1 } else { CORRUPT_WEIGHT };
             weight <= CONFIRMED_MAX
         });
-        let firsts: Vec<Seq> = suspects.map(|suspect| suspect.range.0).collect();
+        let firsts: Vec<Seq> = reports.map(|report| report.range.0).collect();
         let Some(tier) = self.tier_reader.tier().filter(|_| !firsts.is_empty()) else {
             return Ok(Vec::new());
         };

@@ -175,7 +175,7 @@ impl TieredMessages<'_> {
             let previous = previous.and_then(|(_, previous)| objects.open(previous));
             let following =
                 objects.by_last.range(entry.last.0 + 1..).map_while(|(_, next)| objects.open(next));
-            tier.read_ahead(previous.as_ref(), (&object, seq.0), following);
+            tier.read_ahead(previous.as_ref(), &object, seq.0, following);
         }
         Ok(PlacedBlock { last: Seq(hit.id), block: hit.block })
     }

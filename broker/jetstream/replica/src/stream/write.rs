@@ -168,7 +168,7 @@ impl Admitted<'_> {
             Refused::With(error) | Refused::Unconfirmed { error, .. } => Some(error),
             Refused::OutcomeUnknown | Refused::NotLeader => None,
         })?;
-        proposed.republish(host, replica, (block, &replies), route, rng);
+        proposed.republish(host, replica, block, &replies, route, rng);
         if let Writer::Internal(ingest, deadline) = writer
             && let Some(seq) = replies.iter().filter_map(acked_seq).max()
         {
@@ -225,7 +225,7 @@ impl Admitted<'_> {
             replica.group().propose_block_from_reserve(raft_term, payload, then);
         } else if matches!(writer, Writer::Publishes(_) | Writer::Runs(_)) && replica.acks_block_early(block)
         {
-            replica.group().propose_early(raft_term, (BLOCK, payload), block.count(), then);
+            replica.group().propose_early(raft_term, BLOCK, payload, block.count(), then);
         } else {
             replica.group().propose_in_then(raft_term, BLOCK, payload, then);
         }
@@ -257,11 +257,12 @@ impl Proposed {
         self,
         host: &StreamHost,
         replica: &Replica,
-        committed: (&Block, &[PublishReply]),
+        block: &Block,
+        replies: &[PublishReply],
         route: &mut RouteBatch,
         rng: &mut Rng,
     ) {
-        republish_committed(host, replica, committed, self.own.as_ref(), route, rng);
+        republish_committed(host, replica, block, replies, self.own.as_ref(), route, rng);
     }
 }
 

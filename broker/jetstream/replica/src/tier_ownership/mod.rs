@@ -14,7 +14,6 @@ use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::tiering::{OtherTierUser, TierAccess};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_tier::Location;
 use parking_lot::Mutex;
@@ -30,7 +29,7 @@ const DELETION_CHECK_AGE_MAX: Duration = Duration::from_secs(60);
 /// Nothing is uploaded on the strength of an older check, because another cluster may have adopted the objects since.
 const UPLOAD_CHECK_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// The state that the checker shares with uploaders, sweepers and request handlers.
+/// The state that the checker shares with uploaders, collectors and request handlers.
 pub struct Ownership {
     /// Published by the checker.
     pub standing: watch::Sender<Standing>,
@@ -148,7 +147,7 @@ impl Ownership {
         });
     }
 
-    /// Sends this server's report to the connected peers, and returns theirs. Earlier releases take no part.
+    /// Sends this server's report to the connected peers, and returns theirs.
     pub async fn exchange(&self, peers: &Peers) -> BTreeMap<NodeId, Report> {
         let own = &self.standing.borrow().report.clone();
         let nodes = peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
@@ -158,9 +157,9 @@ impl Ownership {
                 self.record(node, report);
             }
         };
-        join_all(nodes.filter(|node| peers.supports(*node, FeatureLevel::V3)).map(call)).await;
+        join_all(nodes.map(call)).await;
         let mut reports = self.reports.lock();
-        reports.retain(|node, _| peers.is_connected(*node) && peers.supports(*node, FeatureLevel::V3));
+        reports.retain(|node, _| peers.is_connected(*node));
         reports.clone()
     }
 

@@ -154,7 +154,7 @@ fn messages_that_no_client_could_have_published_are_refused() {
     }
 }
 
-/// The texts are those that the first release sends and must not change.
+/// Servers of two releases exchange these texts, so they must not change.
 #[test]
 fn sent_names_are_pinned() {
     for call in [r#"{"Begin":{"group":16,"client":{"acc":"A"}}}"#, r#"{"End":{"group":16,"complete":true}}"#]

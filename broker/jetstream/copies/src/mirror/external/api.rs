@@ -53,8 +53,10 @@ impl OriginApi {
     /// From now on, a request times out only when a probe has overtaken it. That sends `body` to the subject of `attach`.
     pub(super) fn probe_with(
         &mut self,
-        (router, account): (&Arc<Router>, &AccountName),
-        (attach, body): (&Call<ConsumerInfo>, &'static [u8]),
+        router: &Arc<Router>,
+        account: &AccountName,
+        attach: &Call<ConsumerInfo>,
+        body: &'static [u8],
         waits: Waits,
     ) -> Result<Arc<Probe>, Error> {
         let subject = self.checked_subject(attach)?;

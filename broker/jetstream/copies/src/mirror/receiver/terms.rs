@@ -3,7 +3,6 @@
 use levee_broker_core::mirror::mirror_is_ahead;
 use levee_broker_core::mirror::terms::{self, Comparison};
 use levee_protocol::api::site::terms::TermReport;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::mirror::FetchAnswer;
 use levee_replica::stream::Replica;
 
@@ -28,8 +27,7 @@ impl Receiver {
     /// The [`until`](levee_protocol::mirror::FetchRequest::until) of the next request.
     pub(super) fn next_until(&self, replica: &Replica) -> u64 {
         let is_due = matches!(*self.terms.lock(), TermCheck::Due);
-        let asks = is_due
-            && replica.read(|machine, _| machine.level() >= FeatureLevel::V5 && !machine.site().is_frozen());
+        let asks = is_due && replica.read(|machine, _| !machine.site().is_frozen());
         if asks { terms::REQUEST } else { 0 }
     }
 

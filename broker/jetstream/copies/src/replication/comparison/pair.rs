@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_broker_core::feed::writers::{Holding, Standing};
 use levee_broker_core::mirror::readers::{self, RemoteReader};
-use levee_meta::remote_request::{notify_through_gateway, request_at};
+use levee_meta::remote_request::{RemoteAccount, notify_through_cluster_gateway, request_at};
 use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoints::Endpoint;
@@ -13,7 +13,7 @@ use levee_protocol::api::site::{FenceRequest, InfoRequest, Replication};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
-use levee_protocol::ids::{AccountName, ConsumerName};
+use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::{LeaderHandle, Replica};
 
 use crate::replication::names::{Report, Reports, Request, record_of};
@@ -90,9 +90,9 @@ impl Pair {
     }
 
     /// A cluster gateway may be up while the link is down.
-    pub(super) fn notify_through_gateway(&self, server: &Server) {
+    pub(super) fn notify_through_cluster_gateway(&self, server: &Server) {
         if let Some((name, request)) = &self.unfenced {
-            notify_through_gateway(server, self.at(), (Endpoint::SiteFence, name), request);
+            notify_through_cluster_gateway(server, self.at(), Endpoint::SiteFence, name, request);
         }
     }
 
@@ -100,7 +100,7 @@ impl Pair {
     /// promotion must exceed it.
     pub(super) async fn notify(&self, server: &Server) -> Result<(), ApiError> {
         let Some((name, request)) = &self.unfenced else { return Ok(()) };
-        if_found(request_at(server, self.at(), (Endpoint::SiteFence, name), request).await).map(drop)
+        if_found(request_at(server, self.at(), Endpoint::SiteFence, name, request).await).map(drop)
     }
 
     pub(super) fn add_names(&self, request: &mut Request) {
@@ -112,25 +112,26 @@ impl Pair {
         }
     }
 
-    /// Acts on the site's reports, of which an earlier release sends none. After an error, the comparison must be repeated.
+    /// Acts on the site's reports. After an error, the comparison must be repeated.
     pub(super) async fn settle(
         &self,
         replicator: &Replicator,
-        reports: Option<&Reports>,
+        reports: &Reports,
         notified: Result<(), ApiError>,
     ) -> Result<(), ApiError> {
         let (server, mut finding) = (&replicator.host.server, Finding::default());
         for name in &self.copies {
-            let theirs = self.theirs(server, reports, name).await?;
-            if self.keep_one_writer(replicator, name, &theirs).await? == Standing::Rivals {
+            let theirs = reports.get(name).cloned().unwrap_or_default();
+            if theirs.is_unknown {
+                return Err(ApiError::not_available());
+            }
+            if self.keep_one_writer(replicator, name, &theirs.holding).await? == Standing::Rivals {
                 finding.rival = Some(name.clone());
             }
         }
         let led = self.leader(replicator)?;
-        if let Some(reports) = reports {
-            self.drop_standbys(server, &led, reports).await?;
-            finding.missing_readers = self.drop_readers(server, &led.replica, reports).await?;
-        }
+        self.drop_standbys(server, &led, reports).await?;
+        finding.missing_readers = self.drop_readers(server, &led.replica, reports).await?;
         let has_rival = finding.rival.is_some();
         let before = led.leader.duty::<RoleTasks>().set_finding(&self.site, finding);
         if has_rival {
@@ -150,24 +151,6 @@ impl Pair {
         Ok(())
     }
 
-    async fn theirs(
-        &self,
-        server: &Server,
-        reports: Option<&Reports>,
-        name: &str,
-    ) -> Result<Holding, ApiError> {
-        match reports.map(|reports| reports.get(name)) {
-            Some(Some(report)) if report.is_unknown => Err(ApiError::not_available()),
-            Some(Some(report)) => Ok(report.holding.clone()),
-            None if self.is_protected => {
-                let (endpoint, request) = ((Endpoint::SiteInfo, name), InfoRequest::default());
-                let state = if_found(request_at(server, self.at(), endpoint, &request).await)?;
-                Ok(state.map(|state| Holding::new(&state, None)).unwrap_or_default())
-            }
-            Some(None) | None => Ok(Holding::default()),
-        }
-    }
-
     /// Fences the stream with the earlier tenure, in whichever site it is.
     async fn keep_one_writer(
         &self,
@@ -183,7 +166,7 @@ impl Pair {
             return Err(ApiError::not_available());
         }
         let own = holding(server, &self.stream, &state);
-        let standing = own.standing(here, (theirs, &self.site));
+        let standing = own.standing(here, theirs, &self.site);
         match (standing, own.writer(), theirs.writer()) {
             (Standing::Yields(epoch), Some(loser), _) => {
                 let (site, identity) = (self.site.clone(), loser.identity.clone());
@@ -197,7 +180,7 @@ impl Pair {
                 // Only the planned form fences a stream whose epoch is as high, as after a restore.
                 let request =
                     FenceRequest { site: here.to_owned(), identity, epoch, planned: loser.epoch >= epoch };
-                if_found(request_at(server, self.at(), (Endpoint::SiteFence, name), &request).await)?;
+                if_found(request_at(server, self.at(), Endpoint::SiteFence, name, &request).await)?;
             }
             _ => {}
         }
@@ -260,8 +243,8 @@ impl Pair {
         replicator.host.local_leader(self.stream.group).ok_or_else(ApiError::not_available)
     }
 
-    fn at(&self) -> (&str, &AccountName) {
-        (&self.site, &self.stream.account)
+    fn at(&self) -> RemoteAccount<'_> {
+        RemoteAccount { site: &self.site, account: &self.stream.account }
     }
 }
 

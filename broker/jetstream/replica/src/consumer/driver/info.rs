@@ -79,7 +79,8 @@ impl<H: Host> Driver<H> {
                 return info_or_scan(
                     &mut Dispatch::new(ledger, machine, view, now)?,
                     &mut known,
-                    (machine, view),
+                    machine,
+                    view,
                     now,
                 );
             }
@@ -88,7 +89,7 @@ impl<H: Host> Driver<H> {
             // Interest may not have been checked since the last message or request.
             let interest = interest(&self.cx, &dispatch);
             dispatch.check_interest(&interest, now);
-            info_or_scan(&mut dispatch, &mut known, (machine, view), now)
+            info_or_scan(&mut dispatch, &mut known, machine, view, now)
         });
         let has_news = dispatch.has_output();
         drop(dispatch);
@@ -131,7 +132,8 @@ impl<H: Host> Driver<H> {
 pub(super) fn info_or_scan(
     dispatch: &mut Dispatch,
     known: &mut Option<PendingScan>,
-    (machine, view): (&StreamMachine, &dyn MessageView),
+    machine: &StreamMachine,
+    view: &dyn MessageView,
     now: Timestamp,
 ) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
     if let Some(known) = known.take() {

@@ -31,7 +31,7 @@ impl<H: Host> Driver<H> {
             // The ledger of a replaced leader counts its successor's deliveries, which may be of the same messages.
             let leads = replica.group().leadership().borrow().leading;
             while leads && let Some(delivery) = dispatch.committed(ledger, machine) {
-                self.deliver(route, (&stream, is_push), &delivery, scratch);
+                self.deliver(route, &stream, is_push, &delivery, scratch);
                 self.flush_if_full(&mut dispatch, route);
             }
             self.flush(&mut dispatch, route);
@@ -45,7 +45,8 @@ impl<H: Host> Driver<H> {
     pub(super) fn deliver(
         &self,
         route: &mut RouteBatch,
-        (stream, is_push): (&str, bool),
+        stream: &str,
+        is_push: bool,
         delivery: &Delivery,
         ack_subject: &mut Vec<u8>,
     ) {

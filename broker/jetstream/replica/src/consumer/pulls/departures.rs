@@ -13,7 +13,6 @@ use futures::future::join_all;
 use levee_broker_core::consumer::{Ledger, Notice};
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Proto, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::tasks;
 use prost::Message as _;
@@ -54,8 +53,7 @@ impl Pulls {
     /// In the old site, once it has closed an account's clients: collects their waiting readers from all servers, for
     /// [`adopt_readers`](Self::adopt_readers). This site no longer continues those pull requests.
     pub async fn release_readers(&self, account: &AccountName) -> Vec<u8> {
-        let others = self.peers.peers().into_iter().map(|peer| peer.node);
-        let nodes = others.filter(|node| self.peers.supports(*node, FeatureLevel::V7)).chain([self.node]);
+        let nodes = self.peers.peers().into_iter().map(|peer| peer.node).chain([self.node]);
         let calls =
             nodes.map(|node| self.peers.call(node, WaitingReadersRpc, Json(account.clone()), CALL_TIMEOUT));
         let mut all = WaitingReaders::default();

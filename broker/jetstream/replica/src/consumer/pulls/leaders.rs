@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use levee_cluster::Connection;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 
 use super::Pulls;
@@ -18,12 +17,6 @@ pub(super) struct Holder {
     group: GroupId,
     /// `None` for this node.
     connection: Option<Connection>,
-}
-
-impl Holder {
-    pub(super) fn sends_reports(self) -> bool {
-        self.connection.is_none_or(|connection| connection.level >= FeatureLevel::V4)
-    }
 }
 
 impl Pulls {

@@ -45,7 +45,8 @@ impl Pulls {
     /// On the owner: what becomes of a request that is with no leader. `None` leaves that to the usual rules.
     pub(super) fn decide_moved(
         &self,
-        (account, group): (&AccountName, GroupId),
+        account: &AccountName,
+        group: GroupId,
         pull: &Pull,
         now: Timestamp,
     ) -> Option<Decision> {

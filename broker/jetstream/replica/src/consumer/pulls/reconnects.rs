@@ -10,7 +10,6 @@ use bytes::Bytes;
 use levee_broker_core::consumer::{Closed, Served};
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::table::Interest;
@@ -130,8 +129,7 @@ impl Pulls {
 
     /// Has each request continued by the node of its subscriber, or else by this one.
     fn follow_clients(self: &Arc<Self>, resumed: Vec<ParkedPull>) {
-        let takes_pulls =
-            |node| self.peers.lasting_connection(node).is_some_and(|it| it.level >= FeatureLevel::V5);
+        let takes_pulls = |node| self.peers.lasting_connection(node).is_some();
         let mut moved = BTreeMap::<NodeId, Vec<ParkedPull>>::new();
         for it in resumed {
             match self.router.account(&it.account).inbox_subscriber(it.pull.reply()) {

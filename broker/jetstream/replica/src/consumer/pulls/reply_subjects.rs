@@ -1,5 +1,5 @@
-//! Tracks the reply subjects of the pull requests for which no leader sends reports: those to or from a node of an earlier
-//! release, those in a `+NXT` ack, and oversized ones. Clients that pull continuously and have got 503 are tracked too.
+//! Tracks the reply subjects of the pull requests for which no leader sends reports: those in a `+NXT` ack, and
+//! oversized ones. Clients that pull continuously and have got 503 are tracked too.
 //!
 //! They are lost with the leader. So the node that received one sends `409 Leadership Change` as soon as there is a new
 //! leader, and the client pulls again. The node does not know which requests were already served: a client that has
@@ -21,7 +21,6 @@ use levee_broker_core::consumer::{Closed, Notice};
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_router::{MessageRef, Router};
 use levee_runtime::rng::Rng;
@@ -158,8 +157,7 @@ pub(crate) async fn drop_served(
     let call = async |node: NodeId, request: ServedPulls| {
         (peers.call(node, ServedPullsRpc, Proto(request), CALL_TIMEOUT).await == Ok(true)).then_some(node)
     };
-    let answers =
-        |node: &NodeId| peers.supports(*node, FeatureLevel::V3) && peers.silent_for(*node) < SILENCE_MAX;
+    let answers = |node: &NodeId| peers.silent_for(*node) < SILENCE_MAX;
     let nodes: Vec<NodeId> =
         peers.peers().into_iter().map(|peer| peer.node).filter(answers).chain([own]).collect();
     let marking =

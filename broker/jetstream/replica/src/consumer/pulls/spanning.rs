@@ -112,7 +112,8 @@ impl Pulls {
         account: &AccountName,
         group: GroupId,
         consumer: &ConsumerName,
-        (reply, payload): (&[u8], &[u8]),
+        reply: &[u8],
+        payload: &[u8],
     ) -> bool {
         let Some(partition) = self.directory.name(group) else { return false };
         let stream = PartitionName::stream_of(&partition);

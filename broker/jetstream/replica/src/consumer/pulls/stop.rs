@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_broker_core::consumer::Closed;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_runtime::clock;
 use parking_lot::Mutex;
@@ -46,7 +45,7 @@ impl Pulls {
     pub async fn recall(self: &Arc<Self>) {
         self.stops.has_begun.store(true, Ordering::SeqCst);
         // Otherwise a leader that stays can still serve a client that reconnects.
-        if !self.heirs(FeatureLevel::V5).is_empty() {
+        if !self.heirs().is_empty() {
             self.recall_whole();
         }
         let deadline = clock::monotonic() + QUIET_TIMEOUT;
@@ -57,7 +56,7 @@ impl Pulls {
 
     /// The last step before the clients are closed: answers the requests that no other node will continue.
     pub fn answer_stranded(self: &Arc<Self>) {
-        let (has_heir, ending) = (!self.heirs(FeatureLevel::V5).is_empty(), Ending::Closed(Closed::Shutdown));
+        let (has_heir, ending) = (!self.heirs().is_empty(), Ending::Closed(Closed::Shutdown));
         self.stops.refuses.store(!has_heir, Ordering::SeqCst);
         let is_led_here = |group| self.directory.leader(group) == Some(self.node);
         let is_stranded = |pull: &Pull| !has_heir || self.router.is_own_import_reply(pull.reply());
@@ -80,14 +79,14 @@ impl Pulls {
         self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));
         self.pass_parked_on();
         let mut passed = std::mem::take(&mut *self.stops.passed.lock());
-        for heir in self.heirs(FeatureLevel::V5) {
+        for heir in self.heirs() {
             let taken = self.pass_to(heir, &passed).await;
             passed.drain(..taken);
         }
         if !passed.is_empty() {
             tracing::warn!("no other server took {} pull requests, so they get no response", passed.len());
         }
-        self.pass_acks_on(self.heirs(FeatureLevel::V4).first().copied());
+        self.pass_acks_on(self.heirs().first().copied());
         // Closing a link discards what is queued for it.
         self.peers.flush(CALL_TIMEOUT).await;
     }
@@ -123,11 +122,10 @@ impl Pulls {
     }
 
     /// The peers with JetStream that stay, the most responsive first.
-    fn heirs(&self, level: FeatureLevel) -> Vec<NodeId> {
+    fn heirs(&self) -> Vec<NodeId> {
         let peers = self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
-        let mut heirs: Vec<NodeId> = peers
-            .filter(|node| self.peers.lasting_connection(*node).is_some_and(|it| it.level >= level))
-            .collect();
+        let mut heirs: Vec<NodeId> =
+            peers.filter(|node| self.peers.lasting_connection(*node).is_some()).collect();
         heirs.sort_by_cached_key(|node| self.peers.silent_for(*node));
         heirs
     }

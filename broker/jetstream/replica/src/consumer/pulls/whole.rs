@@ -193,7 +193,7 @@ impl Pulls {
         let (account, leader, now) = (account.clone(), self.leader(group).filter(is_ready), now());
         let deletion = is_deleted.then_some(Closed::Deleted);
         let ended = pulls.end(|id, pull| {
-            match self.decide((&account, group), pull, (leader, deletion), now) {
+            match self.decide(&account, group, pull, leader, deletion, now) {
                 Decision::Settled => {}
                 Decision::Wait => is_unsettled = true,
                 Decision::Assign(holder) => {
@@ -261,9 +261,11 @@ impl Pulls {
 
     fn decide(
         &self,
-        (account, group): (&AccountName, GroupId),
+        account: &AccountName,
+        group: GroupId,
         pull: &mut Pull,
-        (leader, deletion): (Option<Holder>, Option<Closed>),
+        leader: Option<Holder>,
+        deletion: Option<Closed>,
         now: Timestamp,
     ) -> Decision {
         let reported = deletion.filter(|_| !self.is_set_aside(account, group, only_message(&pull.message)));
@@ -285,10 +287,10 @@ impl Pulls {
         if !self.has_client(account, pull) {
             return Decision::End(Ending::Disconnected);
         }
-        if let Some(decision) = self.decide_moved((account, group), pull, now) {
+        if let Some(decision) = self.decide_moved(account, group, pull, now) {
             return decision;
         }
-        if deletion.is_some() || leader.is_some_and(|leader| !leader.sends_reports()) {
+        if deletion.is_some() {
             return closed;
         }
         let (request, age) = (pull.request(), now.since(pull.arrived));

@@ -2,7 +2,7 @@
 //! connections share. So do the acks for one consumer in a read chunk, which are also copied once.
 //!
 //! A worker is a connection's number, offset at random so that it is unique among servers and their restarts. A pull or an
-//! ack carries it in place of a header, which earlier releases ignore.
+//! ack carries it in place of a header.
 //! The owner does not know a consumer's options, so it reports to all of them.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use levee_protocol::api::{AckKind, AckReply};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, StreamName};
 use levee_protocol::topic::PartitionName;
 use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, MessageRef, WorkerView};
@@ -248,12 +247,10 @@ impl Pulls {
         report: WorkerReport,
     ) {
         let Some(stream) = self.directory.name(group) else { return };
-        let (ending, workers, level) = match report {
-            WorkerReport::Closed(worker) => (CLOSED, vec![worker], FeatureLevel::V5),
-            WorkerReport::SentAway(worker) => (SENT_AWAY, vec![worker], FeatureLevel::V7),
-            WorkerReport::Reconnected { worker, successor } => {
-                (RECONNECTED, vec![worker, successor], FeatureLevel::V7)
-            }
+        let (ending, workers) = match report {
+            WorkerReport::Closed(worker) => (CLOSED, vec![worker]),
+            WorkerReport::SentAway(worker) => (SENT_AWAY, vec![worker]),
+            WorkerReport::Reconnected { worker, successor } => (RECONNECTED, vec![worker, successor]),
         };
         let subject = format!("$JS.FC.{stream}.{consumer}{ending}");
         let header: Vec<u8> = workers.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -262,10 +259,7 @@ impl Pulls {
             header: &header,
             ..MessageRef::default()
         });
-        let connection = self.directory.leader(group).and_then(|leader| self.peers.connection(leader));
-        if connection.is_none_or(|it| it.level >= level) {
-            self.route_acks(account, group, &report, Arrival::Client);
-        }
+        self.route_acks(account, group, &report, Arrival::Client);
     }
 }
 

@@ -4,7 +4,7 @@
 //! Order follows from one rule: batches are in flight to one leader at a time, and after a batch comes back nothing is sent
 //! until all that were in flight with it are settled.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use levee_cluster::Connection;
@@ -53,6 +53,16 @@ pub(crate) struct Pending {
     share: Share,
     held_size: Size,
     parked_size: Size,
+    /// The batches of `size` that have plain publishes.
+    plain: BTreeSet<PlainBatch>,
+    last_plain: u64,
+}
+
+/// Identifies a client's batch with plain publishes, which are those without a reply subject.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct PlainBatch {
+    cid: u64,
+    number: u64,
 }
 
 /// The publishes of one read chunk.
@@ -67,6 +77,8 @@ pub(crate) struct Batch {
     pub(crate) is_in_doubt: bool,
     /// No publisher would learn of its failure and retry, as with republished copies.
     pub(crate) is_unattended: bool,
+    /// Set if its client's later requests wait for it.
+    pub(crate) plain: Option<PlainBatch>,
 }
 
 /// A leader, and the connection to it. If either changes, batches in flight have gone to a former destination.
@@ -299,17 +311,37 @@ impl Pending {
     fn count(&mut self, batch: &Batch) {
         self.size.add(batch);
         self.share.add(stored_bytes(&batch.messages));
+        self.plain.extend(batch.plain);
     }
 
     fn discount(&mut self, batch: &Batch) {
         self.size.remove(batch);
         self.share.remove(stored_bytes(&batch.messages));
+        if let Some(plain) = &batch.plain {
+            self.plain.remove(plain);
+        }
     }
 
     fn pop_held(&mut self) -> Option<Batch> {
         let batch = self.held.pop_front()?;
         self.held_size.remove(&batch);
         Some(batch)
+    }
+
+    /// Identifies the next batch with plain publishes of a connection.
+    pub(crate) fn next_plain(&mut self, cid: u64) -> PlainBatch {
+        self.last_plain += 1;
+        PlainBatch { cid, number: self.last_plain }
+    }
+
+    /// The last unanswered batch with plain publishes of a connection.
+    pub(crate) fn newest_plain(&self, cid: u64) -> Option<PlainBatch> {
+        self.plain_through(PlainBatch { cid, number: u64::MAX })
+    }
+
+    /// The same among `last` and the earlier batches of its connection.
+    pub(crate) fn plain_through(&self, last: PlainBatch) -> Option<PlainBatch> {
+        self.plain.range(..=last).next_back().copied().filter(|batch| batch.cid == last.cid)
     }
 
     /// Where batches are in flight to, if any are.
@@ -429,6 +461,7 @@ mod tests {
                 accepted_at: self.now,
                 is_in_doubt: false,
                 is_unattended: subject.first() >= Some(&b'x'),
+                plain: None,
             }
         }
 

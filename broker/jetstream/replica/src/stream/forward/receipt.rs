@@ -48,8 +48,6 @@ pub(crate) enum Origin {
         /// The token of its ticket.
         token: u64,
     },
-    /// A node at feature level 1, which keeps nothing.
-    Untracked,
     /// The leader itself: messages of an earlier batch that it proposes again.
     PutBack,
 }

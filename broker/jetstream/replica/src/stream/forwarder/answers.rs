@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use levee_meta::directory::PublishSettings;
-use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
+use levee_protocol::api::{ApiError, PubAck, PublishIntent, Rollup, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId};
-use levee_router::{Inbound, InboundItem, no_responders};
+use levee_router::{ClientInfo, Inbound, InboundItem, no_responders};
 use levee_runtime::metric_names::COPIES_DROPPED;
 
 use crate::stream::forward::pending::Batch;
@@ -46,6 +46,22 @@ impl Forwarder {
         let mut route = self.router.batch();
         for to in batch.items.iter().map(|item| batch.reply(item)).filter(|to| !to.is_empty()) {
             route.answer(account, to, &text);
+        }
+    }
+
+    /// Answers and removes the rollups whose wildcards match subjects on which their user may not publish. The route has
+    /// checked only the literal subject.
+    pub(super) fn refuse_wide_rollups(&self, group: GroupId, from: &ClientInfo, batch: &mut Inbound) {
+        let Some(permissions) = &from.permissions else { return };
+        let Inbound { chunk, items } = batch;
+        let is_wide = |item: &mut InboundItem| {
+            Rollup::wildcard(item.subject.of(chunk), item.header.of(chunk))
+                .is_some_and(|filter| !permissions.may_publish_all(filter.as_bytes()))
+        };
+        let items: Vec<_> = items.extract_if(.., is_wide).collect();
+        if !items.is_empty() {
+            let error = ApiError::rollup_failed("rollup matches subjects that the user may not publish on");
+            self.answer_error(&from.account, group, &Inbound { chunk: chunk.clone(), items }, &error);
         }
     }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::Rpc;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 
@@ -34,10 +33,7 @@ impl Forwarder {
         self.is_stopping.store(true, Ordering::SeqCst);
         let peers: Vec<NodeId> = self.peers.peers().into_iter().map(|peer| peer.node).collect();
         peers.iter().for_each(|node| self.peers.expect_disconnect(*node));
-        let calls = peers
-            .into_iter()
-            .filter(|node| self.peers.supports(*node, FeatureLevel::V2))
-            .map(|node| self.peers.call(node, StoppingRpc, (), DRAIN_TIMEOUT));
+        let calls = peers.into_iter().map(|node| self.peers.call(node, StoppingRpc, (), DRAIN_TIMEOUT));
         join(join_all(calls), self.wait_until_all(Pending::is_empty)).await;
     }
 

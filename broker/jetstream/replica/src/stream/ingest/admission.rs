@@ -32,7 +32,7 @@ pub fn take_tracked(host: &StreamHost, node: NodeId, mut frame: Bytes) -> Result
     let (account, group, batch) = forward::decode(frame)?;
     let admission = host.local_leader(group).map_or(Admission::Returned, |led| {
         let ingest = &led.leader.ingest;
-        let admission = ingest.enqueue(&account, batch, (node, ticket), Arrival::Forwarded);
+        let admission = ingest.enqueue(&account, batch, node, ticket, Arrival::Forwarded);
         ingest.propose_or_wake(ingest.queue.lock());
         admission
     });
@@ -43,22 +43,6 @@ pub fn take_tracked(host: &StreamHost, node: NodeId, mut frame: Bytes) -> Result
     };
     // The peer notices a broken link itself.
     let _ = host.nodes.peers().forward(node, Forward::Receipt, receipt::encode(group, fate, [ticket.token]));
-    Ok(())
-}
-
-/// Handles the [`Forward::Publish`] of a peer at feature level 1.
-///
-/// A batch that this node can't take is refused, not relayed: the peer sends its next batches straight to the new leader,
-/// where they would overtake it.
-pub fn take_forwarded(host: &StreamHost, frame: Bytes) -> Result<(), Malformed> {
-    let (account, group, batch) = forward::decode(frame)?;
-    let accepted = match host.local_leader(group) {
-        Some(led) => led.leader.ingest.accept_untracked(&account, batch),
-        None => Err(batch),
-    };
-    if let Err(batch) = accepted {
-        host.forwarder().answer_unavailable(&account, group, &batch);
-    }
     Ok(())
 }
 
@@ -74,7 +58,8 @@ impl Ingest {
         &self,
         account: &AccountName,
         batch: Inbound,
-        (node, ticket): (NodeId, Ticket),
+        node: NodeId,
+        ticket: Ticket,
         arrival: Arrival,
     ) -> Admission {
         if !self.is_configured() || self.is_held() {
@@ -149,27 +134,6 @@ impl Ingest {
         } else {
             self.propose_or_wake(self.queue.lock());
         }
-    }
-
-    /// Queues a batch of a peer that expects no receipt. Returns the batch if the leader is gone.
-    pub(super) fn accept_untracked(
-        self: &Arc<Self>,
-        account: &AccountName,
-        batch: Inbound,
-    ) -> Result<(), Inbound> {
-        let batch = self.without_refused_batches(account, batch);
-        let mut queue = self.queue.lock();
-        if queue.is_closed() {
-            return Err(batch);
-        }
-        if queue.is_full_of_forwarded() {
-            drop(queue);
-            self.refuse_overflow(account, &batch);
-        } else {
-            queue.push(account, batch, Arrival::Forwarded, Origin::Untracked);
-            self.propose_or_wake(queue);
-        }
-        Ok(())
     }
 
     /// A peer's link can't be stopped for one stream, so what exceeds the queue's bound is rejected.

@@ -2,7 +2,7 @@
 //! rejected those messages. Later publishes by others are not awaited.
 //!
 //! The barrier request follows the messages on the same link, so it cannot overtake them. The leader replies
-//! once it has answered all publishes that it had then. A node that does not support the request ignores it.
+//! once it has answered all publishes that it had then.
 //!
 //! The reply says whether the stream has refused republished copies because of its role between sites, or a lack of space.
 

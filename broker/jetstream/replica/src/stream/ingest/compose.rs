@@ -171,7 +171,8 @@ impl Composer {
         &mut self,
         stream: &PubAckStream,
         composition: &Arc<Composition>,
-        (machine, view): (&StreamMachine, &dyn MessageView),
+        machine: &StreamMachine,
+        view: &dyn MessageView,
         arrived: impl Iterator<Item = (AccountName, Inbound)>,
         now: Timestamp,
     ) -> (Option<Composed>, ImmediateResults) {
@@ -473,7 +474,7 @@ impl Composer {
             }
             let count = if asker.batch.is_empty() { 0 } else { asker.pieces.len() as u64 };
             text.clear();
-            stream.encode(reply, (&asker.sum, &asker.batch, count), &mut text);
+            stream.encode(reply, &asker.sum, &asker.batch, count, &mut text);
             let kind = match reply {
                 PublishReply::Stored { .. } => AnswerKind::Stored,
                 PublishReply::Duplicate { .. } => AnswerKind::Duplicate,
@@ -508,7 +509,7 @@ impl Composer {
         let is_required =
             stream.config.confirms_copies() || self.host.server.directory().is_zero_loss(destination);
         let stored = (is_required || !self.deferred_acks.is_bypassing())
-            .then(|| self.republishing.copies_stored(&self.host, (destination, is_required), last));
+            .then(|| self.republishing.copies_stored(&self.host, destination, is_required, last));
         let (deadline, backlog) = (clock::monotonic() + DEFER_TIMEOUT, Arc::clone(&self.backlog));
         let wait = async move {
             let confirmed = match stored {
@@ -560,17 +561,25 @@ impl Composer {
                 into.extend(destination(
                     self.host.server.directory(),
                     account,
-                    (subject, header),
+                    subject,
+                    header,
                     is_replicated,
                 ));
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
-                let stored = (&record.borrowed(), record.seq, Seq::NONE);
-                publish_copy(route, account, composition, stored, &mut self.rng, &mut published);
+                publish_copy(
+                    route,
+                    account,
+                    composition,
+                    &record.borrowed(),
+                    record.seq,
+                    Seq::NONE,
+                    &mut self.rng,
+                    &mut published,
+                );
             }
-            let stored = (composition, &composed.block);
-            republish(route, account, stored, replies, &mut self.rng, &mut published);
+            republish(route, account, composition, &composed.block, replies, &mut self.rng, &mut published);
         }
         route.flush();
         self.republishing.note_copies(&into);
@@ -596,10 +605,9 @@ impl Composer {
         let config = &replica.assignment().config;
         let confirms = config.confirms_copies() || config.sync_site().is_some();
         let records = inherited.filter_map(|(position, seq)| {
-            let record =
-                replica.read_messages(
-                    |machine, view| if machine.is_live(seq) { view.record(seq) } else { Ok(None) },
-                );
+            let record = replica.read_messages(|machine, view| {
+                if machine.stored().contains(seq) { view.record(seq) } else { Ok(None) }
+            });
             // The retry stands in for an original that is tiered or gone, unless it carries a counter's later sum.
             let retry = || {
                 (composed.block.flags(position) == RecordFlags::PUBLISHED)
@@ -643,7 +651,8 @@ pub(crate) enum Acks {
 pub(super) fn republish(
     route: &mut RouteBatch,
     account: &AccountName,
-    (composition, block): (&Composition, &Block),
+    composition: &Composition,
+    block: &Block,
     replies: &[PublishReply],
     rng: &mut Rng,
     published: &mut dyn FnMut(&[u8], &[u8]),
@@ -653,8 +662,7 @@ pub(super) fn republish(
     }
     for (position, reply) in (0..block.count()).zip(replies) {
         let PublishReply::Stored { seq, before: Some(before) } = *reply else { continue };
-        let stored = (&block.record(position), seq, before);
-        publish_copy(route, account, composition, stored, rng, published);
+        publish_copy(route, account, composition, &block.record(position), seq, before, rng, published);
     }
 }
 
@@ -663,11 +671,13 @@ fn publish_copy(
     route: &mut RouteBatch,
     account: &AccountName,
     composition: &Composition,
-    (record, seq, before): (&RecordRef<'_>, Seq, Seq),
+    record: &RecordRef<'_>,
+    seq: Seq,
+    before: Seq,
     rng: &mut Rng,
     published: &mut dyn FnMut(&[u8], &[u8]),
 ) {
-    let Some(again) = composition.republished(record, (seq, before), &mut || rng.draw()) else { return };
+    let Some(again) = composition.republished(record, seq, before, &mut || rng.draw()) else { return };
     let payload = if again.with_body { record.payload } else { b"" };
     let (subject, header) = (&again.subject[..], &again.header[..]);
     route.publish(account, MessageRef { subject, header, payload, ..MessageRef::default() });
@@ -791,7 +801,7 @@ mod tests {
             let mut composer = Composer::new(&host, inherited);
             let arrived = std::iter::once((account.clone(), Inbound::one(message)));
             let (composed, _) = replica
-                .read(|machine, view| composer.compose(&stream, &composition, (machine, view), arrived, now));
+                .read(|machine, view| composer.compose(&stream, &composition, machine, view, arrived, now));
             let composed = composed.unwrap();
             let Reply::Publish(replies) = stored.apply(&StreamCommand::Publish(composed.block.clone()))
             else {
@@ -834,7 +844,7 @@ mod tests {
             assert!(!composer.waits_for_outcome());
             blocks.push(arrived.len());
             let (composed, _) = replica.read(|machine, view| {
-                composer.compose(&stream, &composition, (machine, view), arrived.into_iter(), now)
+                composer.compose(&stream, &composition, machine, view, arrived.into_iter(), now)
             });
             let composed = composed.unwrap();
             let Reply::Publish(replies) = stored.apply(&StreamCommand::Publish(composed.block.clone()))
@@ -863,7 +873,7 @@ mod tests {
         let arrived = std::iter::once((AccountName::global(), message));
 
         let (composed, at_once) = replica.read(|machine, view| {
-            composer.compose(&stream, &composition, (machine, view), arrived, Timestamp(1))
+            composer.compose(&stream, &composition, machine, view, arrived, Timestamp(1))
         });
 
         assert!(composed.is_none());
@@ -892,7 +902,7 @@ mod tests {
         let mut blocks = Vec::new();
         while !arrived.is_empty() {
             let (composed, at_once) = replica.read(|machine, view| {
-                composer.compose(&stream, &composition, (machine, view), arrived.into_iter(), Timestamp(1))
+                composer.compose(&stream, &composition, machine, view, arrived.into_iter(), Timestamp(1))
             });
             let block = composed.unwrap().block;
             let messages = (0..block.count()).map(|position| block.record(position).payload.len());
@@ -916,7 +926,7 @@ mod tests {
         });
 
         let (composed, at_once) = replica.read(|machine, view| {
-            composer.compose(&stream, &composition, (machine, view), arrived, Timestamp(1))
+            composer.compose(&stream, &composition, machine, view, arrived, Timestamp(1))
         });
 
         let block = composed.unwrap().block;

@@ -11,7 +11,6 @@ use std::sync::{Arc, Weak};
 use futures::future::join_all;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::MessageRef;
@@ -130,9 +129,6 @@ impl CopyBacklog {
     async fn commit(&self, destination: GroupId, from: Seq) -> Verdict {
         let (host, replica) =
             self.host.upgrade().zip(self.replica.upgrade()).ok_or_else(ApiError::not_available)?;
-        if replica.read(|machine, _| machine.level()) < FeatureLevel::V3 {
-            return Ok(());
-        }
         let command =
             StreamCommand::UnconfirmedCopies { now: replica.now(host.server.clock()), destination, from };
         replica
@@ -152,13 +148,14 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
     let read: Result<(), String> = replica.try_read_messages(|machine, view| {
         let Some(composition) = machine.composition() else { return Ok(()) };
         let local = next.max(machine.tier().last().next());
+        let visible = machine.visible_with_expired().with_uncommitted();
         let scanned = view.scan(local, &mut |seq, record| {
             next = seq.next();
             bytes += record.subject.len() + record.header.len() + record.payload.len();
-            if machine.is_live(seq) && !machine.is_purged(seq, record.subject) {
+            if visible.shows(seq, &record) {
                 found += 1;
                 oldest = oldest.or(Some(record.timestamp));
-                let copy = composition.republished(&record, (seq, Seq::NONE), &mut || rng.draw());
+                let copy = composition.republished(&record, seq, Seq::NONE, &mut || rng.draw());
                 let copy = copy.filter(|copy| {
                     host.server.directory().storing(account, &copy.subject, &copy.header) == Some(destination)
                 });

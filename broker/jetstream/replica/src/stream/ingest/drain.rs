@@ -16,7 +16,6 @@ use levee_meta::nodes::Nodes;
 use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::FenceRequest;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::{Graph, Node};
 use levee_protocol::ids::GroupId;
 use levee_runtime::clock::monotonic;
@@ -120,9 +119,8 @@ impl Drained<'_> {
     async fn call_upstream(&self, request: Request, timeout: Duration) -> Result<Vec<u64>, ApiError> {
         let (host, peers) = (self.host, self.host.nodes.peers());
         let call = async |group: &GroupId| {
-            // A stream without a leader stores nothing, and an earlier release does not take part.
-            let takes_part = |node: &_| *node == host.nodes.node() || peers.supports(*node, FeatureLevel::V3);
-            let Some(leader) = host.server.directory().leader(*group).filter(takes_part) else {
+            // A stream without a leader stores nothing.
+            let Some(leader) = host.server.directory().leader(*group) else {
                 return Ok(0);
             };
             let request = Proto(Request { group: group.0, ..request.clone() });

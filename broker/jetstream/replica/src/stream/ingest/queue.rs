@@ -278,12 +278,14 @@ mod tests {
 
     use super::*;
 
+    const SENDER: Origin = Origin::Tracked { node: NodeId(1), token: 1 };
+
     #[test]
     fn a_publisher_is_alone_if_it_also_sent_the_previous_chunk_and_nothing_else_is_pending() {
         let mut queue = Queue::default();
         let mut publish = |client, bytes, is_finished| {
             let batch = Inbound { chunk: vec![0; bytes].into(), items: vec![InboundItem::default()] };
-            queue.push(&AccountName::parse("A").unwrap(), batch, Arrival::Client, Origin::Untracked);
+            queue.push(&AccountName::parse("A").unwrap(), batch, Arrival::Client, SENDER);
             let is_alone = queue.note_publisher(client);
             queue.take(usize::MAX);
             if is_finished {
@@ -308,7 +310,7 @@ mod tests {
     fn queue(chunks: usize) -> Queue {
         let mut queue = Queue::default();
         for (account, batch) in (0..chunks).map(|_| arrived()) {
-            queue.push(&account, batch, Arrival::Client, Origin::Untracked);
+            queue.push(&account, batch, Arrival::Client, SENDER);
         }
         queue
     }
@@ -321,13 +323,13 @@ mod tests {
 
         for _ in 0..8 {
             assert!(!queue.is_full_of_forwarded());
-            queue.push(&account, batch.clone(), Arrival::Forwarded, Origin::Untracked);
+            queue.push(&account, batch.clone(), Arrival::Forwarded, SENDER);
         }
         assert!(queue.is_full_of_forwarded() && !queue.is_full());
 
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
         assert!(!queue.is_full());
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
         assert!(queue.is_full());
 
         while queue.take(usize::MAX).is_some() {}
@@ -335,10 +337,10 @@ mod tests {
         assert_eq!((queue.bytes, queue.forwarded_bytes), (0, 0));
 
         batch = Inbound { items: vec![InboundItem::default(); QUEUE_MESSAGES_MAX], ..Inbound::default() };
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
         assert!(queue.is_full() && !queue.is_full_of_forwarded());
         while queue.take(usize::MAX).is_some() {}
-        queue.push(&account, batch, Arrival::Forwarded, Origin::Untracked);
+        queue.push(&account, batch, Arrival::Forwarded, SENDER);
         assert!(!queue.is_full() && queue.is_full_of_forwarded());
     }
 
@@ -347,7 +349,7 @@ mod tests {
         let mut queue = queue(2);
         let mut passed = queue.barrier();
         let (account, batch) = arrived();
-        queue.push(&account, batch, Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch, Arrival::Client, SENDER);
 
         queue.mark_answered(1);
         assert!(passed.try_recv().is_err());
@@ -395,7 +397,7 @@ mod tests {
         let mut queue = queue(1);
         assert!(queue.take(usize::MAX).is_some());
         let (account, batch) = arrived();
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
 
         queue.pauses += 1;
         assert!(queue.take(usize::MAX).is_none() && !queue.is_drained());
@@ -426,11 +428,11 @@ mod tests {
         let mut queue = queue(3);
         assert!(queue.take(usize::MAX).is_some());
         let (account, batch) = arrived();
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
 
         assert_eq!(queue.close().len(), 1, "what is in no proposal");
         assert!(queue.is_closed());
-        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+        queue.push(&account, batch.clone(), Arrival::Client, SENDER);
         queue.put_back(account, batch);
 
         assert!(queue.is_empty() && queue.take(usize::MAX).is_none());

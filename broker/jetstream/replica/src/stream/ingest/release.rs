@@ -127,12 +127,9 @@ impl Ingest {
             match (*origin, fate) {
                 (Origin::Tracked { node, .. }, _) if node == here => has_local = true,
                 (Origin::Tracked { node, token }, _) => remote.entry(node).or_default().push(token),
-                (Origin::Untracked | Origin::PutBack, Fate::Answered) => {}
-                (Origin::Untracked, Fate::Returned) => {
-                    forwarder.answer_unavailable(account, self.group, batch)
-                }
+                (Origin::PutBack, Fate::Answered) => {}
                 // The batch that a put-back message came in may be resent as a whole.
-                (Origin::Untracked, Fate::Unknown) | (Origin::PutBack, Fate::Returned | Fate::Unknown) => {
+                (Origin::PutBack, Fate::Returned | Fate::Unknown) => {
                     forwarder.answer_error(account, self.group, batch, &ApiError::publish_outcome_unknown());
                 }
             }
@@ -145,7 +142,7 @@ impl Ingest {
         if has_local {
             let tokens = batches.iter().filter_map(|arrived| match arrived.origin {
                 Origin::Tracked { node, token } if node == here => Some(token),
-                Origin::Tracked { .. } | Origin::Untracked | Origin::PutBack => None,
+                Origin::Tracked { .. } | Origin::PutBack => None,
             });
             forwarder.settle(self.group, fate, tokens);
         }

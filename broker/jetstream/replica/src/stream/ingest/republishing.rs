@@ -147,7 +147,8 @@ impl Republishing {
     pub(super) fn copies_stored(
         self: &Arc<Self>,
         host: &Arc<StreamHost>,
-        (group, is_required): (GroupId, bool),
+        group: GroupId,
+        is_required: bool,
         through: Seq,
     ) -> BoxFuture<'static, Result<bool, ApiError>> {
         let verdict = verdict(host, group);
@@ -371,7 +372,8 @@ impl Ingest {
 pub(crate) fn republish_committed(
     host: &StreamHost,
     replica: &Replica,
-    (block, replies): (&Block, &[PublishReply]),
+    block: &Block,
+    replies: &[PublishReply],
     own: Option<&OwnWrite>,
     route: &mut RouteBatch,
     rng: &mut Rng,
@@ -381,10 +383,10 @@ pub(crate) fn republish_committed(
         (replica.assignment(), host.server.directory(), BTreeSet::new());
     let mut published = |subject: &[u8], header: &[u8]| {
         if own.is_some() {
-            destinations.extend(destination(directory, &stream.account, (subject, header), is_replicated));
+            destinations.extend(destination(directory, &stream.account, subject, header, is_replicated));
         }
     };
-    republish(route, &stream.account, (&composition, block), replies, rng, &mut published);
+    republish(route, &stream.account, &composition, block, replies, rng, &mut published);
     route.flush();
     if let Some(OwnWrite(republishing)) = own {
         republishing.note_copies(&destinations);
@@ -403,7 +405,8 @@ fn republisher(replica: &Replica) -> Option<(Arc<Composition>, bool)> {
 pub(super) fn destination(
     directory: &Directory,
     account: &AccountName,
-    (subject, header): (&[u8], &[u8]),
+    subject: &[u8],
+    header: &[u8],
     is_replicated: bool,
 ) -> Option<GroupId> {
     directory

@@ -98,7 +98,7 @@ impl Standbys {
             let Some((feeds, kept, last_contact)) = known else { return lag };
             let next = kept.saturating_add(1);
             let messages = machine.messages_from(Seq(next));
-            let oldest = machine.next_live(Seq(next)).and_then(|seq| time_of(seq, view));
+            let oldest = machine.stored().first_from(Seq(next)).and_then(|seq| time_of(seq, view));
             Lag {
                 connected: feeds > 0,
                 messages,

@@ -113,7 +113,7 @@ impl Host for ConsumerHost {
     fn pull_from_partitions(&self, consumer: &ConsumerName, reply: &[u8], body: &[u8]) -> bool {
         self.host
             .upgrade()
-            .is_some_and(|host| host.pulls().accept_next(&self.account, self.group, consumer, (reply, body)))
+            .is_some_and(|host| host.pulls().accept_next(&self.account, self.group, consumer, reply, body))
     }
 
     fn on_reconnect(&self, consumer: &ConsumerName, workers: (u64, u64)) {

@@ -24,7 +24,7 @@ use crate::stream::testing::Logged;
 use crate::testing::{lead, serving};
 
 const NOW: Timestamp = Timestamp(2);
-const RAISE: StreamCommand = StreamCommand::RaiseLevel { level: FeatureLevel::V4 };
+const RAISE: StreamCommand = StreamCommand::RaiseLevel { level: FeatureLevel::FLOOR };
 
 fn config() -> StreamConfig {
     StreamConfig { name: "S".into(), subjects: vec!["s.>".into()], max_msgs: -1, ..StreamConfig::default() }
@@ -136,7 +136,7 @@ fn next_match(stream: &Logged, filters: &Filters, from: u64) -> (Option<u64>, u6
         let mut from = Seq(from);
         loop {
             let portion = view.budgeted(0);
-            let found = machine.next_match(filters, from, &portion);
+            let found = machine.visible_with_expired().next_match(filters, from, &portion);
             match portion.resume_at() {
                 Some(next) => from = next,
                 None => return found.unwrap().map(|record| record.seq.0),
@@ -229,6 +229,11 @@ proptest! {
             for command in &commands {
                 prop_assert_eq!(indexed.apply(command), plain.apply(command));
             }
+            // Counts lag until a large purge is swept.
+            while indexed.replica.read(|machine, _| machine.is_sweeping()) {
+                let tick = StreamCommand::Tick { now: NOW };
+                prop_assert_eq!(indexed.apply(&tick), plain.apply(&tick));
+            }
 
             let rows = |stream: &Logged| stream.replica.read(|machine, _| machine.all_rows());
             prop_assert!(rows(&indexed) == rows(&plain), "the replicas differ");
@@ -317,7 +322,7 @@ async fn a_replica_builds_its_spans_in_the_background_and_again_if_one_is_unread
     let replica = lead(&host, &AccountName::global(), config()).await.replica;
     let block = block(1..=1500, replica.now(host.server.clock()));
     replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
-    replica.commit(&RAISE).await.unwrap();
+    replica.commit(&StreamCommand::Tick { now: replica.now(host.server.clock()) }).await.unwrap();
     wait_until("there is a span", || replica.span_from(0).is_some()).await;
     replica.messages.wait_for_subject_spans().unwrap();
     let span = replica.span_from(0).unwrap();

@@ -23,9 +23,9 @@ use tokio::time::Instant;
 use super::Shared;
 use super::retry::{Retry, Work};
 
-/// The second sweep of an epoch finds the uploads that the previous leader still had in flight.
-pub(super) const SECOND_SWEEP_AFTER: Duration = Duration::from_secs(120);
-pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The second collection of an epoch finds the uploads that the previous leader still had in flight.
+pub(super) const SECOND_COLLECTION_AFTER: Duration = Duration::from_secs(120);
+pub(super) const COLLECTION_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// The objects that are deleted on the strength of one look at the ownership.
 pub(super) const DELETES_PER_STEP: Threshold<usize> = Threshold::new("tier.deletes", 256, 1);
 /// The manifest entries that are read under one hold of the stream's lock.
@@ -39,23 +39,23 @@ pub(super) async fn run(
     shared: Arc<Shared>,
 ) {
     let mut checks = ownership.standing.subscribe();
-    let (mut deletes, mut sweeps) = (Retry::new(Work::Delete), Retry::new(Work::Sweep));
-    // When the next sweep is due, and the interval after it.
-    let mut sweep: Option<(Instant, Duration)> = None;
+    let (mut deletes, mut collections) = (Retry::new(Work::Delete), Retry::new(Work::Collect));
+    // When the next collection is due, and the interval after it.
+    let mut collection: Option<(Instant, Duration)> = None;
     loop {
-        if shared.is_sweep_due.swap(false, Ordering::AcqRel) {
-            sweep = Some((Instant::now(), SECOND_SWEEP_AFTER));
+        if shared.is_collection_due.swap(false, Ordering::AcqRel) {
+            collection = Some((Instant::now(), SECOND_COLLECTION_AFTER));
         }
-        if let Some((due, interval)) = sweep
+        if let Some((due, interval)) = collection
             && due <= Instant::now()
         {
-            let orphans = sweeps.record(&shared.failures, &replica, find_orphans(&replica, &tier).await);
-            sweep = Some(match orphans {
+            let orphans = collections.record(&shared.failures, &replica, find_orphans(&replica, &tier).await);
+            collection = Some(match orphans {
                 Some(orphans) => {
                     orphans.into_iter().for_each(|id| shared.discard(id));
-                    (Instant::now() + interval, SWEEP_INTERVAL)
+                    (Instant::now() + interval, COLLECTION_INTERVAL)
                 }
-                None => (sweeps.pending().unwrap_or(due), interval),
+                None => (collections.pending().unwrap_or(due), interval),
             });
         }
         if deletes.pending().is_none() {
@@ -66,7 +66,7 @@ pub(super) async fn run(
             );
         }
         let has_garbage = !shared.garbage.lock().is_empty();
-        let wake = deletes.pending().into_iter().chain(sweep.map(|(due, _)| due)).min();
+        let wake = deletes.pending().into_iter().chain(collection.map(|(due, _)| due)).min();
         tokio::select! {
             () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             () = shared.has_garbage.notified() => {}
