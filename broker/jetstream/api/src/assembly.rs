@@ -30,14 +30,13 @@ use crate::JetStream;
 use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
-use crate::options::{DroppedOptions, OptionLocks};
+use crate::options::OptionLocks;
 use crate::subsystem::batch_check::BatchCheck;
 use crate::subsystem::endpoints::FrontendEndpoints;
 
 impl JetStream {
     /// Assembles the subsystem from its parts.
     #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "called once; these are the parts")]
     pub fn new(
         identity: Identity,
         clock: Clock,
@@ -73,7 +72,7 @@ impl JetStream {
                 local_api,
                 lanes: Lanes::default(),
                 option_locks: OptionLocks::default(),
-                dropped_options: DroppedOptions::default(),
+                finalizer: crate::upgrade::automatic::Finalizer::default(),
                 api_stats: ApiStats::default(),
                 frontend_endpoints: FrontendEndpoints::default(),
                 batch_check: BatchCheck::default(),

@@ -3,7 +3,6 @@
 
 mod accounts;
 mod clients;
-mod dropped_options;
 mod fsync;
 mod in_sync;
 mod list;
@@ -24,7 +23,7 @@ use levee_raft::Group;
 use levee_storage::SpaceClass;
 use serde::Serialize;
 
-pub use self::accounts::missing_accounts;
+pub use self::accounts::{check_account_change, missing_accounts};
 pub use self::in_sync::replicas_out_of_sync;
 pub use self::list::{is_quorum_at_risk, list};
 pub use self::writable::write_failure;
@@ -143,6 +142,12 @@ fn server_failure(jetstream: &JetStream, question: &HealthQuery) -> Option<Strin
     };
     if let Some(reason) = replica_problem(&jetstream.nodes, meta, leader) {
         return Some(format!("JetStream is not current with the meta leader: {reason}"));
+    }
+    if jetstream.nodes.meta().read(|machine| machine.is_level_pending()) {
+        return Some(
+            "JetStream waits for the cluster's feature level to be raised; see `levee upgrade status`"
+                .to_owned(),
+        );
     }
     if question.only_meta || question.account.is_some() {
         return None;

@@ -15,7 +15,6 @@ use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::clients::{Census, Home, OTHERS_MAX};
 use levee_protocol::api::site::records::{HOME, UnreadableRecord};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use tokio::time::{sleep, timeout};
 
@@ -50,9 +49,6 @@ pub async fn run(server: Arc<Server>) {
 /// The last step before clients are accepted: another site may have taken them over while this one was down.
 pub async fn catch_up(server: &Server) {
     load(server);
-    if require_level(server).is_err() {
-        return;
-    }
     let mut asked = BTreeSet::new();
     server.nodes.meta().read(|meta| {
         for (account, _, record) in meta.protected_names().filter(|(.., record)| record.tenure.is_some()) {
@@ -77,10 +73,6 @@ async fn ask(server: &Server, site: &str, account: &AccountName) {
     while exchange(server, site, account, None).await.is_err_and(|error| error.code == 503) {
         sleep(START_RETRY_INTERVAL).await;
     }
-}
-
-pub(crate) fn require_level(server: &Server) -> Result<(), ApiError> {
-    server.nodes.meta().read(|meta| meta.require_level("moving clients between sites", FeatureLevel::V6))
 }
 
 /// The latest home that this server knows of.
@@ -146,9 +138,7 @@ pub(crate) async fn call_servers(server: &Server, account: &AccountName, home: O
         ClientsCall { site: server.nodes.domain().to_owned(), account: account.clone(), home: home.cloned() };
     let mut calls = vec![peers.call(server.nodes.node(), ClientsRpc, Json(call.clone()), limit)];
     for peer in peers.peers() {
-        if peers.supports(peer.node, FeatureLevel::V6) {
-            calls.push(peers.call(peer.node, ClientsRpc, Json(call.clone()), limit));
-        }
+        calls.push(peers.call(peer.node, ClientsRpc, Json(call.clone()), limit));
     }
     let mut sum = Census::default();
     for Json(census) in join_all(calls).await.into_iter().flatten() {
@@ -200,12 +190,7 @@ pub(crate) async fn exchange(
     home: Option<&Home>,
 ) -> Result<(), ApiError> {
     let body = serde_json::to_vec(&home).expect("a home is plain JSON");
-    let response = request_as_server(server.links(), site, account, (SUBJECT, &body), SITE_TIMEOUT).await?;
-    let response = response.ok_or_else(|| {
-        ApiError::replication_refused(format_args!(
-            "site {site} runs an earlier release, which can not move clients"
-        ))
-    })?;
+    let response = request_as_server(server.links(), site, account, SUBJECT, &body, SITE_TIMEOUT).await?;
     let theirs: Result<Option<Home>, ApiError> =
         serde_json::from_slice(&response).map_err(|error| ApiError::remote_request_failed(site, error))?;
     if let Some(theirs) = theirs?.filter(|theirs| binds_both(server, site, account, theirs)) {
@@ -229,7 +214,6 @@ async fn accept(server: &Server, site: &str, account: &AccountName, request: &[u
     if !binds_both(server, site, account, &home) {
         return Err(ApiError::bad_request());
     }
-    require_level(server)?;
     // The servers act on it even while their site has no quorum to store it.
     join(store(server, account, &home, IfUnreadable::Fail), call_servers(server, account, Some(&home)))
         .await
@@ -246,8 +230,5 @@ fn binds_both(server: &Server, site: &str, account: &AccountName, home: &Home) -
 /// Whether an account can have a home. The system account has none, because its clients operate their own site.
 pub(crate) fn may_move(server: &Server, account: &AccountName) -> bool {
     let accounts = server.accounts();
-    accounts.may_have_streams(account)
-        || (accounts.exists(account)
-            && account != accounts.system()
-            && server.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V7))
+    accounts.may_have_streams(account) || (accounts.exists(account) && account != accounts.system())
 }

@@ -1,7 +1,5 @@
-//! What a server remembers about changes of options: those in flight, and those that dropped a protection.
+//! The changes of options that are in flight.
 
-mod dropped;
 mod locks;
 
-pub(crate) use self::dropped::{Dropped, DroppedOptions, Owner};
 pub(crate) use self::locks::{OptionLocks, OptionsGuard};

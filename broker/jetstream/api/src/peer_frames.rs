@@ -34,11 +34,6 @@ impl JetStream {
                 }),
             );
         };
-        on(Forward::Publish, |jetstream, node, frame| {
-            if let Err(error) = ingest::take_forwarded(&jetstream.host, frame) {
-                log_malformed(&jetstream.nodes, node, &error);
-            }
-        });
         on(Forward::TrackedPublish, |jetstream, node, frame| {
             if let Err(error) = ingest::take_tracked(&jetstream.host, node, frame) {
                 log_malformed(&jetstream.nodes, node, &error);
@@ -225,18 +220,28 @@ mod tests {
         let mut client =
             LocalClient::subscribe(jetstream.server.router(), &AccountName::global(), b"client.>", 1 << 20);
         let (node, group) = (Arc::clone(&jetstream), replica.group_id());
+        let send = move |kind, subject: &str, reply: &str| {
+            let (subject, reply, payload) = (subject.as_bytes(), reply.as_bytes(), &b"{\"seq\":1}"[..]);
+            let message = Inbound::one(MessageRef { subject, reply, header: b"", payload });
+            let mut frame = Vec::new();
+            if matches!(kind, Forward::TrackedPublish) {
+                // A ticket that follows no other, and is valid in any term.
+                frame.extend([1, 0, u64::MAX].into_iter().flat_map(u64::to_le_bytes));
+            }
+            frame.extend_from_slice(&forward::encode(&AccountName::global(), group, &message));
+            node.nodes.peers().forward(node.nodes.node(), kind, frame.into()).unwrap();
+        };
+        // A leader returns publishes until it has once seen its configuration.
+        wait_until("it takes publishes", || {
+            send(Forward::TrackedPublish, "s", "first");
+            replica.read(|machine, _| machine.last_seq().0 > 0)
+        })
+        .await;
         let (brought, behind) = channel();
         let bring = async move {
-            for (kind, subject, reply) in [
-                (Forward::Publish, "s", "client.ack"),
-                (Forward::Publish, "s", "client.batch.$FI"),
-                (Forward::Request, "$JS.API.DIRECT.GET.S", "client.get"),
-            ] {
-                let (subject, reply, payload) = (subject.as_bytes(), reply.as_bytes(), &b"{\"seq\":1}"[..]);
-                let message = Inbound::one(MessageRef { subject, reply, header: b"", payload });
-                let frame = forward::encode(&AccountName::global(), group, &message);
-                node.nodes.peers().forward(node.nodes.node(), kind, frame).unwrap();
-            }
+            send(Forward::TrackedPublish, "s", "client.ack");
+            send(Forward::TrackedPublish, "s", "client.batch.$FI");
+            send(Forward::Request, "$JS.API.DIRECT.GET.S", "client.get");
             let _ = brought.send(());
         };
 

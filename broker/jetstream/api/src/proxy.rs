@@ -19,7 +19,6 @@ use levee_cluster::kinds::Forward;
 use levee_cluster::{PeerEvent, Peers};
 use levee_meta::directory::Directory;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::has_empty_token;
 use levee_replica::consumer::pulls::{Pulls, ServedPullsRpc};
@@ -189,18 +188,13 @@ impl Proxy {
         }
     }
 
-    /// Connected nodes that serve proxies, the current source first.
+    /// Connected nodes with JetStream, the current source first.
     fn candidates(&self) -> Vec<NodeId> {
-        let with_jetstream =
-            self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
-        let mut nodes: Vec<NodeId> = with_jetstream.filter(|node| self.serves_proxies(*node)).collect();
+        let mut nodes: Vec<NodeId> =
+            self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node).collect();
         let source = *self.source.lock();
         nodes.sort_by_key(|node| Some(*node) != source);
         nodes
-    }
-
-    fn serves_proxies(&self, node: NodeId) -> bool {
-        self.peers.connection(node).is_some_and(|connection| connection.level >= FeatureLevel::V2)
     }
 
     /// False if the node did not answer.
@@ -250,13 +244,14 @@ impl Proxy {
 
     fn forward_pull(&self, from: &ClientInfo, batch: &Inbound, item: &InboundItem) -> Option<NodeId> {
         let request = Endpoint::parse(str::from_utf8(batch.subject(item)).ok()?, self.leaves.domain())?;
-        self.pulls.accept_from(Some(from), &from.account, &request, (batch, item), Arrival::Client)
+        self.pulls.accept_from(Some(from), &from.account, &request, batch, item, Arrival::Client)
     }
 
     /// Prefers the stream's leader: there a request follows the client's publishes and acks, and takes no second hop.
     fn forward_requests(&self, from: &ClientInfo, group: Option<GroupId>, batch: &Inbound) -> Option<NodeId> {
-        let leader =
-            group.and_then(|group| self.directory.leader(group)).filter(|node| self.serves_proxies(*node));
+        let leader = group
+            .and_then(|group| self.directory.leader(group))
+            .filter(|node| self.peers.connection(*node).is_some());
         let frame = requests::encode(from, group.unwrap_or(GroupId::META), batch);
         let node = leader.or_else(|| self.candidates().first().copied());
         let node = node.filter(|node| self.peers.forward(*node, Forward::Proxied, frame).is_ok());

@@ -81,7 +81,7 @@ fn is_new_cluster(nodes: &Nodes, began: Instant) -> bool {
     }
 }
 
-/// Whether the cluster has just been bootstrapped, and is about to get its feature level.
+/// Whether the meta leader is about to raise the feature level to one that is served.
 fn waits_for_level(meta: &Meta, began: Instant) -> bool {
     began.elapsed() < PROGRESS_TIMEOUT && meta.read(MetaMachine::is_level_pending)
 }

@@ -260,7 +260,7 @@ mod tests {
         let subjects: [&[u8]; 2] = [b"$JS.ACK.ORDERS.C.1.1.1.0.0", b"$JS.API.CONSUMER.MSG.NEXT.ORDERS.C"];
 
         assert_eq!(subjects.map(&waits), [false, false]);
-        jetstream.nodes.peers().forward(leader, Forward::Publish, vec![0_u8; 8 << 20].into()).unwrap();
+        jetstream.nodes.peers().forward(leader, Forward::TrackedPublish, vec![0_u8; 8 << 20].into()).unwrap();
         assert_eq!(subjects.map(&waits), [true, true]);
     }
 

@@ -22,7 +22,7 @@ use self::batch_check::BatchCheck;
 use self::endpoints::FrontendEndpoints;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
-use crate::options::{DroppedOptions, OptionLocks};
+use crate::options::OptionLocks;
 
 /// The JetStream subsystem of a node: its streams, and the services around them.
 pub struct JetStream {
@@ -46,6 +46,8 @@ pub struct JetStream {
     pub balancer: Arc<Balancer>,
     /// This node's part in recoveries from a lost quorum.
     pub recovery: Arc<Recovery>,
+    /// This node's part in finalizing an upgrade automatically.
+    pub finalizer: crate::upgrade::automatic::Finalizer,
     /// A client for the server's own API requests.
     pub local_api: LocalApi,
     /// API request counts since startup.
@@ -58,6 +60,4 @@ pub struct JetStream {
     pub(crate) lanes: Lanes,
     /// The order of the requests that write one configuration.
     pub(crate) option_locks: OptionLocks,
-    /// The protections that requests have dropped.
-    pub(crate) dropped_options: DroppedOptions,
 }

@@ -15,12 +15,12 @@ pub(crate) const SUBJECT: &str = "$LEVEE.READERS";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Must run after the other site has closed the clients, and before its streams are fenced. A failure only leaves the readers to
-/// their libraries' timeouts, as with an earlier release in that site.
+/// their libraries' timeouts.
 pub(crate) async fn fetch(jetstream: &JetStream, site: &str, account: &AccountName) {
     let fetch = async {
         let released =
-            request_as_server(jetstream.server.links(), site, account, (SUBJECT, b""), TIMEOUT).await?;
-        let adopted = jetstream.host.pulls().adopt_readers(account, &released.unwrap_or_default());
+            request_as_server(jetstream.server.links(), site, account, SUBJECT, b"", TIMEOUT).await?;
+        let adopted = jetstream.host.pulls().adopt_readers(account, &released);
         adopted.map_err(|error| ApiError::remote_request_failed(site, error))
     };
     // The request's own timeout starts again while a response is arriving.

@@ -67,14 +67,6 @@ pub fn stream_action(server: &Server, account: &AccountName, stream: &str, actio
     publish_one(server, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
 }
 
-/// Publishes an [`Advisory::StandbyUpdated`] in the stream's account, and in the system account for the operator.
-pub fn standby_updated(server: &Server, account: &AccountName, advisory: &Advisory) {
-    publish_one(server, account, advisory);
-    if server.accounts().system() != account {
-        publish_one(server, server.accounts().system(), advisory);
-    }
-}
-
 /// Reports that this node leads the meta group.
 pub fn meta_leadership(server: &Server, group: &Group) {
     let identity = server.nodes.identity();
@@ -163,7 +155,8 @@ pub fn api_audit(
     account: &AccountName,
     client: &ClientInfo,
     subject: &[u8],
-    (request, response): (&[u8], &[u8]),
+    request: &[u8],
+    response: &[u8],
 ) {
     // Requests are frequent, and subscribers to their audit are rare.
     if !is_wanted(server, account, b"$JS.EVENT.ADVISORY.API") {
@@ -322,7 +315,7 @@ mod tests {
         let mut audits =
             LocalClient::subscribe(server.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
         let mut shown = |answer: &[u8]| {
-            api_audit(&server, &account, &ClientInfo::default(), b"call", (b"{}", answer));
+            api_audit(&server, &account, &ClientInfo::default(), b"call", b"{}", answer);
             let audit: Value = serde_json::from_slice(&audits.next().unwrap().payload).unwrap();
             audit["response"].as_str().map_or(0, str::len)
         };

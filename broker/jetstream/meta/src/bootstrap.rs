@@ -474,7 +474,7 @@ mod tests {
 
     use super::*;
 
-    /// The texts are those of the first release and must not change.
+    /// These texts are stored, and sent between servers, so they must not change.
     #[test]
     fn stored_and_sent_names_are_pinned() {
         for row in [

@@ -41,14 +41,5 @@ pub fn write_rows(batch: &mut Batch, group: GroupId, rows: Vec<StateRow>) {
 
 /// Marks the store as unreadable for releases without `level`. Called before state of that level is checkpointed.
 pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<(), Error> {
-    match level {
-        FeatureLevel::V1 => Ok(()),
-        FeatureLevel::V2 => storage.require_format(3),
-        FeatureLevel::V3 => storage.require_format(4),
-        FeatureLevel::V4 => storage.require_format(5),
-        FeatureLevel::V5 => storage.require_format(6),
-        FeatureLevel::V6 => storage.require_format(7),
-        FeatureLevel::V7 => storage.require_format(8),
-        _ => storage.require_format(9),
-    }
+    storage.require_format(level.store_format())
 }

@@ -85,7 +85,9 @@ struct StreamEntry {
     /// See [`Directory::external_origin`].
     external_origin: Option<StreamName>,
     /// See [`confirmation::of`].
-    confirms: Option<bool>,
+    confirms: bool,
+    /// Whether a bus has created it.
+    is_of_bus: bool,
     message_bytes_max: usize,
     settings: PublishSettings,
 }
@@ -490,6 +492,7 @@ impl Streams {
                 .filter(|origin| assignment.config.mirror_direct && origin.external.is_some())
                 .and_then(|origin| StreamName::parse(&origin.name).ok()),
             confirms: confirmation::of(&assignment.config),
+            is_of_bus: assignment.config.metadata.contains_key(confirmation::BUS_MARK),
             message_bytes_max: usize::try_from(assignment.config.max_msg_size)
                 .ok()
                 .filter(|max| *max > 0)

@@ -1,7 +1,6 @@
 //! Lets a server join a cluster although it was started once without a `cluster` block, which made it a cluster of its own
-//! (broker/design/membership.md). Also tells whether a leaf that once ran JetStream by default has any use for it.
+//! (broker/design/membership.md).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use levee_broker_core::meta::{MetaMachine, MetaReply};
@@ -23,39 +22,6 @@ pub fn unbind_if_unused(storage: &Arc<Storage>) -> Result<bool, Error> {
     levee_raft::remove_unopened(storage, GroupId::META)?;
     Membership::Fresh.save(storage)?;
     Ok(true)
-}
-
-/// Whether the store has a replica, or knows of a stream on any server. No group may be open.
-pub fn has_streams(storage: &Arc<Storage>) -> Result<bool, levee_raft::Error> {
-    if storage.groups()?.iter().any(|group| *group != GroupId::META)
-        || storage.replaced()?.is_some()
-        || levee_raft::may_lack_entries(storage, GroupId::META)?
-    {
-        return Ok(true);
-    }
-    let checkpoint = machine::load(storage)?;
-    let mut streams: BTreeSet<_> =
-        checkpoint.all_streams().map(|stream| (stream.account.clone(), stream.config.name.clone())).collect();
-    // The log overlaps the checkpoint, but the last command for each name decides either way.
-    let log = storage.entry_log(GroupId::META, Sync::Always)?;
-    for index in log.purged().map_or(0, |last| last.index + 1)..log.last().map_or(0, |last| last.index + 1) {
-        let entries = log.read(index, index + 1, 1)?;
-        let Some(entry) = entries.first() else { return Ok(true) };
-        if matches!(entry.kind, kind::BLANK | kind::MEMBERSHIP) {
-            continue;
-        }
-        match MetaCommand::decode(&entry.payload) {
-            Ok(MetaCommand::CreateStream { account, config, .. }) => {
-                streams.insert((account, config.name));
-            }
-            Ok(MetaCommand::DeleteStream { account, name, .. }) => {
-                streams.remove(&(account, name.as_str().to_owned()));
-            }
-            Ok(_) => {}
-            Err(_) => return Ok(true),
-        }
-    }
-    Ok(!streams.is_empty())
 }
 
 /// Replays the whole meta log, because the checkpoint may be older than the first stream.

@@ -19,6 +19,7 @@ pub mod quota;
 pub mod remote_request;
 pub mod resources;
 pub mod server;
+pub mod site_levels;
 mod state;
 pub mod unavailable;
 

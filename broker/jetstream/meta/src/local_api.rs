@@ -24,18 +24,20 @@ impl LocalApi {
     pub fn send<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
-        (endpoint, stream): (Endpoint, &str),
+        endpoint: Endpoint,
+        stream: &str,
         body: &impl Serialize,
     ) -> BoxFuture<'a, Result<T, ApiError>> {
         let body = serde_json::to_vec(body).ok().filter(|body| body != b"null").unwrap_or_default();
-        self.send_encoded(account, (endpoint, stream), body)
+        self.send_encoded(account, endpoint, stream, body)
     }
 
     /// Like [`send`](Self::send), with a body that is not JSON.
     pub fn send_encoded<'a, T: DeserializeOwned>(
         &'a self,
         account: &'a AccountName,
-        (endpoint, stream): (Endpoint, &str),
+        endpoint: Endpoint,
+        stream: &str,
         body: Vec<u8>,
     ) -> BoxFuture<'a, Result<T, ApiError>> {
         let subject = subject(endpoint, stream);

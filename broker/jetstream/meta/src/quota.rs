@@ -242,6 +242,23 @@ impl Quota {
         Some(Charge(Some((Arc::clone(count), bytes))))
     }
 
+    /// Whether their account has room for the messages of these partitions, or of this one stream, with `count` replicas.
+    pub fn has_room_for_replicas(&self, streams: &[StreamAssignment], count: i32) -> bool {
+        let (Some(first), accounts) = (streams.first(), self.accounts.load()) else { return true };
+        let mut grown = first.clone();
+        grown.config.num_replicas = count;
+        let Some((scope, allowance)) = allowance_of(&accounts, &grown) else { return true };
+        let is_counted = allowance_of(&accounts, first).is_some_and(|(own, _)| own == scope);
+        let added = count - if is_counted { first.config.num_replicas } else { 0 };
+        let usage = self.usage.lock();
+        let bytes: u64 =
+            streams.iter().filter_map(|stream| usage.get(&stream.group)).map(|used| used.bytes).sum();
+        let share = allowance.share(first.config.storage);
+        let needed =
+            i128::from(share.count.sampled.load(Ordering::Relaxed)) + i128::from(bytes) * i128::from(added);
+        share.max < 0 || needed <= i128::from(share.max)
+    }
+
     /// Whether streams of this kind may be given so many bytes of this node in all.
     pub fn check_reserved(&self, storage: StorageType, reserved: u64) -> Result<(), ApiError> {
         if self.max(storage).is_some_and(|max| reserved > max) { Err(storage.exceeded()) } else { Ok(()) }
@@ -673,6 +690,7 @@ mod tests {
                 alive: [1, 2, 3].map(NodeId).to_vec(),
                 limits: AccountLimits::default(),
                 restoring: false,
+                has_default_replicas: false,
             };
             assert!(matches!(meta.apply(4, &create), MetaReply::Created(_)));
         }

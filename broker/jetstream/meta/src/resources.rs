@@ -20,7 +20,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::meta::{MetaCommand, ResourceChange, SiteRecordChange};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -64,7 +63,7 @@ struct ResourcesRpc;
 enum Request {
     /// Applies a change, if there is one. That of a site record is encoded as in the log.
     Change(Option<ResourceChange>),
-    /// Waits for the changes of an account that have been admitted. Feature level 3.
+    /// Waits for the changes of an account that have been admitted.
     Settle { settle: AccountName },
 }
 
@@ -113,7 +112,6 @@ async fn respond(
 
 /// Applies a change, and returns when this server's copy has it. After a 503 error it may or may not have been applied.
 pub async fn change(nodes: &Nodes, change: ResourceChange) -> Result<(), ApiError> {
-    require_level(nodes)?;
     call_leader(nodes, Request::Change(Some(change))).await
 }
 
@@ -138,10 +136,6 @@ pub async fn check_writable(
 
 /// Returns when this server's copy has all changes that the meta leader had applied at the call.
 pub async fn catch_up(nodes: &Nodes) -> Result<(), ApiError> {
-    // Below that level there are no resources, and the leader may be of a release without this RPC.
-    if *nodes.meta().caught_up().borrow() && require_level(nodes).is_err() {
-        return Ok(());
-    }
     call_leader(nodes, Request::Change(None)).await
 }
 
@@ -155,11 +149,6 @@ pub fn standby_capturing(server: &Server, account: &AccountName, subject: &[u8])
         let site = config.standby_of().unwrap_or_else(|| server.nodes.domain());
         Some((config.name.clone(), site.to_owned()))
     })
-}
-
-/// Fails until the cluster's feature level has resources.
-pub fn require_level(nodes: &Nodes) -> Result<(), ApiError> {
-    nodes.meta().read(|meta| meta.require_level("the event gateway", FeatureLevel::V2))
 }
 
 async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
@@ -184,11 +173,7 @@ async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
                 return Err(ApiError::not_available());
             }
         };
-        let mut changes = meta.changes();
-        while meta.group().is_none_or(|group| group.applied_next() < applied) {
-            // Entries without a command do not notify.
-            let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
-        }
+        meta.wait_until(|_| meta.group().is_some_and(|group| group.applied_next() >= applied)).await;
         Ok(())
     };
     match tokio::time::timeout_at(deadline, call).await {

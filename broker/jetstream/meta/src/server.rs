@@ -21,6 +21,7 @@ use crate::directory::Directory;
 use crate::distances::Distances;
 use crate::nodes::Nodes;
 use crate::permits::Permits;
+use crate::site_levels::SiteLevels;
 
 /// This server's store, connections and settings.
 pub struct Server {
@@ -43,6 +44,7 @@ pub struct Server {
     fsync_policy: ArcSwap<FsyncPolicy>,
     permits: Permits,
     distances: Distances,
+    pub(crate) site_levels: SiteLevels,
 }
 
 impl Server {
@@ -73,6 +75,7 @@ impl Server {
             limits,
             permits: Permits::default(),
             distances: Distances::default(),
+            site_levels: SiteLevels::default(),
         })
     }
 

@@ -120,6 +120,15 @@ impl Meta {
         self.changed.subscribe()
     }
 
+    /// Waits until `is_reached`, which may depend only on the state, on the attached group and on its applied index.
+    pub async fn wait_until(&self, is_reached: impl Fn(&MetaMachine) -> bool) {
+        let mut changes = self.changes();
+        while !self.read(&is_reached) {
+            // The channel does not close while this copy exists.
+            let _ = changes.changed().await;
+        }
+    }
+
     /// Becomes true, permanently, once this copy has applied everything that was committed before the process
     /// started.
     #[must_use]
@@ -127,12 +136,13 @@ impl Meta {
         self.caught_up.subscribe()
     }
 
-    /// Whether the group's stream is known to exist, so that its leader may serve it. Until this copy has
-    /// caught up, a stream in it may have been deleted and recreated on other nodes.
+    /// Whether the group's stream is known to exist at a level that is served, so that its leader may serve it. Until this
+    /// copy has caught up, a stream in it may have been deleted and recreated on other nodes.
     #[must_use]
     pub fn may_serve(&self, group: GroupId) -> bool {
         let caught_up = *self.caught_up.borrow();
-        caught_up && self.read(|machine| machine.stream_of_group(group).is_some())
+        caught_up
+            && self.read(|machine| !machine.is_level_pending() && machine.stream_of_group(group).is_some())
     }
 
     /// Waits until this copy has caught up, and then notifies the watchers of `caught_up`.
@@ -153,10 +163,19 @@ impl Meta {
         }
     }
 
-    /// Proposes a command and returns its reply. Fails on every node but the leader.
+    /// Proposes a command and returns its reply. Fails on every node but the leader, and there until the level is served.
     pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
         let group = self.group().ok_or(ProposeError::NotLeader { leader: None })?;
-        let (_, reply) = group.propose(INLINE, command.encode().into_bytes()).await?;
+        let payload = command.encode().into_bytes();
+        let proposal = match command {
+            // Without it, a cluster on full disks would not serve reads or removals.
+            MetaCommand::RaiseLevel { .. } => group.propose_essential(INLINE, payload),
+            _ if self.read(MetaMachine::is_level_pending) => {
+                return Err(ProposeError::NotLeader { leader: None });
+            }
+            _ => group.propose(INLINE, payload),
+        };
+        let (_, reply) = proposal.await?;
         Ok(*reply.downcast::<MetaReply>().expect("the meta machine answers with a MetaReply"))
     }
 }

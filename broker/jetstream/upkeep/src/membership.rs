@@ -15,7 +15,6 @@ use bytes::Bytes;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_cluster::Peers;
 use levee_cluster::calls::Call;
-use levee_cluster::kinds::Forward;
 use levee_cluster::rpc::{self, Body, Malformed, Rpc};
 use levee_meta::bootstrap::MembershipAdvert;
 use levee_meta::nodes::Nodes;
@@ -25,7 +24,7 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
-use levee_raft::{Group, GroupStatus};
+use levee_raft::{Group, GroupStatus, ProposeError};
 use levee_replica::stream::StreamHost;
 use levee_runtime::{names, tasks};
 
@@ -45,17 +44,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The two [`LeaveRpc`] requests to a removed node: whether it is ready to leave, and the order to leave.
 const CAN_LEAVE: u8 = 1;
 const LEAVE: u8 = 2;
-
-/// Logs the reason when a meta leader of an earlier release reports that this node cannot join.
-pub fn log_join_refusals(peers: &Peers, name: String) {
-    let hear = move |_, by: Bytes| {
-        tracing::error!(
-            "this server can't join the cluster: the name {name} belongs to the server with the id {}, which had another store directory; if that one is lost, remove it: `levee server remove {name}`; if not, give this server another server_name",
-            String::from_utf8_lossy(&by)
-        );
-    };
-    peers.on_forward(Forward::NameTaken, Arc::new(hear));
-}
 
 /// Keeps dialing the nodes in the meta state at their registered addresses, for as long as this node runs.
 pub async fn dial_members(host: Arc<StreamHost>) {
@@ -80,7 +68,7 @@ pub async fn run(host: Arc<StreamHost>) {
     let mut led = false;
     loop {
         let Some(group) = host.nodes.meta().group() else {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            host.nodes.meta().wait_until(|_| host.nodes.meta().group().is_some()).await;
             continue;
         };
         let mut leadership = group.leadership();
@@ -92,7 +80,7 @@ pub async fn run(host: Arc<StreamHost>) {
         if !leads {
             voters = Voters::default();
         }
-        if leads && start_new_cluster(&host.nodes).await {
+        if leads && reach_floor(&host.nodes).await.is_ok() {
             // A recovery changes it.
             let uid = host.nodes.cluster_uid().unwrap_or_default();
             admit_nodes(&host.server, group, &uid, &mut replacements).await;
@@ -383,17 +371,25 @@ async fn register(server: &Server, node: &NodeRegistration, replacements: &mut R
     matches!(server.nodes.meta().propose(&command).await, Ok(MetaReply::Registered))
 }
 
-/// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
-/// a cluster with nodes is never taken for a new one. False if it has to be retried.
-async fn start_new_cluster(nodes: &Nodes) -> bool {
+/// Raises a cluster whose level is not served, on the meta leader. One that has just been bootstrapped gets the newest level of
+/// its servers, before the first node is registered. An old one gets the floor, so that it can still go back one release. Offline
+/// members need not be asked, because no build below the floor can connect.
+pub(crate) async fn reach_floor(nodes: &Nodes) -> Result<(), ProposeError> {
     let (is_new, current) = nodes.meta().read(|machine| (machine.is_new(), machine.level()));
-    if !is_new {
-        return true;
+    if current >= FeatureLevel::FLOOR {
+        return Ok(());
     }
     let peers = nodes.peers();
     let supported = peers.all_peers().into_iter().filter_map(|peer| peers.levels(peer.node));
-    let level = supported.map(|levels| levels.max).fold(FeatureLevel::LATEST, Ord::min);
-    level <= current || nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await.is_ok()
+    let newest = supported.map(|levels| levels.max).fold(FeatureLevel::LATEST, Ord::min);
+    let level = if is_new { newest } else { FeatureLevel::FLOOR };
+    nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await?;
+    if !is_new {
+        tracing::warn!(
+            "the feature level rises from {current} to {level}, the oldest that this version serves; the changelog lists what finalizing each release in between changes"
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::JoinMode;
 use levee_replica::stream::leader::{self, Leader};
 use levee_replica::stream::{Replica, StreamHost};
+use levee_runtime::backoff::Backoff;
 use levee_runtime::clock;
 use levee_runtime::tasks::{self, Scope};
 use levee_storage::Storage;
@@ -167,7 +168,7 @@ struct Openings {
 
 /// The backoff of a stream that failed to open.
 struct OpenBackoff {
-    length: Duration,
+    delays: Backoff,
     until: Instant,
 }
 
@@ -201,14 +202,16 @@ impl Openings {
         self.groups.remove(&group);
         let last = self.backoffs.remove(&group);
         if !is_open {
-            let length = last.map_or(RETRY, |last| (last.length * 2).min(RETRY_MAX));
-            self.backoffs.insert(group, OpenBackoff { length, until: clock::monotonic() + length });
+            let mut delays = last.map_or_else(|| Backoff::new(RETRY, RETRY_MAX), |last| last.delays);
+            let until = clock::monotonic() + delays.next_delay();
+            self.backoffs.insert(group, OpenBackoff { delays, until });
         }
     }
 
     fn limit_backoff(&mut self, group: GroupId, length_max: Duration) {
-        if let Some(pause) = self.backoffs.get_mut(&group).filter(|pause| pause.length > length_max) {
-            *pause = OpenBackoff { length: length_max, until: clock::monotonic() + length_max };
+        let until = clock::monotonic() + length_max;
+        if let Some(pause) = self.backoffs.get_mut(&group).filter(|pause| pause.until > until) {
+            *pause = OpenBackoff { delays: Backoff::new(length_max, RETRY_MAX), until };
         }
     }
 

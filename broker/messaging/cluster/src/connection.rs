@@ -1,6 +1,5 @@
 //! Identifies the current pair of streams to a peer, for senders that must know whether frames may have been lost.
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 
 use crate::{Peer, Peers};
@@ -11,8 +10,6 @@ use crate::{Peer, Peers};
 pub struct Connection {
     incoming: u64,
     outgoing: u64,
-    /// The newest feature level of the peer's build.
-    pub level: FeatureLevel,
 }
 
 impl Peers {
@@ -51,7 +48,6 @@ impl Peers {
 
 impl Peer {
     fn connection(&self) -> Option<Connection> {
-        let level = self.identity.levels().max;
-        self.is_up.then(|| Connection { incoming: self.incoming, outgoing: self.link.connection(), level })
+        self.is_up.then(|| Connection { incoming: self.incoming, outgoing: self.link.connection() })
     }
 }

@@ -11,6 +11,7 @@ use levee_protocol::ids::NodeId;
 use levee_raft::AddressBook;
 use levee_router::peer_frames;
 use levee_router::peer_queue::{FRAME_BYTES_MAX, Link};
+use levee_runtime::backoff::Backoff;
 use levee_runtime::clock;
 use levee_runtime::rng::Rng;
 use tokio::sync::oneshot;
@@ -59,7 +60,7 @@ impl Peers {
 /// Maintains a link to the node at `address`.
 pub(super) async fn dial(peers: Arc<Peers>, address: String) {
     let mut rng = Rng::new();
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = BACKOFF;
     let mut useless_since: Option<Instant> = None;
     let mut logged: Option<String> = None;
     loop {
@@ -70,7 +71,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
         );
         match ended {
             Ended::Broke => {
-                (backoff, useless_since, logged) = (BACKOFF_MIN, None, None);
+                (backoff, useless_since, logged) = (BACKOFF, None, None);
             }
             Ended::Linked(node) => {
                 useless_since.get_or_insert_with(clock::monotonic);
@@ -80,14 +81,15 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                     }
                     tokio::time::sleep(BACKOFF_MAX).await;
                 }
-                backoff = BACKOFF_MIN;
+                backoff = BACKOFF;
             }
             // It stays in the set of dialed addresses, so that it is not dialed again.
             Ended::Ourselves if dialed_address(&address).is_some() && !peers.may_bootstrap() => return,
             // It may be a load balancer for several nodes, and a node that thinks it is alone bootstraps a
             // cluster.
             Ended::Ourselves if dialed_address(&address).is_some() => {
-                (backoff, useless_since, logged) = (SELF_REDIAL_INTERVAL, None, None);
+                (backoff, useless_since, logged) =
+                    (Backoff::new(SELF_REDIAL_INTERVAL, BACKOFF_MAX), None, None);
             }
             Ended::Ourselves => return dial_others(&peers, &address).await,
             Ended::Refused(reason) | Ended::TlsTimeout(reason) => {
@@ -99,7 +101,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                         .send(PeerEvent::Refused { address: address.clone(), reason: reason.clone() });
                     logged = Some(reason);
                 }
-                backoff = BACKOFF_MAX;
+                backoff = Backoff::new(BACKOFF_MAX, BACKOFF_MAX);
             }
             Ended::Failed(reason) => {
                 useless_since.get_or_insert_with(clock::monotonic);
@@ -114,11 +116,11 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
             return;
         }
         // Nodes that started together should not keep dialing together.
-        let jitter = backoff.mul_f64(rng.below(1000) as f64 / 2000.0);
+        let pause = rng.jitter(backoff.next_delay(), 1.0..1.5);
         // Cancel safe: both only wait.
         tokio::select! {
-            () = tokio::time::sleep(backoff + jitter) => backoff = (backoff * 2).min(BACKOFF_MAX),
-            () = peers.arrived.notified() => backoff = BACKOFF_MIN,
+            () = tokio::time::sleep(pause) => {}
+            () = peers.arrived.notified() => backoff = BACKOFF,
         }
     }
 }
@@ -319,6 +321,7 @@ const NOT_A_CLUSTER_PORT: &str = "it answers in another protocol and may be a cl
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 /// The redial interval for an address that led to this node: some thirty attempts before a node bootstraps a
 /// cluster alone.
 const SELF_REDIAL_INTERVAL: Duration = Duration::from_millis(250);

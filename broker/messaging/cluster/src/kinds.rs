@@ -1,11 +1,9 @@
 //! The kinds of forwards (one-way messages) between nodes. The numbers are part of the wire protocol: never renumber or reuse them.
 
-/// One-way messages, sent with [`Peers::forward`](super::Peers::forward).
+/// One-way messages, sent with [`Peers::forward`](super::Peers::forward). The numbers 1 and 18 are retired.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Forward {
-    /// Messages for a stream's leader, if either node is at feature level 1.
-    Publish = 1,
     /// Acks and flow control responses for a consumer.
     Ack = 2,
     /// Direct gets, and pull requests without reports, for a stream's leader.
@@ -22,34 +20,32 @@ pub enum Forward {
     Transfer = 16,
     /// How many clients of accounts with a limit are connected to the sender.
     Connected = 17,
-    /// Like `JoinRefused`, to or from an earlier release: the node that has the name.
-    NameTaken = 18,
-    /// Messages for a stream's leader, which answers with a `Receipt`. Feature level 2.
+    /// Messages for a stream's leader, which answers with a `Receipt`.
     TrackedPublish = 19,
-    /// The leader's outcomes of tracked publishes. Feature level 2.
+    /// The leader's outcomes of tracked publishes.
     Receipt = 20,
-    /// API requests of a client whose node has no JetStream. Feature level 2.
+    /// API requests of a client whose node has no JetStream.
     Proxied = 21,
-    /// Adverts of connections to other sites, and the channels relayed over them. Feature level 2.
+    /// Adverts of connections to other sites, and the channels relayed over them.
     SiteRelay = 40,
-    /// An operator's step-down hands a group to the receiver, which is to keep it. Feature level 2.
+    /// An operator's step-down hands a group to the receiver, which is to keep it.
     LeaderPinned = 50,
-    /// The addresses of the sender's leaf port, and its links in accounts with a limit. Feature level 2.
+    /// The addresses of the sender's leaf port, and its links in accounts with a limit.
     LeafReport = 130,
-    /// A `$SYS.REQ` request from outside the system account, which every node answers. Feature level 2.
+    /// A `$SYS.REQ` request from outside the system account, which every node answers.
     SystemRequest = 90,
-    /// A traced message was routed to the receiver, which reports its subscribers. Feature level 2.
+    /// A traced message was routed to the receiver, which reports its subscribers.
     TraceNotice = 110,
-    /// To a node that can't join because of its name: the reason, as text. Feature level 3.
+    /// To a node that can't join because of its name: the reason, as text.
     JoinRefused = 97,
-    /// The address of the sender's cluster gateway, and the clusters that it has reached. Feature level 3.
+    /// The address of the sender's cluster gateway, and the clusters that it has reached.
     GatewayReport = 131,
-    /// Another cluster waits for a response, and its interest may not have arrived. Feature level 3.
+    /// Another cluster waits for a response, and its interest may not have arrived.
     EarlyInterest = 132,
-    /// Whether the streams that the sender leads are fenced. Feature level 3.
+    /// Whether the streams that the sender leads are fenced.
     Fences = 133,
-    /// A pull request, or a part of one, whose sender wants reports. Feature level 4.
+    /// A pull request, or a part of one, whose sender wants reports.
     Pull = 134,
-    /// What a leader has delivered to such requests, and which of them it no longer has. Feature level 4.
+    /// What a leader has delivered to such requests, and which of them it no longer has.
     PullReports = 135,
 }

@@ -38,6 +38,9 @@ impl Peers {
 /// Refuses a peer whose build has no level in common with this one, or is too old for the cluster's `level`.
 pub(super) fn check(other: &Identity, level: FeatureLevel) -> Result<(), PeerRefusal> {
     let (levels, Identity { server_name, version, .. }) = (other.levels(), other);
+    if levels.max < FeatureLevel::FLOOR {
+        return Err(PeerRefusal::TooOld { server: server_name.clone(), version: version.clone(), levels });
+    }
     if levels.newest_shared(LevelRange::SUPPORTED).is_none() {
         return Err(PeerRefusal::NoSharedLevel {
             server: server_name.clone(),
@@ -65,10 +68,20 @@ mod tests {
     }
 
     #[test]
-    fn the_first_release_is_accepted_until_the_level_is_raised() {
-        assert_eq!(check(&build(0, 0), FeatureLevel::V1), Ok(()));
+    fn a_build_before_the_previous_release_is_refused_with_the_upgrade_step() {
+        for old in [build(0, 0), build(1, FeatureLevel::FLOOR.0 - 1)] {
+            let refusal = check(&old, FeatureLevel::default()).unwrap_err().to_string();
+            assert!(refusal.contains("upgrade that cluster to 0.7.0"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_previous_release_is_accepted_until_the_level_is_raised() {
+        let previous = build(1, FeatureLevel::FLOOR.0);
+
+        assert_eq!(check(&previous, FeatureLevel::FLOOR), Ok(()));
         assert!(
-            check(&build(0, 0), FeatureLevel::V2).unwrap_err().to_string().contains("upgrade that server")
+            check(&previous, FeatureLevel::LATEST).unwrap_err().to_string().contains("upgrade that server")
         );
     }
 

@@ -653,7 +653,6 @@ impl Peers {
             peer.address = address;
         }
         peer.link.set_name(&other.server_name);
-        peer.link.set_knows_origins(other.levels().max >= FeatureLevel::V2);
         // A handshake may be older than the gossip on the peer's own stream, which always brings the current list.
         if peer.incoming != 0 {
             other.known.clone_from(&peer.identity.known);

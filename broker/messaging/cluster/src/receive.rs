@@ -228,8 +228,14 @@ impl Receiver {
         let looked_up = routes.take_looked_up();
         let staged = Staged { message: routed.message, to: routed.to, tail: &[] };
         let route = routes.route(route_at);
-        let named = (routed.plain, &routed.queues[..]);
-        let (copies, untaken) = self.stage.deliver_routed(&table.name, route_at, route, &staged, named);
+        let (copies, untaken) = self.stage.deliver_routed(
+            &table.name,
+            route_at,
+            route,
+            &staged,
+            routed.plain,
+            &routed.queues[..],
+        );
         settle_uncounted(&mut self.stage, route);
         for queue in untaken {
             if let Some(passed) = Passed::after(routed.hop, self.node, &self.peers) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use foldhash::HashMap;
-use levee_protocol::feature_level::{FeatureLevel, LevelRange};
+use levee_protocol::feature_level::{FeatureLevel, LevelRange, UPGRADE_STEP};
 use levee_protocol::ids::NodeId;
 use levee_router::peer_frames::FORMAT;
 use levee_runtime::clock;
@@ -21,6 +21,11 @@ pub(crate) enum PeerRefusal {
         "server '{server}' (version {version}) speaks another format of the cluster protocol ({format} instead of {FORMAT}); upgrade one release at a time"
     )]
     Format { server: String, version: String, format: u32 },
+    #[error(
+        "server '{server}' (version {version}) is too old to join: it supports feature levels {levels}, and its peer {}; {UPGRADE_STEP}",
+        LevelRange::SUPPORTED
+    )]
+    TooOld { server: String, version: String, levels: LevelRange },
     #[error(
         "server '{server}' (version {version}) supports feature levels {levels} and its peer supports {}; upgrade one release at a time",
         LevelRange::SUPPORTED

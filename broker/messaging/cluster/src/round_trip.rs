@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 
@@ -25,7 +24,7 @@ impl Rpc for Echo {
 }
 
 impl Peers {
-    /// The last measured round trip to a peer. `None` before the first, and for peers at feature level 1.
+    /// The last measured round trip to a peer. `None` before the first.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.state.lock().peers.get(&node)?.round_trip
@@ -55,16 +54,13 @@ impl Peers {
     /// gone, or does not answer in time, is left out.
     pub async fn flush(&self, timeout: Duration) {
         let nodes: Vec<NodeId> = self.state.lock().peers.keys().copied().collect();
-        let reachable = nodes
-            .into_iter()
-            .filter(|node| self.is_connected(*node) && self.supports(*node, FeatureLevel::V2));
+        let reachable = nodes.into_iter().filter(|node| self.is_connected(*node));
         join_all(reachable.map(|node| self.call(node, Echo, (), timeout))).await;
     }
 
     async fn measure_round_trip(&self, node: NodeId) {
         let started = clock::ticks();
-        if self.supports(node, FeatureLevel::V2)
-            && self.call(node, Echo, (), TIMEOUT).await.is_ok()
+        if self.call(node, Echo, (), TIMEOUT).await.is_ok()
             && let Some(peer) = self.state.lock().peers.get_mut(&node)
         {
             peer.round_trip = Some(clock::since(started));

@@ -127,7 +127,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&seen);
     let hear = move |from, payload: Bytes| sink.lock().push((from, payload));
-    two.peers.on_forward(Forward::Publish, Arc::new(hear));
+    two.peers.on_forward(Forward::TrackedPublish, Arc::new(hear));
     two.peers.on_call_raw(
         Call::Api as u8,
         Arc::new(|from, payload: Bytes| {
@@ -141,7 +141,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     );
 
     for at in 0..100_u8 {
-        one.peers.forward(NodeId(2), Forward::Publish, Bytes::copy_from_slice(&[at])).unwrap();
+        one.peers.forward(NodeId(2), Forward::TrackedPublish, Bytes::copy_from_slice(&[at])).unwrap();
     }
     let call = |payload: &'static str, timeout| {
         let (payload, timeout) = (Bytes::from_static(payload.as_bytes()), Duration::from_millis(timeout));

@@ -129,7 +129,8 @@ impl<'a> RouteBuilder<'a> {
     pub(crate) fn build(
         &mut self,
         route: &mut Route,
-        (table, subject): (&AccountTable, &[u8]),
+        table: &AccountTable,
+        subject: &[u8],
         entry: Entry,
         guard: Option<&PermissionChecker>,
     ) {
@@ -138,7 +139,7 @@ impl<'a> RouteBuilder<'a> {
         if let (Some(rules), Entry::Client | Entry::Request) = (&*rules, entry)
             && let Some(mapping) = rules.mapping(subject)
         {
-            return self.map(route, (&rules.table, subject), mapping, entry, guard);
+            return self.map(route, &rules.table, subject, mapping, entry, guard);
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
         // No user of this account chose to call one of its services, such as the JetStream API.
@@ -150,7 +151,7 @@ impl<'a> RouteBuilder<'a> {
         if let Some(rules) = rules.as_ref().filter(|_| route.verdict != Verdict::Denied) {
             self.add_crossings(route, rules, subject, entry);
         }
-        route.prefer_this_cluster(self.router, (&table.name, subject), self.stage.has_own() && !is_unchosen);
+        route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)
             && guard.authorize_publish(&whole) != Verdict::Allowed
@@ -170,7 +171,8 @@ impl<'a> RouteBuilder<'a> {
     fn map(
         &mut self,
         route: &mut Route,
-        (table, subject): (&Arc<AccountTable>, &[u8]),
+        table: &Arc<AccountTable>,
+        subject: &[u8],
         mapping: &ActiveMapping,
         entry: Entry,
         guard: Option<&PermissionChecker>,
@@ -214,7 +216,6 @@ impl<'a> RouteBuilder<'a> {
                 if let Some(mut crossing) = crossing.filter(|crossing| !crossing.route.is_empty()) {
                     crossing.route.imports_any_stream =
                         repeat::takes_any_stream(import.subjects.exported().as_bytes(), subject);
-                    crossing.route.is_uninvited = import.is_uninvited;
                     route.crossings.push(crossing);
                 }
             });
@@ -264,7 +265,7 @@ impl<'a> RouteBuilder<'a> {
         self.scope.from_hub &= matches!(kind, CrossingKind::Stream);
         self.scope.is_imported |= matches!(kind, CrossingKind::Stream);
         self.depth += 1;
-        self.build(&mut route, (table, &subject), entry, guard);
+        self.build(&mut route, table, &subject, entry, guard);
         self.depth -= 1;
         self.scope = scope;
         Some(Crossing { kind, table: Arc::clone(table), subject, route })

@@ -1,6 +1,6 @@
 //! Interest propagation: one entry per subject and queue group, regardless of the number of subscribers. A
 //! peer receives the full set when its link connects, then changes in order. The interest behind leaf links is
-//! counted apart, by origin, and is not sent to peers of feature level 1.
+//! counted apart, by origin.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -118,9 +118,10 @@ impl LocalInterest {
         let of_clients = book.counts.iter().flat_map(|(account, counts)| {
             counts.iter().map(move |(key, count)| record(account, parts(key), Origin::NONE, (*count).into()))
         });
-        let of_leaves = book.behind_leaves.iter().filter(|_| link.knows_origins());
-        let of_leaves =
-            of_leaves.map(|((account, origin, key), count)| record(account, parts(key), *origin, *count));
+        let of_leaves = book
+            .behind_leaves
+            .iter()
+            .map(|((account, origin, key), count)| record(account, parts(key), *origin, *count));
         for record in of_clients.chain(of_leaves) {
             peer_frames::put_interest(&mut frame, &record);
             if frame.len() >= FRAME_BYTES {
@@ -167,7 +168,7 @@ impl LocalInterestState {
         let mut change = Vec::with_capacity(64);
         peer_frames::put_interest(&mut change, record);
         let mut full = None;
-        for link in self.links.iter().filter(|link| record.origin == Origin::NONE || link.knows_origins()) {
+        for link in &self.links {
             if link.push_interest(&change) == Pressure::Hard {
                 full = Some(link);
             }

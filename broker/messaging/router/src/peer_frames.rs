@@ -15,10 +15,10 @@
 //! text     := varint(len) | bytes
 //! ```
 //!
-//! An origin names the cluster behind a leaf link, and needs feature level 2.
+//! An origin names the cluster behind a leaf link.
 //!
-//! Numbers are little endian. Kinds are pinned: never renumber, add at the end. [`FORMAT`] stays as it is, because the
-//! first release refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
+//! Numbers are little endian. Kinds are pinned: never renumber, add at the end. [`FORMAT`] stays as it is, because
+//! 0.7.0 refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
 //! depends on the level in the log.
 
 use levee_protocol::ids::AccountName;

@@ -27,7 +27,6 @@ pub struct Link {
     name: Mutex<String>,
     connected: AtomicBool,
     is_silent: AtomicBool,
-    knows_origins: AtomicBool,
     pending: AtomicUsize,
     stalled: AtomicBool,
     connected_at: AtomicU64,
@@ -85,7 +84,6 @@ impl Link {
             name: Mutex::default(),
             connected: AtomicBool::new(false),
             is_silent: AtomicBool::new(false),
-            knows_origins: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             stalled: AtomicBool::new(false),
             connected_at: AtomicU64::new(0),
@@ -113,16 +111,6 @@ impl Link {
     /// Sets the peer's server name, for logs.
     pub fn set_name(&self, name: &str) {
         name.clone_into(&mut self.name.lock());
-    }
-
-    /// Whether the peer reads the origins of interest and messages from leaf links, which need feature level 2.
-    pub(crate) fn knows_origins(&self) -> bool {
-        self.knows_origins.load(Ordering::Relaxed)
-    }
-
-    /// Sets whether the peer understands records with an origin.
-    pub fn set_knows_origins(&self, knows: bool) {
-        self.knows_origins.store(knows, Ordering::Relaxed);
     }
 
     /// Whether it takes messages now.

@@ -42,8 +42,6 @@ pub struct Route {
     pub(crate) is_mapped: bool,
     /// Whether it continues an import of any stream's advisories, which has thus passed the original of a repeat.
     pub(crate) imports_any_stream: bool,
-    /// Whether it continues a stream import that neither the exporter nor the operator has chosen.
-    pub(crate) is_uninvited: bool,
     /// Whether the publisher may publish on the subject.
     pub(crate) verdict: Verdict,
     /// Whether it is on the stage's list of routes with deliveries to count.
@@ -431,7 +429,7 @@ impl RouteCache {
     ) -> u32 {
         let (entry, mut builder) = (self.entry(view), RouteBuilder::new(router, stage, view, Cacheable::No));
         // A mapping may draw another subject than the one that was authorized.
-        builder.build(&mut self.routes[0], (table, subject), entry, self.guard.as_deref());
+        builder.build(&mut self.routes[0], table, subject, entry, self.guard.as_deref());
         self.looked_up += builder.looked_up;
         self.routes[0].choose(&mut Rng::new());
         0
@@ -450,13 +448,13 @@ impl RouteCache {
         let entry = self.entry(view);
         if self.is_full || !self.seen_before(subject) {
             let mut builder = RouteBuilder::new(router, stage, view, Cacheable::No);
-            builder.build(&mut self.routes[0], (table, subject), entry, self.guard.as_deref());
+            builder.build(&mut self.routes[0], table, subject, entry, self.guard.as_deref());
             self.looked_up += builder.looked_up;
             return 0;
         }
         let (mut route, mut builder) =
             (Route::default(), RouteBuilder::new(router, stage, view, Cacheable::Yes));
-        builder.build(&mut route, (table, subject), entry, self.guard.as_deref());
+        builder.build(&mut route, table, subject, entry, self.guard.as_deref());
         self.looked_up += builder.looked_up;
         if builder.is_random {
             self.routes[0] = route;

@@ -311,7 +311,8 @@ impl Stage {
         at: u32,
         route: &mut Route,
         staged: &Staged<'_>,
-        (plain, queues): (bool, &'a [&'a [u8]]),
+        plain: bool,
+        queues: &'a [&'a [u8]],
     ) -> (usize, impl Iterator<Item = &'a [u8]> + use<'a>) {
         self.served = 0;
         self.server_traffic(account).received.peers += staged.message.traffic();
@@ -378,8 +379,7 @@ impl Stage {
         touch_link(slot, at, &mut self.dirty_links, &mut self.pool);
         slot.tally += staged.message.traffic();
         let before = slot.bytes.len();
-        let origin = if slot.to.knows_origins() { self.origin } else { Origin::NONE };
-        peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop, origin);
+        peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop, self.origin);
         self.staged += slot.bytes.len() - before;
         self.server_traffic(account).sent.peers += staged.message.traffic();
         1

@@ -42,18 +42,18 @@ struct Interests {
 
 impl Interests {
     /// Records the removal of `count` entries of a filter. For a large filter the trie keeps removed entries
-    /// until they are a quarter, which avoids a linear search per removal. They are then moved to `swept`.
-    fn record_removed(&mut self, filter: &[u8], count: usize, swept: &mut Vec<Interest>) {
+    /// until they are a quarter, which avoids a linear search per removal. They are then moved to `pruned`.
+    fn record_removed(&mut self, filter: &[u8], count: usize, pruned: &mut Vec<Interest>) {
         let left = self.tombstones.remove(filter).unwrap_or(0) + count;
         let all = self.trie.get(filter).len();
-        if all > SWEPT_AT_ONCE_MAX && left < all / 4 {
+        if all > PRUNED_AT_ONCE_MAX && left < all / 4 {
             self.tombstones.insert(filter.into(), left);
             return;
         }
         self.trie.remove(filter, |known| {
             let is_off = !known.is_listed();
             if is_off {
-                swept.push(known.clone());
+                pruned.push(known.clone());
             }
             is_off
         });
@@ -136,8 +136,8 @@ pub enum Admission {
 
 const OPEN: u64 = 0;
 const CLOSED: u64 = u64::MAX;
-/// Up to this many subscribers of a filter, each removal sweeps the trie at once.
-const SWEPT_AT_ONCE_MAX: usize = 64;
+/// Up to this many subscribers of a filter, each removal prunes the trie at once.
+const PRUNED_AT_ONCE_MAX: usize = 64;
 
 impl AccountTable {
     pub(crate) fn new(name: AccountName) -> Self {
@@ -175,21 +175,21 @@ impl AccountTable {
     fn remove_same_filter(&self, gone: &[Arc<Subscription>], removed: &mut Vec<Arc<Subscription>>) {
         let Some(first) = gone.first() else { return };
         // Dropped after the lock: there may be thousands, holding the last references to their clients.
-        let mut swept = Vec::new();
+        let mut pruned = Vec::new();
         let mut interests = self.interests.write();
         let before = removed.len();
         removed.extend(gone.iter().filter(|one| one.is_listed.swap(false, Ordering::Relaxed)).cloned());
         if removed.len() > before {
-            interests.record_removed(&first.filter, removed.len() - before, &mut swept);
+            interests.record_removed(&first.filter, removed.len() - before, &mut pruned);
         }
     }
 
     /// Removes a peer's interest.
     pub(crate) fn remove_remote(&self, gone: &RemoteInterest) {
-        let mut swept = Vec::new();
+        let mut pruned = Vec::new();
         let mut interests = self.interests.write();
         if gone.weight.swap(0, Ordering::Relaxed) > 0 {
-            interests.record_removed(&gone.filter, 1, &mut swept);
+            interests.record_removed(&gone.filter, 1, &mut pruned);
         }
     }
 
@@ -468,10 +468,10 @@ mod tests {
     }
 
     #[test]
-    fn of_many_to_one_subject_those_that_left_count_no_more_and_are_swept_together() {
+    fn of_many_to_one_subject_those_that_left_count_no_more_and_are_pruned_together() {
         let router = Router::new();
         let table = router.account(&AccountName::global());
-        let all = subscribed(&router, &table, 2 * SWEPT_AT_ONCE_MAX);
+        let all = subscribed(&router, &table, 2 * PRUNED_AT_ONCE_MAX);
         let in_trie = || table.interests.read().trie.len();
 
         router.unsubscribe(&all[0]);
@@ -486,7 +486,7 @@ mod tests {
     fn removing_remote_interest_does_not_scan_a_large_filter_each_time() {
         let router = Router::new();
         let table = router.account(&AccountName::global());
-        let all = subscribed(&router, &table, 2 * SWEPT_AT_ONCE_MAX);
+        let all = subscribed(&router, &table, 2 * PRUNED_AT_ONCE_MAX);
         let link = Link::new(NodeId(2));
 
         let come_and_go = |_: usize| {

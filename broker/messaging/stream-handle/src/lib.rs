@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `append` | pipelined, ordered appends: of one message, of a batch, and of an atomic batch |
 //! | `read` | pages of direct gets, single messages, and a stream's last sequence |
-//! | [`redrive`] | the rules by which a dead letter returns to its subject, which `levee redrive` shares |
+//! | [`redrive`] | how a dead letter returns to its consumer or its subject, for the console and `levee redrive` |
 //! | `exchange` | a request with a reply subject of its own: for several responses, or under another API prefix |
 //!
 //! Management requests are the [`Call`]s of `levee_protocol::api::call`. The handle does not retry, because only the caller

@@ -1,4 +1,4 @@
-//! The rules by which a dead letter returns to its original subject. `levee redrive` and the web console both follow them.
+//! The rules by which a dead letter returns to its original subject. A [`Sender`] follows them.
 //!
 //! A redrive publishes the message, waits for the PubAck, and then deletes the dead letter. The message's id depends only on the
 //! dead letter, so a redrive that was interrupted before the deletion may be repeated, by any program.
@@ -10,6 +10,8 @@
 //! A trigger's original is always returned if that is possible. Otherwise its letter is published, and other triggers skip it.
 //! A letter whose event the trigger itself would skip by now stays where it is.
 
+mod sender;
+
 use levee_protocol::api::call::{self, Call};
 use levee_protocol::api::consumer_return::{Original, Returned};
 use levee_protocol::api::{
@@ -19,6 +21,8 @@ use levee_protocol::ids::{ConsumerName, Seq, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_protocol::{subject, topic};
+
+pub use self::sender::{Access, Destination, Outcome, Published, Redriven, Sender};
 
 const CRLF: &[u8] = b"\r\n";
 const SUBJECT: &str = "Levee-Dead-Subject";
@@ -34,11 +38,9 @@ const INVALID_RESET: u16 = 10204;
 /// In a trigger's dead letter whose original can be returned: the original's time, a space, and the mark of its last return or 0.
 pub const RETURN: &str = "Levee-Dead-Return";
 
-/// The reason to skip a dead letter that is [ahead of its trigger](DeadLetter::is_ahead) for too long.
-pub const STILL_WITH_TRIGGER: &str = "its trigger has not finished the event";
-
-/// The reason to skip a dead letter whose publish was a duplicate of a message that is gone.
-pub const COPY_IS_GONE: &str = "it was published before, but that copy is no longer stored; it can be published again after the duplicate window";
+/// The reason to skip a dead letter that only [`Destination::Subject`] can send back.
+pub const ORIGINAL_IS_GONE: &str =
+    "its original is no longer stored, so it can only be published again for all consumers";
 
 /// A stored message that names its original subject.
 #[derive(Clone, Copy, Debug)]
@@ -68,34 +70,54 @@ pub enum Skip {
     /// The subject belongs to no stream.
     #[error("no stream captures '{0}'")]
     NoStream(String),
+    /// The consumer that must get it would not.
+    #[error("the filters of consumer '{0}' no longer match its subject")]
+    FilteredOut(ConsumerName),
+    /// The trigger has had the event open for too long after it has stored the letter.
+    #[error("its trigger has not finished the event")]
+    StillWithTrigger,
+    /// Its publish was a duplicate of a message that is gone.
+    #[error(
+        "it was published before, but that copy is no longer stored; it can be published again after the duplicate window"
+    )]
+    CopyIsGone,
+    /// Its publish was a duplicate of a message that may be gone.
+    #[error("its earlier copy cannot be read: {0}")]
+    CopyIsUnreadable(String),
+    /// A client's WebSocket connection cannot send it unchanged.
+    #[error("its subject or headers are not UTF-8, so it needs a nats:// or tls:// server")]
+    NotText,
 }
 
-/// The `Nats-Msg-Id` of the redriven message. `created` is that of the stream of dead letters, because a stream that is created
-/// again uses the same sequences.
-#[must_use]
-pub fn message_id(stream: &str, created: Timestamp, seq: Seq) -> String {
-    format!("levee.redrive.{stream}.{}.{}", created.0, seq.0)
+/// The return of a stored original to the consumer that failed on it.
+#[derive(Clone, Debug)]
+pub struct Return {
+    stream: String,
+    consumer: ConsumerName,
+    original: Original,
+    /// Whether the letter is a trigger's, which is published if its return is not possible or not permitted.
+    pub is_optional: bool,
 }
 
-/// The values of `Nats-Expected-Stream` to try in turn, while the publish is refused with [`Skip::OtherStream`].
-///
-/// A message may belong to another partition by now, so the whole stream's name is first. Below feature level 4, a partition
-/// accepts only its own.
-#[must_use]
-pub fn expected_streams(origin: Option<&StreamConfig>) -> Vec<Option<StreamName>> {
-    let Some(origin) = origin else { return vec![None] };
-    let mut names = vec![StreamName::parse(origin.whole_name()).ok(), StreamName::parse(&origin.name).ok()];
-    names.dedup();
-    names
+impl Return {
+    /// The request that carries it out.
+    #[must_use]
+    pub fn call(&self) -> Call<Returned> {
+        call::consumer_return(&self.stream, self.consumer.as_str(), self.original)
+    }
+
+    /// The request that gets the same response, and changes nothing.
+    #[must_use]
+    pub fn check(&self) -> Call<Returned> {
+        call::consumer_return_check(&self.stream, self.consumer.as_str(), self.original)
+    }
 }
 
-/// The reason to skip a dead letter whose [return](DeadLetter::return_call) has failed. Other errors may affect all of them.
+/// The reason to skip a dead letter whose [`Return`] has failed. Other errors may affect all of them.
 #[must_use]
 pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
     match err_code {
-        code::NO_MESSAGE_FOUND | code::STREAM_NOT_FOUND => {
-            Some("its original is no longer stored, so it can only be published again for all consumers")
-        }
+        code::NO_MESSAGE_FOUND | code::STREAM_NOT_FOUND => Some(ORIGINAL_IS_GONE),
         code::CONSUMER_NOT_FOUND => Some("its consumer no longer exists"),
         INVALID_RESET => Some(description),
         _ => None,
@@ -103,8 +125,7 @@ pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
 }
 
 /// Whether a stream can remove a message by itself that a consumer still needs.
-#[must_use]
-pub fn may_remove_unfinished(config: &StreamConfig) -> bool {
+fn may_remove_unfinished(config: &StreamConfig) -> bool {
     let evicts = config.discard == DiscardPolicy::Old && (config.max_msgs > 0 || config.max_bytes > 0);
     let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
     let expires = !config.max_age.is_zero() || config.allow_msg_ttl;
@@ -120,22 +141,9 @@ pub enum Unfinished {
     /// The consumer has no receipt for the return.
     #[error("it has failed again without a new dead letter, or its consumer was reset or created again")]
     Unrecorded,
-    /// The [check](DeadLetter::check_call) has failed, as it does once the original is gone.
+    /// The [check](Return::check) has failed, as it does once the original is gone.
     #[error("it is not known whether a worker has finished the original: {0}")]
     Unknown(String),
-}
-
-impl Unfinished {
-    /// Reads the result of a check. `None` if the consumer has settled the original, which was still stored.
-    #[must_use]
-    pub fn after_check(result: Result<Returned, impl std::fmt::Display>) -> Option<Self> {
-        match result {
-            Ok(Returned { finished: true, .. }) => None,
-            Ok(Returned { duplicate: true, .. }) => Some(Self::Pending),
-            Ok(_) => Some(Self::Unrecorded),
-            Err(error) => Some(Self::Unknown(error.to_string())),
-        }
-    }
 }
 
 impl<'a> DeadLetter<'a> {
@@ -163,15 +171,13 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The stream that had the message. It may have been deleted since.
-    #[must_use]
-    pub fn origin(&self) -> Option<StreamName> {
+    fn origin(&self) -> Option<StreamName> {
         StreamName::parse(self.header.get_str(STREAM)?).ok()
     }
 
     /// The consumer without which the message would be lost, given the retention of its [origin](Self::origin), and the reason
     /// to report if that consumer does not exist.
-    #[must_use]
-    pub fn required_consumer(&self, retention: RetentionPolicy) -> Option<(ConsumerName, Skip)> {
+    fn required_consumer(&self, retention: RetentionPolicy) -> Option<(ConsumerName, Skip)> {
         let consumer = ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?;
         if self.header.get(TRIGGER).is_some() {
             return Some((consumer.clone(), Skip::TriggerDeleted(consumer)));
@@ -185,41 +191,12 @@ impl<'a> DeadLetter<'a> {
         self.header.get_str(TRIGGER)
     }
 
-    /// Whether it is a trigger's, and its original is returned even if the user has not asked for that.
-    #[must_use]
-    pub fn prefers_return(&self) -> bool {
-        self.header.get(RETURN).is_some()
-    }
-
-    /// Whether a return with this response must be repeated. A trigger acknowledges an event after it has stored the letter, so
-    /// an event that is still open may never be delivered again.
-    #[must_use]
-    pub fn is_ahead(&self, returned: Returned) -> bool {
-        self.prefers_return() && returned.duplicate && !returned.finished
-    }
-
-    /// The request that returns the original to the failed consumer. `None` if publishing is the way to that consumer: in a work
-    /// queue, which has removed the original and gives a subject to one consumer, for connectors, and for triggers below level 6.
+    /// The return of its original. `None` if publishing is the way to the failed consumer: in a work queue, which has removed the
+    /// original and gives a subject to one consumer, for connectors, and for trigger letters from before level 6.
     ///
     /// A letter that `awaits_worker` may be left from an earlier redrive, so its job is not returned if that has finished it.
     #[must_use]
-    pub fn return_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
-        let (stream, consumer, original) = self.original(origin, awaits_worker)?;
-        Some(call::consumer_return(&stream, consumer.as_str(), original))
-    }
-
-    /// The request that gets the same response as the [return](Self::return_call), and changes nothing.
-    #[must_use]
-    pub fn check_call(&self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Call<Returned>> {
-        let (stream, consumer, original) = self.original(origin, awaits_worker)?;
-        Some(call::consumer_return_check(&stream, consumer.as_str(), original))
-    }
-
-    fn original(
-        &self,
-        origin: Option<&StreamConfig>,
-        awaits_worker: bool,
-    ) -> Option<(String, ConsumerName, Original)> {
+    pub fn to_return(self, origin: Option<&StreamConfig>, awaits_worker: bool) -> Option<Return> {
         let (stream, consumer) = (self.origin()?, ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?);
         let stream = match origin {
             Some(origin) if origin.retention == RetentionPolicy::WorkQueue => return None,
@@ -228,25 +205,19 @@ impl<'a> DeadLetter<'a> {
             _ => stream.as_str().to_owned(),
         };
         let only = Seq(self.header.get_str("Levee-Dead-Sequence")?.parse().ok()?);
-        if let Some((time, mark)) = self.header.get_str(RETURN).and_then(|value| value.split_once(' ')) {
-            let (time, letter_mark) = (Timestamp::parse(time).ok()?, mark.parse().ok());
-            return Some((stream, consumer, Original { only, time, letter_mark }));
-        }
-        let time = Timestamp::parse(self.header.get_str("Levee-Dead-Time")?).ok()?;
-        Some((stream, consumer, Original { only, time, letter_mark: self.mark().filter(|_| awaits_worker) }))
+        let of_trigger = self.header.get_str(RETURN);
+        let (time, letter_mark) = match of_trigger.and_then(|value| value.split_once(' ')) {
+            Some((time, mark)) => (time, mark.parse().ok()),
+            None => (self.header.get_str("Levee-Dead-Time")?, self.mark().filter(|_| awaits_worker)),
+        };
+        let original = Original { only, time: Timestamp::parse(time).ok()?, letter_mark };
+        Some(Return { stream, consumer, original, is_optional: of_trigger.is_some() })
     }
 
     /// The id of a letter whose message had been returned ends with `.r` and the mark of that return.
     fn mark(&self) -> Option<u64> {
         let (_, last) = self.header.get_str("Nats-Msg-Id")?.strip_prefix("levee.dead.")?.rsplit_once('.')?;
         last.strip_prefix('r').map_or(Some(0), |mark| mark.parse().ok())
-    }
-
-    /// The reason to skip this dead letter if its [required consumer](Self::required_consumer) would not get it.
-    #[must_use]
-    pub fn skip_for(&self, consumer: &ConsumerInfo) -> Option<String> {
-        (!self.matches(consumer.config.as_ref()?))
-            .then(|| format!("the filters of consumer '{}' no longer match its subject", consumer.name))
     }
 
     fn matches(&self, config: &ConsumerConfig) -> bool {
@@ -275,12 +246,11 @@ impl<'a> DeadLetter<'a> {
     ///
     /// `origin` is the original stream if it still exists. No other stream then accepts the message: its subject may have been
     /// made by a transform, or be that of a stream from which it was copied.
-    #[must_use]
-    pub fn header(&self, id: &str, origin: Option<&StreamName>) -> Vec<u8> {
+    fn header(&self, id: &str, origin: Option<&str>) -> Vec<u8> {
         let mut header = HeaderBuilder::new();
         header.push("Nats-Msg-Id", id).push(fsync::HEADER, fsync::ALWAYS);
         if let Some(origin) = origin {
-            header.push("Nats-Expected-Stream", origin.as_str());
+            header.push("Nats-Expected-Stream", origin);
         }
         let mut block = header.finish();
         // The empty line that ends the block moves behind the original lines.
@@ -291,12 +261,6 @@ impl<'a> DeadLetter<'a> {
         }
         block.extend_from_slice(CRLF);
         block
-    }
-
-    /// The reason to skip this dead letter if a stream has rejected it with this error. Other errors may affect all dead letters.
-    #[must_use]
-    pub fn skip_after(&self, err_code: u16) -> Option<Skip> {
-        (err_code == code::STREAM_NOT_MATCH).then(|| Skip::OtherStream(self.subject_text()))
     }
 }
 
@@ -340,9 +304,8 @@ mod tests {
             b"Z: 1\r\nLevee-Dead-Subject: a\r\nN\xe4me:Jos\xe9 \r\nnats-rollup: all\r\nZ:  2\r\n\
               levee-dead-Nats-Msg-Id: mine\r\nNats-Msg-Id: levee.dead.x\r\n",
         );
-        let origin = StreamName::parse("S").unwrap();
 
-        let header = DeadLetter::parse(&stored).unwrap().header("id", Some(&origin));
+        let header = DeadLetter::parse(&stored).unwrap().header("id", Some("S"));
 
         let expected = b"Nats-Msg-Id: id\r\nLevee-Fsync: always\r\nNats-Expected-Stream: S\r\nZ: 1\r\nN\xe4me:Jos\xe9 \r\nZ:  2\r\n";
         assert_eq!(header, block(expected));
@@ -379,14 +342,5 @@ mod tests {
             reason("Levee-Trigger: c\r\n", RetentionPolicy::Limits),
             Some(Skip::TriggerDeleted(name()))
         );
-    }
-
-    #[test]
-    fn only_a_rejection_by_another_stream_is_a_reason_to_skip() {
-        let stored = block(b"Levee-Dead-Subject: a\r\n");
-        let letter = DeadLetter::parse(&stored).unwrap();
-
-        assert_eq!(letter.skip_after(code::STREAM_NOT_MATCH), Some(Skip::OtherStream("a".to_owned())));
-        assert_eq!(letter.skip_after(code::WRONG_LAST_SEQUENCE), None);
     }
 }

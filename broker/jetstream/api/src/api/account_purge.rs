@@ -1,4 +1,4 @@
-//! `$JS.API.ACCOUNT.PURGE.*`: deletes all streams of an account, with their consumers, and its gateway resources with their secrets.
+//! `$JS.API.ACCOUNT.PURGE.*`: deletes all streams of an account, with their consumers, and its event gateway resources with their secrets.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_broker_core::meta::MetaReply;

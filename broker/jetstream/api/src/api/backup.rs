@@ -20,7 +20,6 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::PARTITIONS_MAX;
 use levee_replica::stream::remote_info;
@@ -121,8 +120,8 @@ async fn contents(cx: &Context<'_>) -> ApiResult {
             domain: cx.jetstream.nodes.domain().to_owned(),
             streams: streams.map(|stream| stream.config.name.clone()).collect(),
             resources: meta.resources_to_back_up(cx.account).count(),
-            can_replace: meta.level() >= FeatureLevel::V4,
-            can_leave_gap: meta.level() >= FeatureLevel::V7,
+            can_replace: true,
+            can_leave_gap: true,
         }
     });
     Ok(cx.request.endpoint.success(&contents))
@@ -131,7 +130,6 @@ async fn contents(cx: &Context<'_>) -> ApiResult {
 /// Succeeds again if it is repeated.
 async fn replace(cx: &Context<'_>) -> ApiResult {
     let (server, meta, name) = (&cx.jetstream.server, cx.jetstream.nodes.meta(), cx.stream()?);
-    meta.read(|meta| meta.require_level("the replacement of a stream", FeatureLevel::V4))?;
     let ReplaceRequest { staged } = body(cx)?;
     if staged.len() > PARTITIONS_MAX as usize {
         return Err(ApiError::bad_request());
@@ -198,7 +196,7 @@ async fn in_account(cx: &Context<'_>) -> ApiResult {
     // In its own account, a user would get around the permissions for the enclosed subject.
     let (subject, _) = request.filter(|_| account != *cx.account).ok_or_else(ApiError::bad_request)?;
     let client = ClientInfo { acc: account.to_string(), ..cx.client.clone() };
-    internal::exchange(cx.jetstream, (&account, &client), &subject, cx.body).await
+    internal::exchange(cx.jetstream, &account, &client, &subject, cx.body).await
 }
 
 /// The subject and endpoint of the request that the system account makes in another one.
@@ -251,12 +249,11 @@ async fn report(cx: &Context<'_>) -> ApiResult {
     let (Report { is_complete }, now) = (body(cx)?, cx.jetstream.server.clock().now());
     let VerificationReport { verified } = body(cx)?;
     let change = cx.jetstream.nodes.meta().read(|meta| {
-        meta.require_level("the metric for the age of a backup", FeatureLevel::V3)?;
         if let Some(verification) = &verified {
-            return Ok(Some(meta.record_verification(verification)));
+            return Some(meta.record_verification(verification));
         }
-        Ok::<_, ApiError>((is_complete || meta.last_backup().is_none()).then(|| meta.record_backup(now)))
-    })?;
+        (is_complete || meta.last_backup().is_none()).then(|| meta.record_backup(now))
+    });
     if let Some(change) = change {
         resources::change(&cx.jetstream.nodes, change).await?;
     }

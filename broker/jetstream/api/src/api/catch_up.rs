@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use levee_broker_core::stream::StreamMachine;
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::command::StreamCommand;
@@ -26,7 +27,12 @@ pub(super) async fn before(cx: &Context<'_>) {
             wait_for_acks(cx, &led).await;
             if counts_messages(cx.request.endpoint) {
                 ticker::remove_expired(&led.replica, cx.jetstream.server.clock()).await;
-                led.replica.settle_counts().await;
+                // A purge is acknowledged after its sweep, so a stream's info is current without it. A rollup is not.
+                let awaited = match cx.request.endpoint {
+                    Endpoint::StreamInfo => StreamMachine::last_rollup,
+                    _ => StreamMachine::last_purge,
+                };
+                led.replica.settle_counts(awaited).await;
             }
         };
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;

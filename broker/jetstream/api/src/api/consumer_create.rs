@@ -8,7 +8,6 @@ use levee_broker_core::mirror::terms;
 use levee_broker_core::stream::Reply;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::kept_options::keeps;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, envelope, key_token,
 };
@@ -46,7 +45,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     // Only a request that names the whole stream makes a consumer span its partitions.
     request.config.set_span(None);
     let name = given.clone().unwrap_or_else(generate_name);
-    let mut info = create_making_room(cx, &led, request, (&name, given.as_ref())).await?;
+    let mut info = create_making_room(cx, &led, request, &name, given.as_ref()).await?;
     if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
         sourcing::show_origin(config, &led, page);
     }
@@ -58,17 +57,18 @@ async fn create_making_room(
     cx: &Context<'_>,
     led: &LeaderHandle,
     request: ConsumerCreateRequest,
-    names: (&ConsumerName, Option<&ConsumerName>),
+    name: &ConsumerName,
+    given: Option<&ConsumerName>,
 ) -> Result<ConsumerInfo, ApiError> {
     if !led.has_deleted_abandoned_consumers() {
-        match create(cx, led, request.clone(), names).await {
+        match create(cx, led, request.clone(), name, given).await {
             Err(error) if error == ApiError::maximum_consumers_reached() => {}
             result => return result,
         }
         let deleted = led.delete_abandoned_consumers().await;
         deleted.map_err(|error| unavailable::failed("deleting abandoned consumers", &error))?;
     }
-    create(cx, led, request, names).await
+    create(cx, led, request, name, given).await
 }
 
 /// The name of a consumer whose request has none.
@@ -81,10 +81,11 @@ pub(super) async fn create(
     cx: &Context<'_>,
     led: &LeaderHandle,
     mut request: ConsumerCreateRequest,
-    (name, given): (&ConsumerName, Option<&ConsumerName>),
+    name: &ConsumerName,
+    given: Option<&ConsumerName>,
 ) -> Result<ConsumerInfo, ApiError> {
     let action = request.action;
-    let options = OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
+    let options = OptionChange::of_consumer(cx, led, name, &mut request.config);
     let (mut config, tier) = validated(cx, led, name, request)?;
     let guard = options.lock(cx).await?;
     // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated
@@ -93,7 +94,7 @@ pub(super) async fn create(
         Some(given) if config.is_push() => Some(led.leader.claim(given).ok_or_else(ApiError::not_available)?),
         _ => None,
     };
-    let default_max = admitted(cx, led, (name, &config), tier)?;
+    let default_max = admitted(cx, led, name, &config, tier)?;
     let is_restarted = sourcing::is_restarted(&config);
     let resumes_watcher = declarations::resumes_watcher(&config);
     config.store_metadata();
@@ -106,9 +107,6 @@ pub(super) async fn create(
     };
     let decided = unchanged::decide_consumer(cx.jetstream, led, &command).await;
     drop((claim, guard));
-    if matches!(decided, Ok(Reply::Consumer(_))) {
-        options.report(cx, led.replica.group().id());
-    }
     let info =
         match decided {
             Ok(Reply::Consumer(consumer)) if consumer.created => {
@@ -153,7 +151,7 @@ pub(super) fn validated(
     name: &ConsumerName,
     mut request: ConsumerCreateRequest,
 ) -> Result<(ConsumerConfig, usize), ApiError> {
-    declarations::fit_consumer(cx, (led, name), &mut request);
+    declarations::fit_consumer(cx, led, name, &mut request);
     let mut config = request.config;
     stream_create::check_replicas(cx, config.num_replicas)?;
     stream_create::check_wildcards(config.filter_subjects.iter())?;
@@ -165,7 +163,6 @@ pub(super) fn validated(
     let tier = consumer_tiers::tier_of(&cx.jetstream.server.accounts(), cx.account, &config, &stream);
     let limits = cx.limits(tier);
     config.apply_defaults_and_validate(&stream, &limits, adjust)?;
-    stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
     led.replica.read(|machine, _| {
         let existing = machine.consumer(name).map(|ledger| ledger.config());
         // The key of an existing consumer cannot change, and its application must still be able to start.
@@ -194,7 +191,7 @@ fn keeps_dead_letter(led: &LeaderHandle, name: &ConsumerName, subject: &str) -> 
     led.replica.read(|machine, _| {
         let Some(ledger) = machine.consumer(name) else { return false };
         let stored = ledger.config().extensions().unwrap_or_default().dead_letter;
-        keeps(&ledger.config().metadata) && stored.as_deref() == Some(subject)
+        stored.as_deref() == Some(subject)
     })
 }
 
@@ -202,7 +199,8 @@ fn keeps_dead_letter(led: &LeaderHandle, name: &ConsumerName, subject: &str) -> 
 pub(super) fn admitted(
     cx: &Context<'_>,
     led: &LeaderHandle,
-    (name, config): (&ConsumerName, &ConsumerConfig),
+    name: &ConsumerName,
+    config: &ConsumerConfig,
     tier: usize,
 ) -> Result<i64, ApiError> {
     let moved = led.replica.read(|machine, _| {
@@ -216,7 +214,7 @@ pub(super) fn admitted(
     }) {
         return Err(ApiError::consumer_name_in_use());
     }
-    led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (name, config), tier))
+    led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, name, config, tier))
 }
 
 /// The error for a failed create. Without an explicit name, one that may have committed is not retried: the

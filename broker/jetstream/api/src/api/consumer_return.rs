@@ -3,7 +3,6 @@
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest, Returned};
 use levee_protocol::api::{ApiError, MessageSelector};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::Record;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure};
@@ -40,10 +39,6 @@ pub(super) async fn check(cx: &Context<'_>, ReturnCheckRequest(original): Return
 }
 
 async fn find_original(cx: &Context<'_>, original: Original) -> Result<Record, ApiError> {
-    cx.jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("returning a message to one consumer", FeatureLevel::V5))?;
     let record = message::find(cx, MessageSelector::Seq(original.only), None).await?;
     if record.timestamp != original.time {
         return Err(ApiError::no_message_found());

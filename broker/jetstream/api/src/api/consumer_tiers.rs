@@ -13,7 +13,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_config::account::Accounts;
 use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 
 use crate::JetStream;
@@ -41,7 +40,8 @@ pub(super) fn tier_of(
 pub(super) fn default_max(
     cx: &Context<'_>,
     machine: &StreamMachine,
-    (name, config): (&ConsumerName, &ConsumerConfig),
+    name: &ConsumerName,
+    config: &ConsumerConfig,
     tier: usize,
 ) -> Result<i64, ApiError> {
     let accounts = cx.jetstream.server.accounts();
@@ -74,10 +74,7 @@ pub(super) type Counts = BTreeMap<usize, u64>;
 pub(super) async fn counts(jetstream: &JetStream, groups: Vec<GroupId>) -> BTreeMap<GroupId, Counts> {
     let mut by_leader: BTreeMap<NodeId, Vec<GroupId>> = BTreeMap::new();
     for group in groups {
-        let leader = jetstream.server.directory().leader(group);
-        if let Some(leader) =
-            leader.filter(|leader| jetstream.nodes.peers().supports(*leader, FeatureLevel::V3))
-        {
+        if let Some(leader) = jetstream.server.directory().leader(group) {
             by_leader.entry(leader).or_default().push(group);
         }
     }

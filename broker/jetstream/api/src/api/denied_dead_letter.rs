@@ -23,7 +23,8 @@ const MARK: &[u8] = b"NATS/1.0\r\nLevee-Dead-Letter-Denied: true\r\n";
 /// The error response, unless the subject is permitted or already stored: an application must still be able to start.
 pub(super) async fn refusal(
     jetstream: &Arc<JetStream>,
-    (from, caller): (&ClientInfo, Caller<'_>),
+    from: &ClientInfo,
+    caller: Caller<'_>,
     batch: &Inbound,
     item: &InboundItem,
 ) -> Option<Vec<u8>> {
@@ -125,8 +126,7 @@ async fn stored(
 
 async fn read<T>(jetstream: &Arc<JetStream>, caller: Caller<'_>, info: Call<T>) -> Result<T, ApiError> {
     let subject = info.target.subject();
-    let response =
-        internal::exchange(jetstream, (caller.account, caller.client), &subject, &info.body).await?;
+    let response = internal::exchange(jetstream, caller.account, caller.client, &subject, &info.body).await?;
     info.decode(&response).map_err(|error| match error {
         ResponseError::Api(error) => error,
         ResponseError::Malformed(_) => ApiError::not_available(),

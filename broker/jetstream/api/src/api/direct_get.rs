@@ -1,7 +1,7 @@
 //! `$JS.API.DIRECT.GET.*`: raw messages with their origin in headers, for streams that allow it.
 //!
 //! Answered by the stream's leader once a quorum has confirmed it ([`read_queue`]), so gets are linearizable; nats-server lets
-//! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, is deleted, or is elsewhere.
+//! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum or is elsewhere.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,7 +23,9 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use levee_raft::Confirmation;
 use levee_replica::stream::members::has_quorum;
 use levee_replica::stream::read_queue::{Full, Load};
-use levee_replica::stream::reads::{Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired};
+use levee_replica::stream::reads::{
+    Lookup, LookupFailed, check_not_fenced, filters, find_with_expired, is_expired, replace_expired,
+};
 use levee_replica::stream::{LeaderHandle, Replica};
 use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use levee_runtime::blocking::run_blocking;
@@ -88,7 +90,11 @@ fn mirrors(
     let external = machine.external_mirrors_of(account, origin);
     let external = external
         .filter(|mirror| !mirror.restoring && machine.whole_config(account, origin.as_str()).is_none());
-    let mirrors = known_mirrors(machine, account, origin).chain(external);
+    // Group ids ascend. A mirror that is older than its origin may hold the messages of a deleted stream of that name.
+    let own = own(machine, account, origin);
+    let local = known_mirrors(machine, account, origin)
+        .filter(move |mirror| own.is_some_and(|own| own < mirror.group));
+    let mirrors = local.chain(external);
     mirrors.filter(|mirror| mirror.config.mirror_direct).map(|mirror| mirror.group)
 }
 
@@ -116,7 +122,7 @@ pub(super) fn take(
     let quorum = Quorum::of(led, confirmation);
     if read_queue::may_bypass(led, quorum) {
         let now = led.replica.now(jetstream.server.clock());
-        match serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), (batch, item), now) {
+        match serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), batch, item, now) {
             Served::Done => return Load::Low,
             Served::NeedsRepair => {
                 waiting_get::wait(
@@ -154,7 +160,8 @@ pub(super) fn serve(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     route: &mut RouteBatch,
-    (batch, item): (&Inbound, &InboundItem),
+    batch: &Inbound,
+    item: &InboundItem,
     now: Timestamp,
 ) -> Served {
     let Some(request) = parse(jetstream, batch.subject(item)) else { return Served::Done };
@@ -176,14 +183,15 @@ pub(super) fn serve(
                 &jetstream,
                 &replica,
                 &mut jetstream.server.router().batch(),
-                (wanted, replica.ticked()),
+                wanted,
+                replica.ticked(),
                 &to,
             );
             drop(turn);
         });
         Served::Done
     } else {
-        answer_or_wait(jetstream, replica, route, (wanted, now), to)
+        answer_or_wait(jetstream, replica, route, wanted, now, to)
     }
 }
 
@@ -198,11 +206,12 @@ fn answer_or_wait(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     route: &mut RouteBatch,
-    (wanted, now): (Result<GetRequest, DirectStatus>, Timestamp),
+    wanted: Result<GetRequest, DirectStatus>,
+    now: Timestamp,
     to: &[u8],
 ) -> Served {
     let mut progress = Progress::default();
-    let mut wait = match answer(jetstream, replica, route, (&wanted, &mut progress), now, to) {
+    let mut wait = match answer(jetstream, replica, route, &wanted, &mut progress, now, to) {
         Ok(()) => return Served::Done,
         Err(Wait::Repair(_)) => return Served::NeedsRepair,
         Err(Wait::Tick) => return Served::NeedsTick,
@@ -234,7 +243,8 @@ fn answer_or_wait(
                         &jetstream,
                         &replica,
                         &mut jetstream.server.router().batch(),
-                        (&wanted, &mut progress),
+                        &wanted,
+                        &mut progress,
                         now,
                         &to,
                     )
@@ -290,7 +300,8 @@ fn answer(
     jetstream: &JetStream,
     replica: &Replica,
     route: &mut RouteBatch,
-    (wanted, progress): (&Result<GetRequest, DirectStatus>, &mut Progress),
+    wanted: &Result<GetRequest, DirectStatus>,
+    progress: &mut Progress,
     now: Timestamp,
     to: &[u8],
 ) -> Result<(), Wait> {
@@ -410,17 +421,18 @@ impl GetResponder<'_> {
             (DirectGet::MultiLast { filters, from, up_to, batch, max_bytes }, None) => {
                 let filters: Vec<Filter> = filters.iter().map(Filter::parse).collect::<Result<_, _>>()?;
                 let bounds = Bounds::new(*batch, *max_bytes, sent_bytes_max);
-                self.multi_last(replica, &filters, (*from, *up_to), bounds, collected)?
+                self.multi_last(replica, &filters, *from, *up_to, bounds, collected)?
             }
         };
         let no_header = no_header && batch.up_to.is_none();
-        self.run(replica, (begun.insert(batch), pacing), no_header)
+        self.run(replica, begun.insert(batch), pacing, no_header)
     }
 
     fn run(
         &mut self,
         replica: &Replica,
-        (batch, pacing): (&mut Batch, &mut Pacing),
+        batch: &mut Batch,
+        pacing: &mut Pacing,
         no_header: bool,
     ) -> Result<(), Refused> {
         while batch.next.is_some() || !batch.unsent.is_empty() {
@@ -458,7 +470,8 @@ impl GetResponder<'_> {
         &self,
         replica: &Replica,
         filters: &[Filter],
-        (from, up_to): (Seq, UpTo),
+        from: Seq,
+        up_to: UpTo,
         bounds: Bounds,
         collected: &Collected,
     ) -> Result<Batch, Refused> {
@@ -484,9 +497,9 @@ impl GetResponder<'_> {
         let (now, needs_second_read) = (replica.ticked(), Cell::new(false));
         let read = |seq| {
             collected.read(replica, |machine, view| {
-                let record = find(machine, view, &MessageSelector::Seq(seq))?;
-                let is_expired = |record: &Record| machine.is_expired(seq, &record.borrowed(), now);
-                needs_second_read.update(|needs| needs || record.as_ref().map_or(is_now, is_expired));
+                let record = find_with_expired(machine, view, &MessageSelector::Seq(seq))?;
+                let has_expired = |record: &Record| is_expired(machine, record, now);
+                needs_second_read.update(|needs| needs || record.as_ref().map_or(is_now, has_expired));
                 Ok(record)
             })
         };
@@ -506,8 +519,8 @@ impl GetResponder<'_> {
                     return Err(DirectStatus::NoResults.into());
                 }
                 unexpired.retain(|seq| *seq >= from);
-                let records =
-                    bounds.read(&unexpired, |seq| find(machine, view, &MessageSelector::Seq(seq)))?;
+                let records = bounds
+                    .read(&unexpired, |seq| find_with_expired(machine, view, &MessageSelector::Seq(seq)))?;
                 seqs = unexpired;
                 Ok(records)
             })?;
@@ -576,7 +589,7 @@ pub(super) fn look_up(
     run_in_steps(permits, || {
         replica.try_read_messages(|machine, view| {
             let found = |record: Record| Found {
-                is_expired: ticked < now && machine.is_expired(record.seq, &record.borrowed(), now),
+                is_expired: ticked < now && is_expired(machine, &record, now),
                 record,
             };
             Ok(lookup.step(machine, view)?.map_break(|record| record.map(found)))
@@ -694,7 +707,7 @@ impl Batch {
             && self.bytes < bytes_max
             && let Some(from) = self.next.take()
         {
-            let found = machine.next_match(&self.filters, from, &portion);
+            let found = machine.visible_with_expired().next_match(&self.filters, from, &portion);
             if let Some(next) = portion.resume_at() {
                 self.next = Some(next);
                 break;
@@ -712,7 +725,7 @@ impl Batch {
                 found => found?,
             };
             let Some(record) = found.filter(|record| record.seq <= self.last) else { break };
-            if machine.is_expired(record.seq, &record.borrowed(), self.now) {
+            if is_expired(machine, &record, self.now) {
                 skipped += 1;
                 self.expired += 1;
                 self.next = Some(record.seq.next());
@@ -818,7 +831,15 @@ mod tests {
         for config in [origin, mirror] {
             let (account, config, alive) = (account.clone(), Box::new(config), alive.clone());
             let limits = AccountLimits::default();
-            let create = MetaCommand::CreateStream { now, account, config, alive, limits, restoring: true };
+            let create = MetaCommand::CreateStream {
+                now,
+                account,
+                config,
+                alive,
+                limits,
+                restoring: true,
+                has_default_replicas: false,
+            };
             machine.apply(2, &create);
         }
         let readable = |machine: &MetaMachine| {

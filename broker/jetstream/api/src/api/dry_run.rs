@@ -8,7 +8,6 @@ use std::time::Duration;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_protocol::api::dry_run::{Declaration, DryRun, DryRunOutcome};
 use levee_protocol::api::endpoints::{Endpoint, Request};
-use levee_protocol::api::options::Scope;
 use levee_protocol::api::{Adjust, ApiError, ConsumerConfig};
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::clock;
@@ -22,7 +21,6 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 const NEW_STREAMS_MAX: u64 = 4096;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    site::require_level(cx)?;
     let DryRun { declare: declarations } = cx.decode()?;
     let mut copy = cx.jetstream.nodes.meta().read(|meta| meta.copy_with_nodes(cx.account));
     let (begun, first_group) = (clock::monotonic(), copy.next_group());
@@ -61,17 +59,17 @@ async fn try_stream(
     }
     let endpoint = if exists { Endpoint::StreamUpdate } else { Endpoint::StreamCreate };
     let cx = &Context { request: Request { endpoint, stream, ..cx.request }, body: body.as_bytes(), ..*cx };
-    let (config, _) = stream_create::requested_config(cx).await?;
+    let (config, count, _) = stream_create::requested_config(cx).await?;
     let (command, shortage) = if exists {
         stream_update::check_standby(cx, &config)?;
         let whole = stream_update::check(cx, &config).await?;
         if stream_update::reserves_more(cx, &whole) {
             drop(stream_create::check_reservation(cx, &whole).await?);
         }
-        stream_update::command(cx, config)?
+        stream_update::command(cx, config, count)?
     } else {
         Box::pin(site::check_new_standby(cx, &config)).await?;
-        stream_create::command(cx, config, false)?
+        stream_create::command(cx, config, count, false)?
     };
     match run_blocking(|| copy.apply(0, &command)) {
         MetaReply::Rejected(error) => Err(shortage.explain(error)),
@@ -79,18 +77,14 @@ async fn try_stream(
     }
 }
 
-/// Checks the server's limits and level. The client compares the consumer with those that exist.
+/// Checks the server's limits. The client compares the consumer with those that exist.
 fn try_consumer(cx: &Context<'_>, copy: &MetaMachine, declaration: &Declaration) -> Result<(), ApiError> {
     let mut config: ConsumerConfig =
         serde_json::from_value(declaration.config.clone()).map_err(ApiError::invalid_json)?;
     // This server may not have heard of a new stream yet.
     let stream = copy.whole_config(cx.account, &declaration.stream).ok_or_else(ApiError::not_available)?;
-    for option in config.metadata.keys().filter_map(|key| Scope::Consumer.find(key)) {
-        copy.require_level(&format!("metadata {}", option.key), option.level)?;
-    }
     stream_create::check_replicas(cx, config.num_replicas)?;
     stream_create::check_wildcards(config.filter_subjects.iter())?;
     let tier = consumer_tiers::tier_of(&cx.jetstream.server.accounts(), cx.account, &config, stream);
-    config.apply_defaults_and_validate(stream, &cx.limits(tier), Adjust::Silently)?;
-    stream_create::check_partial_overlap(cx, &config.filter_subjects)
+    config.apply_defaults_and_validate(stream, &cx.limits(tier), Adjust::Silently)
 }

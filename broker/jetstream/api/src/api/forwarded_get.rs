@@ -1,7 +1,7 @@
 //! Hot path: a follower sends its [`Confirmation`] with each get that it forwards, which saves the leader a probe
 //! (broker/design/reads.md). It reads its vote once for each get, and only after that get has arrived.
 //!
-//! The confirmation travels where no client can write, and where earlier releases ignore it: after a direct get as an item without
+//! The confirmation travels where no client can write: after a direct get as an item without
 //! a subject, and with `STREAM.MSG.GET` as a field of the caller's description ([`peer_call`](super::peer_call)).
 
 use std::sync::Arc;
@@ -22,7 +22,8 @@ pub(super) fn encode(
     jetstream: &JetStream,
     account: &AccountName,
     group: GroupId,
-    (batch, item): (&Inbound, &InboundItem),
+    batch: &Inbound,
+    item: &InboundItem,
 ) -> Bytes {
     let confirmation = of_replica(jetstream, group).map(|confirmation| confirmation.encode());
     forward::encode_with_trailer(account, group, &batch.only(item), confirmation.as_deref())
@@ -51,7 +52,8 @@ fn of_replica(jetstream: &JetStream, group: GroupId) -> Option<Confirmation> {
 pub(super) async fn answer(
     jetstream: &Arc<JetStream>,
     Caller { account, client }: Caller<'_>,
-    (subject, body): (&[u8], &[u8]),
+    subject: &[u8],
+    body: &[u8],
     confirmation: Confirmation,
 ) -> Option<ApiResult> {
     let request = parse(jetstream, subject).filter(|request| request.endpoint == Endpoint::MessageGet)?;

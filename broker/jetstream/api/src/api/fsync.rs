@@ -2,11 +2,14 @@
 //!
 //! The default is written into a new stream's metadata, because replicas must agree on it whatever their configuration files say.
 
+use std::borrow::Cow;
+
+use levee_broker_core::meta::MetaMachine;
+use levee_broker_core::with_connector_mark;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::fsync::{self, BACKGROUND, KEY};
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::remote_info;
 
 use crate::api::context::Context;
@@ -16,10 +19,10 @@ use crate::api::stream_info::LIST_TIMEOUT;
 /// its stream again, also after the operator has withdrawn the default.
 pub(super) fn add_default(cx: &Context<'_>, config: &mut StreamConfig) {
     let is_default = cx.jetstream.server.fsync_policy().defaults_to_background(cx.account)
-        && fsync::allows_background(config);
+        && fsync::allows_background(&marked(cx, config));
     let value =
         cx.jetstream.nodes.meta().read(|meta| match meta.whole_config(cx.account, cx.request.stream) {
-            None => (is_default && meta.level() >= FeatureLevel::V7).then(|| BACKGROUND.to_owned()),
+            None => is_default.then(|| BACKGROUND.to_owned()),
             Some(stored) => {
                 let is_kept = is_default || cx.request.endpoint == Endpoint::StreamCreate;
                 stored.metadata.get(KEY).filter(|_| is_kept).cloned()
@@ -38,18 +41,12 @@ pub(super) fn check(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), A
     if old.as_ref().is_some_and(|old| old.standby_of().is_some()) {
         drop_if_forbidden(cx, config);
     }
-    fsync::check(config, old.as_ref())?;
-    let value = config.metadata.get(KEY);
-    if value.is_some() && value != old.as_ref().and_then(|old| old.metadata.get(KEY)) {
-        cx.jetstream
-            .nodes
-            .meta()
-            .read(|meta| meta.require_level(&format!("metadata {KEY}"), FeatureLevel::V7))?;
-        if is_forbidden(cx, config) {
-            return Err(ApiError::stream_invalid_config(format_args!(
-                "metadata {KEY}={BACKGROUND} is forbidden in this account by the servers' `levee.require_fsync`"
-            )));
-        }
+    fsync::check(&marked(cx, config), old.as_ref().map(|old| marked(cx, old)).as_deref())?;
+    let is_changed = config.metadata.get(KEY) != old.as_ref().and_then(|old| old.metadata.get(KEY));
+    if is_changed && is_forbidden(cx, config) {
+        return Err(ApiError::stream_invalid_config(format_args!(
+            "metadata {KEY}={BACKGROUND} is forbidden in this account by the servers' `levee.require_fsync`"
+        )));
     }
     if let Some(advice) = fsync::advice(config).filter(|_| old.is_none()) {
         tracing::warn!("stream '{} > {}': {advice}", cx.account, config.name);
@@ -66,6 +63,11 @@ pub(super) fn drop_if_forbidden(cx: &Context<'_>, config: &mut StreamConfig) {
             "stream '{account} > {stream}' loses {KEY}={BACKGROUND}, which `levee.require_fsync` forbids here"
         );
     }
+}
+
+/// The configuration as the cluster's level understands it.
+fn marked<'a>(cx: &Context<'_>, config: &'a StreamConfig) -> Cow<'a, StreamConfig> {
+    with_connector_mark(config, cx.jetstream.nodes.meta().read(MetaMachine::level))
 }
 
 fn is_forbidden(cx: &Context<'_>, config: &StreamConfig) -> bool {

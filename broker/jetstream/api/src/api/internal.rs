@@ -16,7 +16,8 @@ use crate::api::{Caller, answer};
 /// Sends a request in the name of `client`, and returns the response as it is, even if that is an error.
 pub(super) fn exchange<'a>(
     jetstream: &'a Arc<JetStream>,
-    (account, client): (&'a AccountName, &'a ClientInfo),
+    account: &'a AccountName,
+    client: &'a ClientInfo,
     subject: &'a str,
     body: &'a [u8],
 ) -> BoxFuture<'a, Result<Vec<u8>, ApiError>> {
@@ -36,7 +37,7 @@ impl Responder for JetStream {
     ) -> BoxFuture<'a, Result<Vec<u8>, ApiError>> {
         Box::pin(async move {
             let client = ClientInfo { acc: account.as_str().to_owned(), ..ClientInfo::default() };
-            exchange(&self, (account, &client), subject, body).await
+            exchange(&self, account, &client, subject, body).await
         })
     }
 }

@@ -90,12 +90,10 @@ pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     let request: MessageDeleteRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let (now, seq) = (cx.jetstream.server.clock().now(), Seq(request.seq));
-    // Clients ask for the overwrite by default, so level 1 keeps deleting without it instead of refusing.
-    let erases = !request.no_erase && !led.replica.read(|machine, _| machine.level().is_v1());
-    let command = if erases {
-        StreamCommand::EraseMessage { now, seq }
-    } else {
+    let command = if request.no_erase {
         StreamCommand::DeleteMessage { now, seq }
+    } else {
+        StreamCommand::EraseMessage { now, seq }
     };
     match led.replica.commit(&command).await {
         Ok(Reply::Deleted) => Ok(cx.request.endpoint.success(&Done::OK)),

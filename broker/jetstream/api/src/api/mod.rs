@@ -19,6 +19,7 @@ mod consumer_reset;
 mod consumer_return;
 pub(crate) mod consumer_tiers;
 mod consumer_unpin;
+pub mod default_replicas;
 pub(crate) mod denied_dead_letter;
 mod direct_get;
 mod dry_run;
@@ -30,6 +31,7 @@ pub(crate) mod internal;
 mod message;
 mod moves;
 mod option_change;
+mod own_writes;
 mod partitioned;
 mod peer_call;
 mod peers;
@@ -137,10 +139,18 @@ pub(crate) fn accept(
 ) -> Option<BoxFuture<'static, ()>> {
     let (mut has_calls, mut dropped) = (false, 0);
     let mut messages = Inbound { chunk: batch.chunk.clone(), items: Vec::new() };
+    let (mut delayed_gets, mut waits) = (Vec::new(), Vec::new());
     for item in &batch.items {
         let Some(request) = parse(jetstream, batch.subject(item)) else { continue };
+        let writes = own_writes::wait(jetstream, from, &request);
         match request.endpoint {
-            Endpoint::ConsumerNext | Endpoint::DirectGet => messages.items.push(*item),
+            Endpoint::ConsumerNext | Endpoint::DirectGet => match writes {
+                Some(wait) => {
+                    delayed_gets.push(*item);
+                    waits.push(wait);
+                }
+                None => messages.items.push(*item),
+            },
             endpoint => {
                 let may_call = jetstream.server.accounts().may_request(&from.account, &request);
                 if !may_call && ignores_wrong_account(jetstream, &from.account, endpoint, batch.subject(item))
@@ -157,6 +167,9 @@ pub(crate) fn accept(
                 let begun = clock::monotonic();
                 tasks::spawn("api call", async move {
                     let _place = place;
+                    if let Some(writes) = writes {
+                        writes.await;
+                    }
                     let item = &call.items[0];
                     let subject = call.subject(item);
                     let client = advisory::client(&jetstream.nodes, &from);
@@ -168,7 +181,7 @@ pub(crate) fn accept(
                     };
                     let caller = Caller { account: &from.account, client: &client };
                     let refusal = match refusal.or(identity.refusal) {
-                        None => denied_dead_letter::refusal(&jetstream, (&from, caller), &call, item).await,
+                        None => denied_dead_letter::refusal(&jetstream, &from, caller, &call, item).await,
                         refusal => refusal,
                     };
                     let answer = match refusal {
@@ -183,7 +196,7 @@ pub(crate) fn accept(
                             &identity.header,
                             &answer,
                         );
-                        audit(&jetstream, &from.account, &client, (&call, item), &answer);
+                        audit(&jetstream, &from.account, &client, &call, item, &answer);
                     }
                 });
             }
@@ -200,8 +213,14 @@ pub(crate) fn accept(
             Routed::Congested(leader) => congested = Some(leader),
         }
     }
+    let routed = if waits.is_empty() {
+        None
+    } else {
+        own_writes::route_gets(jetstream, calls, from, Inbound { items: delayed_gets, ..batch }, waits)
+    };
     let relieved = if has_calls { calls.backpressure() } else { None };
-    relieved
+    routed
+        .or(relieved)
         .or_else(|| congested.map(read_queue::backpressure))
         .or_else(|| jetstream.nodes.peers().wait_for_drain(passed_on))
 }
@@ -223,7 +242,8 @@ fn audit(
     jetstream: &JetStream,
     account: &AccountName,
     client: &ClientInfo,
-    (call, item): (&Inbound, &InboundItem),
+    call: &Inbound,
+    item: &InboundItem,
     answer: &[u8],
 ) {
     let subject = call.subject(item);
@@ -232,7 +252,7 @@ fn audit(
         return;
     }
     if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
-        advisory::api_audit(&jetstream.server, account, client, subject, (call.payload(item), answer));
+        advisory::api_audit(&jetstream.server, account, client, subject, call.payload(item), answer);
     }
 }
 
@@ -496,7 +516,7 @@ fn meta_handler_node(jetstream: &JetStream) -> HandlerNode {
     let Some(group) = jetstream.nodes.meta().group() else { return HandlerNode::Unknown };
     let leadership = *group.leadership().borrow();
     match leadership.leader {
-        // The first leader of a cluster sets the feature level before it serves requests.
+        // The leader of a new or an old cluster raises the feature level before it serves requests.
         Some(_) if leadership.leading && !jetstream.nodes.meta().read(MetaMachine::is_level_pending) => {
             HandlerNode::Here
         }
@@ -655,7 +675,7 @@ fn stream_request(
     }
     if request.endpoint == Endpoint::ConsumerNext {
         let arrival = if is_from_client { Arrival::Client } else { Arrival::Forwarded };
-        let leader = jetstream.host.pulls().accept_from(client, account, &request, (batch, item), arrival);
+        let leader = jetstream.host.pulls().accept_from(client, account, &request, batch, item, arrival);
         return leader.map_or(Routed::Done, Routed::Forwarded);
     }
     // A peer names the group: a mirror that is led here may lack what the client has just written.
@@ -686,7 +706,7 @@ fn forward_to_leader(
     item: &InboundItem,
 ) -> Option<NodeId> {
     let leader = jetstream.server.directory().leader(group)?;
-    let frame = forwarded_get::encode(jetstream, account, group, (batch, item));
+    let frame = forwarded_get::encode(jetstream, account, group, batch, item);
     jetstream.nodes.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
 }
 
@@ -802,7 +822,7 @@ mod tests {
             let subject = endpoint.target(&["S", "C"]).subject();
 
             let (response, ()) =
-                tokio::join!(internal::exchange(&jetstream, (&account, &client), &subject, b""), async {
+                tokio::join!(internal::exchange(&jetstream, &account, &client, &subject, b""), async {
                     tokio::time::sleep(LIVENESS_POLL_INTERVAL).await;
                     jetstream.server.directory().leads(stream.group, 2, absent);
                 });
@@ -853,7 +873,7 @@ mod tests {
         jetstream.server.directory().leads(stream.group, 1, leader);
         jetstream.nodes.peers().meet_silent(leader, "n2", Bytes::new());
         let (account, client) = (AccountName::global(), ClientInfo::default());
-        let mut request = internal::exchange(&jetstream, (&account, &client), subject, b"");
+        let mut request = internal::exchange(&jetstream, &account, &client, subject, b"");
 
         for _ in 0..10 {
             jetstream.nodes.peers().link(leader).unwrap().mark_received();

@@ -4,21 +4,19 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::bucket::CONNECTORS_KEY;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, options_of};
-use levee_protocol::api::options::{CLEANUP_POLICY_KEY, INTERNAL, KEEP_KEY, Scope, Values};
-use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
+use levee_protocol::api::options::{KEEP_KEY, Values};
+use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY, SUSPENDED_SYNC_SITE_KEY, SYNC_SITE_KEY};
 use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig, fsync};
-use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{ConsumerName, GroupId};
+use levee_protocol::ids::ConsumerName;
 use levee_protocol::topic::PartitionName;
 use levee_replica::stream::LeaderHandle;
-use levee_runtime::clock;
 
 use crate::api::context::Context;
-use crate::options::{Dropped, OptionsGuard, Owner};
+use crate::options::OptionsGuard;
 
 /// After this long the dispatcher decides whether the client still waits.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,11 +24,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const OF_STANDBYS: [&str; 3] = [STANDBY_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
 /// The option that ends with a consumer's `backoff`.
 const OF_BACKOFF: &str = "levee.nak_uses_backoff";
-/// The most keys in a line of the log, and the most characters of each text that a client chose.
-const LOGGED_KEYS_MAX: usize = 16;
-const LOGGED_CHARS_MAX: usize = 64;
-/// A longer value is neither logged nor remembered.
-const VALUE_BYTES_MAX: usize = 4096;
 
 /// The effect of one request.
 pub(super) struct OptionChange<'a> {
@@ -39,8 +32,6 @@ pub(super) struct OptionChange<'a> {
     /// The stored options on which the request is based.
     before: Metadata,
     after: Metadata,
-    /// The options that the request removes without naming them.
-    dropped: Metadata,
     /// Whether the request names `levee.fsync`.
     names_fsync: bool,
 }
@@ -58,19 +49,21 @@ impl<'a> OptionChange<'a> {
             kept.retain(|key, _| !OF_STANDBYS.contains(&key.as_str()));
         }
         kept_options::merge(&mut config.metadata, &kept);
+        keep_connectors_mark(cx, config);
+        // Whoever sets or removes the mode has decided what a rejoin would.
+        if requested.contains_key(SYNC_SITE_KEY) {
+            config.metadata.remove(SUSPENDED_SYNC_SITE_KEY);
+        }
         if !requested.contains_key(fsync::KEY) {
             super::fsync::add_default(cx, config);
         }
         if let Some(value) =
             config.metadata.get(KEEP_KEY).filter(|value| before.get(KEEP_KEY) != Some(*value))
+            && !Values::FLAG.accepts(value)
         {
-            if !Values::FLAG.accepts(value) {
-                return Err(ApiError::stream_invalid_config(format_args!(
-                    "metadata {KEEP_KEY} must be \"true\" or \"false\""
-                )));
-            }
-            // An older meta leader would store the key and ignore it.
-            require_level(cx, KEEP_KEY, FeatureLevel::V5)?;
+            return Err(ApiError::stream_invalid_config(format_args!(
+                "metadata {KEEP_KEY} must be \"true\" or \"false\""
+            )));
         }
         Ok(Self::new(None, before, &requested, &config.metadata))
     }
@@ -78,9 +71,10 @@ impl<'a> OptionChange<'a> {
     /// Adds the kept options to a consumer's requested configuration.
     pub(super) fn of_consumer(
         cx: &Context<'_>,
-        (led, name): (&'a LeaderHandle, &'a ConsumerName),
+        led: &'a LeaderHandle,
+        name: &'a ConsumerName,
         config: &mut ConsumerConfig,
-    ) -> Result<Self, ApiError> {
+    ) -> Self {
         let metadata = &mut config.metadata;
         let (before, requested) = (stored(cx, Some((led, name))), options_of(metadata));
         kept_options::merge(metadata, &before);
@@ -88,21 +82,7 @@ impl<'a> OptionChange<'a> {
         if config.backoff.is_empty() && !requested.contains_key(OF_BACKOFF) {
             metadata.remove(OF_BACKOFF);
         }
-        // An older replica refuses a key that it does not know when it applies the entry, so no entry may have one.
-        let level = led.replica.read(|machine, _| machine.level());
-        for option in Scope::Consumer.options().iter().filter(|option| option.level > level) {
-            if metadata.remove(option.key).is_none() {
-                continue;
-            }
-            match require_level(cx, option.key, option.level) {
-                // The stream is about to reach the cluster's level.
-                Ok(()) => return Err(ApiError::not_available()),
-                Err(error) if requested.contains_key(option.key) => return Err(error),
-                // The key came from a site or a backup with a higher level, and must not keep an application from starting.
-                Err(_) => {}
-            }
-        }
-        Ok(Self::new(Some((led, name)), before, &requested, metadata))
+        Self::new(Some((led, name)), before, &requested, metadata)
     }
 
     fn new(
@@ -111,20 +91,7 @@ impl<'a> OptionChange<'a> {
         requested: &Metadata,
         merged: &Metadata,
     ) -> Self {
-        let mut dropped = before.clone();
-        dropped.retain(|key, value| {
-            // The end of a standby has a report of its own.
-            let is_option = key != STANDBY_KEY && !INTERNAL.contains(&key.as_str());
-            let is_on = !value.trim().is_empty() && (key != CLEANUP_POLICY_KEY || value.as_str() != "delete");
-            is_option && is_on && !requested.contains_key(key) && !merged.contains_key(key)
-        });
-        Self {
-            consumer,
-            before,
-            after: options_of(merged),
-            dropped,
-            names_fsync: requested.contains_key(fsync::KEY),
-        }
+        Self { consumer, before, after: options_of(merged), names_fsync: requested.contains_key(fsync::KEY) }
     }
 
     /// Whether the request turns acks before the sync off, or may be the retry of one that did.
@@ -148,37 +115,19 @@ impl<'a> OptionChange<'a> {
         };
         guard.ok().filter(|_| stored(cx, self.consumer) == self.before).ok_or_else(ApiError::not_available)
     }
+}
 
-    /// Logs what the committed request has dropped, and records it for the status. `group` is the stream or a partition.
-    pub(super) fn report(self, cx: &Context<'_>, group: GroupId) {
-        if self.dropped.is_empty() {
-            return;
-        }
-        let keys: Vec<String> = self.dropped.keys().take(LOGGED_KEYS_MAX).map(|key| shortened(key)).collect();
-        let (account, stream) = (cx.account, cx.request.stream.to_owned());
-        let (what, consumer) = match self.consumer {
-            None => (format!("stream '{account} > {stream}'"), None),
-            Some((led, name)) => {
-                let created =
-                    led.replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.created()));
-                let Some(created) = created else { return };
-                (format!("consumer '{account} > {stream} > {name}'"), Some((name.clone(), created)))
-            }
-        };
-        let (owner, client) = (Owner { group, consumer }, sender(cx.client));
-        let mut dropped = Dropped { owner, stream, options: self.dropped, client, at: clock::monotonic() };
-        let scope = dropped.scope();
-        dropped.options.retain(|key, value| {
-            scope.find(key).is_some() && key != KEEP_KEY && value.len() <= VALUE_BYTES_MAX
-        });
-        let advice = if dropped.options.is_empty() {
-            String::new()
-        } else {
-            format!("; to undo that, run `{}`", dropped.command())
-        };
-        tracing::warn!("{what}: an update by {} dropped {}{advice}", dropped.client, keys.join(", "));
-        if !dropped.protections().is_empty() {
-            cx.jetstream.dropped_options.record(account, dropped);
+/// Keeps the mark of the connectors' bucket if the request omits it. An empty value removes it.
+fn keep_connectors_mark(cx: &Context<'_>, config: &mut StreamConfig) {
+    match config.metadata.get(CONNECTORS_KEY).map(String::is_empty) {
+        Some(true) => config.set_connector_bucket(false),
+        Some(false) => {}
+        None => {
+            let mark = cx.jetstream.nodes.meta().read(|meta| {
+                let stored = meta.whole_config(cx.account, cx.request.stream)?;
+                stored.metadata.get(CONNECTORS_KEY).cloned()
+            });
+            config.metadata.extend(mark.map(|value| (CONNECTORS_KEY.to_owned(), value)));
         }
     }
 }
@@ -196,23 +145,4 @@ fn stored(cx: &Context<'_>, consumer: Option<(&LeaderHandle, &ConsumerName)>) ->
             .read(|meta| Some(options_of(&meta.whole_config(cx.account, cx.request.stream)?.metadata))),
     };
     options.unwrap_or_default()
-}
-
-fn require_level(cx: &Context<'_>, key: &str, level: FeatureLevel) -> Result<(), ApiError> {
-    cx.jetstream.nodes.meta().read(|meta| meta.require_level(&format!("metadata {key}"), level))
-}
-
-/// What an operator needs to find the application.
-fn sender(client: &ClientInfo) -> String {
-    let mut words = vec![match client.user.as_str() {
-        "" => "a client".to_owned(),
-        user => format!("user \"{}\"", shortened(user)),
-    }];
-    words.extend((!client.host.is_empty()).then(|| format!("at {}", shortened(&client.host))));
-    words.extend((!client.name.is_empty()).then(|| format!("(\"{}\")", shortened(&client.name))));
-    words.join(" ")
-}
-
-fn shortened(text: &str) -> String {
-    text.escape_debug().take(LOGGED_CHARS_MAX).collect()
 }

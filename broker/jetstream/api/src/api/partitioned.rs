@@ -15,7 +15,6 @@ use levee_protocol::api::{
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, StreamName};
 use levee_protocol::topic::{self, KeyRule};
 use levee_replica::log;
@@ -53,7 +52,7 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         return Err(refusal);
     }
     let purge = |one: &StreamAssignment| {
-        cx.jetstream.local_api.send(cx.account, (endpoint, &one.config.name), &request)
+        cx.jetstream.local_api.send(cx.account, endpoint, &one.config.name, &request)
     };
     let purges: Vec<_> = partitions.iter().map(purge).collect();
     let outcomes: Vec<Result<Purged, ApiError>> = join_all(purges).await;
@@ -174,11 +173,7 @@ pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
         // A standby gets the id with its origin's configuration.
         let is_derived = whole.config.topic_born().is_none() && whole.config.mirror.is_none();
         let whole_name = StreamName::parse(whole.name()).ok()?;
-        (is_replaced && is_derived && meta.level() >= FeatureLevel::V4).then_some((
-            whole_name,
-            first.group,
-            first.created,
-        ))
+        (is_replaced && is_derived).then_some((whole_name, first.group, first.created))
     });
     let Some((name, group, created)) = first else { return Ok(()) };
     // A partition may be deleted because its servers are lost. Its lineage began here, unless it was promoted or restored.
@@ -197,8 +192,8 @@ pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> R
         return Ok(());
     }
     let api = &cx.jetstream.local_api;
-    let info: StreamInfo = api.send(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
-    let site: Replication = api.send(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
+    let info: StreamInfo = api.send(cx.account, Endpoint::StreamInfo, &config.name, &()).await?;
+    let site: Replication = api.send(cx.account, Endpoint::SiteInfo, &config.name, &()).await?;
     let mut are_replaced = true;
     for lag in &site.standbys {
         let is_covered = |meta: &_| protection::is_covered(meta, cx.account, &lag.site, &config.name);

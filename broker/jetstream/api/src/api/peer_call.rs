@@ -59,7 +59,7 @@ impl Body for PackedRequest {
     }
 }
 
-/// The `client` of a request. Releases up to 0.6.0 read it as a [`ClientInfo`], and ignore the other field.
+/// The `client` of a request. It is a [`ClientInfo`] with one more field.
 #[derive(Default, Deserialize, Serialize)]
 struct Origin<C> {
     #[serde(flatten)]
@@ -121,7 +121,7 @@ async fn answer_peer(jetstream: Arc<JetStream>, request: PackedRequest) -> Bytes
     }
     let caller = Caller { account: &account, client: &origin.client };
     if let Some(confirmation) = Confirmation::decode(&origin.confirmation)
-        && let Some(answer) = forwarded_get::answer(&jetstream, caller, (&subject, &body), confirmation).await
+        && let Some(answer) = forwarded_get::answer(&jetstream, caller, &subject, &body, confirmation).await
     {
         return answer.map(Bytes::from).unwrap_or_default();
     }

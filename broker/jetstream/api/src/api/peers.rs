@@ -8,11 +8,15 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest, envelope};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_replica::stream::members::peer_id;
 use levee_upkeep::recovery;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
+
+/// The most streams that a refused removal names.
+const NAMED_MAX: usize = 5;
 
 pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
     let peer = requested_peer(cx)?;
@@ -46,7 +50,7 @@ pub(super) fn consumer(cx: &Context<'_>) -> ApiResult {
 }
 
 pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
-    let server = match requested_server(cx) {
+    let (server, request) = match requested_server(cx) {
         // nats-server's procedure removes the lost servers after `META.RESCUE`, which here has removed them.
         Err(error) if error == ApiError::server_not_member() && was_lost(cx) => {
             return Ok(cx.request.endpoint.success(&Done::OK));
@@ -59,11 +63,11 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
         error.description.push_str(": it is the only server of the cluster");
         return Err(error);
     }
-    let command = MetaCommand::RemoveNode {
-        now: cx.jetstream.server.clock().now(),
-        node: server.id,
-        alive: cx.jetstream.nodes.reachable(),
-    };
+    let alive = cx.jetstream.nodes.reachable();
+    if !request.lose_streams {
+        check_nothing_lost(cx, &server, &alive)?;
+    }
+    let command = MetaCommand::RemoveNode { now: cx.jetstream.server.clock().now(), node: server.id, alive };
     match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Removed) => {
             tracing::info!("server {} ({}) is removed from the cluster on request", server.name, server.id);
@@ -75,14 +79,46 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
     }
 }
 
+fn check_nothing_lost(cx: &Context<'_>, server: &NodeRegistration, alive: &[NodeId]) -> Result<(), ApiError> {
+    let named = |stream: &StreamAssignment| format!("'{} > {}'", stream.account, stream.config.name);
+    let lost: Vec<String> = cx
+        .jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.lost_with(server.id, alive).into_iter().map(named).collect());
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let (name, first) = (&server.name, lost[..lost.len().min(NAMED_MAX)].join(", "));
+    let more =
+        if lost.len() > NAMED_MAX { format!(" and {} more", lost.len() - NAMED_MAX) } else { String::new() };
+    let remedy = if alive.contains(&server.id) {
+        "no other server can take that. Add one, or change the placement"
+    } else {
+        "it is offline. Start it and try again"
+    };
+    let mut error = ApiError::peer_remap_failed();
+    error.description = format!(
+        "{}: server {name} has the only copy of {first}{more}, and {remedy}. To give those messages up, run `levee server remove {name} --lose-streams`",
+        error.description
+    );
+    Err(error)
+}
+
 pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
-    let server = requested_server(cx)?;
-    let command = MetaCommand::EvacuateNode {
-        now: cx.jetstream.server.clock().now(),
-        node: server.id,
-        alive: cx.jetstream.nodes.reachable(),
+    let (server, request) = requested_server(cx)?;
+    let command = if request.undo {
+        cx.jetstream.nodes.meta().read(|meta| meta.require_level("undoing a drain", FeatureLevel::V8))?;
+        MetaCommand::UndoDrain { node: server.id }
+    } else {
+        let (now, alive) = (cx.jetstream.server.clock().now(), cx.jetstream.nodes.reachable());
+        MetaCommand::EvacuateNode { now, node: server.id, alive }
     };
     match cx.jetstream.nodes.meta().propose(&command).await {
+        Ok(MetaReply::DrainUndone) => {
+            tracing::info!("server {} gets replicas again on request", server.name);
+            Ok(cx.request.endpoint.success(&Done::OK))
+        }
         Ok(MetaReply::Evacuated) => {
             tracing::info!("evacuating server {} on request", server.name);
             Ok(cx.request.endpoint.success(&Done::OK))
@@ -103,7 +139,7 @@ fn requested_peer(cx: &Context<'_>) -> Result<String, ApiError> {
 }
 
 /// The node that the request names, by the server's name or by the id that peer lists show.
-fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
+fn requested_server(cx: &Context<'_>) -> Result<(NodeRegistration, ServerPeerRequest), ApiError> {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
@@ -113,7 +149,7 @@ fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
         id => peer_id(node.id) == id,
     };
     let found = cx.jetstream.nodes.meta().read(|machine| machine.nodes().find(is_meant).cloned());
-    found.ok_or_else(ApiError::server_not_member)
+    Ok((found.ok_or_else(ApiError::server_not_member)?, request))
 }
 
 /// The stream's replica node with this name or peer id.

@@ -66,7 +66,7 @@ pub(super) async fn barrier(
         return true;
     }
     let (sender, confirmed) = oneshot::channel();
-    push(jetstream, led, (Read::Waiter(sender), quorum), 0).is_ok() && confirmed.await.is_ok()
+    push(jetstream, led, Read::Waiter(sender), quorum, 0).is_ok() && confirmed.await.is_ok()
 }
 
 /// Like [`barrier`], for a reply that stands in for a proposal. It also waits for the proposals in flight, so that the reply has
@@ -83,7 +83,7 @@ pub(super) fn push_get(
     quorum: Quorum,
 ) -> Result<Load, Full> {
     let bytes = get.chunk.len();
-    push(jetstream, led, (Read::DirectGet(get), quorum), bytes)
+    push(jetstream, led, Read::DirectGet(get), quorum, bytes)
 }
 
 /// Resolves when the queue's load is low again.
@@ -94,7 +94,8 @@ pub(super) fn backpressure(leader: Arc<Leader>) -> BoxFuture<'static, ()> {
 fn push(
     jetstream: &Arc<JetStream>,
     led: &LeaderHandle,
-    (read, quorum): (Read, Quorum),
+    read: Read,
+    quorum: Quorum,
     bytes: usize,
 ) -> Result<Load, Full> {
     let confirmation = match quorum {
@@ -148,12 +149,11 @@ async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Re
     for (read, served) in reads.into_iter().zip(1_usize..) {
         match read {
             Read::DirectGet(get) => {
-                let request = (&get, &get.items[0]);
-                let mut result = direct_get::serve(jetstream, replica, &mut route, request, now);
+                let mut result = direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0], now);
                 if result == Served::NeedsTick && std::mem::take(&mut may_tick) {
                     route.flush();
                     if catch_up::commit_expiry(replica, now).await {
-                        result = direct_get::serve(jetstream, replica, &mut route, request, now);
+                        result = direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0], now);
                     }
                 }
                 if result != Served::Done {

@@ -20,7 +20,8 @@ pub(super) async fn plan(cx: &Context<'_>) -> ApiResult {
 
 pub(super) async fn start(cx: &Context<'_>) -> ApiResult {
     let request: RecoveryRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let prepared = recovery::prepare(&cx.jetstream.server).await.map_err(ApiError::recovery_refused)?;
+    let mut prepared = recovery::prepare(&cx.jetstream.server).await.map_err(ApiError::recovery_refused)?;
+    prepared.plan.leaves_gaps &= !request.no_gap;
     if prepared.plan.servers != request.servers {
         return Err(ApiError::recovery_refused("the connected servers are not those of the confirmed plan"));
     }

@@ -13,6 +13,8 @@ const EXECUTING_MAX: usize = 512;
 const SLOTS_MAX: usize = 10_000;
 /// With fewer free slots, callers' sockets are not read, which leaves room for the chunks already read.
 const SLOTS_LOW: usize = SLOTS_MAX / 2;
+/// Most direct gets that wait for their clients' publishes while the sockets of those clients are still read.
+const DELAYED_GETS_MAX: usize = 10_000;
 const SLOTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Limits the API requests of this node's clients. Clones share the limits.
@@ -22,11 +24,17 @@ pub(crate) struct RequestLimiter {
     slots: Arc<Semaphore>,
     /// One permit per request in execution.
     permits: Arc<Semaphore>,
+    /// One permit per direct get that waits for its client's publishes.
+    delayed_gets: Arc<Semaphore>,
 }
 
 impl Default for RequestLimiter {
     fn default() -> Self {
-        Self { slots: Arc::new(Semaphore::new(SLOTS_MAX)), permits: Arc::new(Semaphore::new(EXECUTING_MAX)) }
+        Self {
+            slots: Arc::new(Semaphore::new(SLOTS_MAX)),
+            permits: Arc::new(Semaphore::new(EXECUTING_MAX)),
+            delayed_gets: Arc::new(Semaphore::new(DELAYED_GETS_MAX)),
+        }
     }
 }
 
@@ -34,6 +42,11 @@ impl RequestLimiter {
     /// A slot for one more request, to be held until the response. `None` if all are taken.
     pub(super) fn try_acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.slots).try_acquire_owned().ok()
+    }
+
+    /// Places for direct gets, to be held until they are routed. `None` if too few are free.
+    pub(super) fn try_delay_gets(&self, count: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.delayed_gets).try_acquire_many_owned(u32::try_from(count).ok()?).ok()
     }
 
     pub(super) fn permits(&self) -> Arc<Semaphore> {

@@ -2,7 +2,6 @@
 
 use levee_protocol::api::skip::SkipRequest;
 use levee_protocol::api::{ApiError, envelope};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_upkeep::repair::skip::skip;
 
 use crate::api::context::{ApiResult, Context};
@@ -16,8 +15,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let name = cx.stream()?;
     let stream = cx.jetstream.nodes.meta().read(|meta| {
         let stream = meta.stream(cx.account, &name).filter(|stream| !stream.restoring);
-        let stream = stream.cloned().ok_or_else(ApiError::stream_not_found)?;
-        meta.require_level("skipping lost messages", FeatureLevel::V2).map(|()| stream)
+        stream.cloned().ok_or_else(ApiError::stream_not_found)
     })?;
     Ok(cx.request.endpoint.success(&skip(&cx.jetstream.nodes, &stream, &request.confirmed).await?))
 }

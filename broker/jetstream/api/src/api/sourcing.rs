@@ -117,7 +117,7 @@ async fn rewind(
             Some(time) => machine.first_since(time, view),
             None => Ok(Seq(config.opt_start_seq.max(1))),
         };
-        let next = machine.next_live(Seq(from).max(start(config)?).max(start(ledger.config())?));
+        let next = machine.stored().first_from(Seq(from).max(start(config)?).max(start(ledger.config())?));
         Ok(next.filter(|next| *next <= ledger.ack_state().floor().stream))
     });
     match lacking.map_err(ApiError::stream_general)? {

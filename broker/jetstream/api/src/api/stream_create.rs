@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use levee_broker_core::meta::{MetaReply, TooFewOnline};
+use levee_broker_core::meta::{MetaMachine, MetaReply, TooFewOnline};
 use levee_copies::tiering;
 use levee_meta::advisory;
 use levee_meta::quota::Quota;
@@ -12,18 +12,20 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
-    Adjust, ApiError, StreamConfig, StreamConfigRequest, StreamSource, compression, confirmation,
-    consumer_policy, envelope, republish, stream_check, stream_metadata,
+    Adjust, ApiError, StreamConfig, StreamConfigRequest, StreamSource, compression, confirmation, envelope,
+    republish, stream_check, stream_metadata,
 };
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{NodeId, StreamName};
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_protocol::{subject, topic};
 use levee_replica::stream::remote_info;
 use levee_upkeep::membership;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::JetStream;
 use crate::api::context::{ApiResult, Context};
+use crate::api::default_replicas::{self, Count};
 use crate::api::option_change::OptionChange;
 use crate::api::{fsync, partitioned, unchanged};
 
@@ -35,13 +37,15 @@ const WILDCARDS_MAX: usize = 2000;
 /// Reads and checks the configuration in a create or update request, with the options that it keeps.
 pub(super) async fn requested_config<'a>(
     cx: &Context<'a>,
-) -> Result<(StreamConfig, OptionChange<'a>), ApiError> {
+) -> Result<(StreamConfig, Count, OptionChange<'a>), ApiError> {
     let mut request: StreamConfigRequest = envelope::parse_request(cx.body, cx.strictness())?;
     // Clients base an update on the configuration in an info.
     request.config.metadata.remove(MISSING_KEY);
+    let count = default_replicas::keep_stored(cx, &mut request.config);
     Box::pin(super::site::declarations::fit_stream(cx, &mut request.config)).await;
     let options = OptionChange::of_stream(cx, &mut request.config)?;
-    Ok((checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))?, options))
+    let count = Box::pin(default_replicas::fill_in(cx, &mut request.config, count)).await;
+    Ok((checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))?, count, options))
 }
 
 /// Validates a requested configuration.
@@ -64,15 +68,6 @@ pub(super) fn checked_config(
         Endpoint::StreamRestore => stream_check::validate_restored(&mut config, &limits)?,
         _ => stream_check::validate_create(&mut config, &limits, adjust)?,
     }
-    for source in &config.sources {
-        let filters: Vec<_> = source
-            .subject_transforms
-            .iter()
-            .map(|one| one.src.clone())
-            .filter(|src| !src.is_empty())
-            .collect();
-        check_partial_overlap(cx, &filters)?;
-    }
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint == Endpoint::StreamRestore {
         fsync::drop_if_forbidden(cx, &mut config);
@@ -84,7 +79,7 @@ pub(super) fn checked_config(
             .meta()
             .read(|meta| topic::groups::check_config(&config, meta.whole_config(cx.account, &config.name)))?;
         LeaderTags::check(&config)?;
-        check_level_3_metadata(cx, &config)?;
+        check_changed_keys(cx, &config)?;
         tiering::check_config(&cx.jetstream.server, cx.account, &config)?;
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;
@@ -100,16 +95,9 @@ pub(super) fn checked_config(
 /// Refuses a mistyped `levee.` key that the request adds, or a default that would have no effect. Logs other unknown keys.
 fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let old = cx.jetstream.nodes.meta().read(|meta| meta.whole_config(cx.account, &config.name).cloned());
-    if let Some((key, _)) = consumer_policy::new_defaults(config, old.as_ref()).next() {
-        cx.jetstream
-            .nodes
-            .meta()
-            .read(|meta| meta.require_level(&format!("metadata {key}"), FeatureLevel::V6))?;
-    }
     let confirms = config.metadata.get(confirmation::KEY).filter(|_| config.standby_of().is_none());
     if confirms.is_some() && confirms != old.as_ref().and_then(|old| old.metadata.get(confirmation::KEY)) {
         confirmation::check(config)?;
-        cx.jetstream.nodes.meta().read(|meta| meta.require_level(confirmation::KEY, FeatureLevel::V6))?;
     }
     if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
         tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);
@@ -117,8 +105,8 @@ fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiErro
     Ok(())
 }
 
-/// Validates the keys that the request sets or changes. An earlier release stored them as ordinary metadata.
-fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+/// Validates the keys that the request sets or changes. A stored value may be invalid, and must not block an update.
+fn check_changed_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     // A standby has the metadata of its origin, whose site may be upgraded first.
     if config.standby_of().is_some() {
         return Ok(());
@@ -137,19 +125,14 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
         };
         if is_new(compression::KEY) {
             compression::in_metadata(config)?;
-            meta.require_level("compression", FeatureLevel::V3)?;
         }
         let has_topic_keys = config.metadata.keys().any(|key| topic::is_key(key) && is_new(key));
-        if has_topic_keys {
-            meta.require_level("a partitioned stream or a topic's config", FeatureLevel::V3)?;
-        }
         if has_topic_keys || old.is_some_and(|old| old.partition().is_some() || old.config.is_compacted()) {
             topic::check(config)?;
             topic::check_added_partitions(meta.whole_config(cx.account, config.whole_name()), config)?;
         }
         if is_new(republish::KEY) {
             republish::check(config)?;
-            meta.require_level("confirmed republishing", FeatureLevel::V3)?;
         }
         Ok(())
     })
@@ -204,16 +187,6 @@ pub(super) fn check_wildcards<'a>(filters: impl Iterator<Item = &'a String>) -> 
     )))
 }
 
-/// Servers below feature level 3 refuse valid filters that overlap partly, so no replica may be one of them.
-pub(super) fn check_partial_overlap(cx: &Context<'_>, filters: &[String]) -> Result<(), ApiError> {
-    let level = cx
-        .jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("a partial overlap of filters", FeatureLevel::V3));
-    level.or_else(|error| subject::find_collision(filters).map_or(Ok(()), |_| Err(error)))
-}
-
 /// More than one replica needs other nodes, which a node without a cluster's name never has.
 pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiError> {
     if replicas > 1 && !cx.jetstream.nodes.identity().has_cluster_name() {
@@ -250,7 +223,9 @@ pub(super) async fn check_reservation<'a>(
     let holders: BTreeSet<NodeId> = cx.jetstream.nodes.meta().read(|meta| {
         let single = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
         let streams = single.into_iter().chain(meta.partitions(cx.account, &config.name));
-        streams.flat_map(|stream| stream.replicas.iter().copied()).collect()
+        let asked_for =
+            |stream: &StreamAssignment| if stream.has_default_replicas { 1 } else { stream.replicas.len() };
+        streams.flat_map(|stream| stream.replicas.iter().copied().take(asked_for(stream))).collect()
     });
     // All nodes count, because partitions are spread over them.
     let mut nodes = holders.clone();
@@ -280,25 +255,39 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
     quota.check_reserved(config.storage, u64::MAX).is_err()
 }
 
-/// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
-/// type. Runs on the meta leader, which assumes that all nodes have its own limits.
+/// The nodes with capacity for what a request asks. Replicas that nobody asked for keep none from succeeding.
 pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
+    let unasked = |meta: &MetaMachine, node| meta.unasked_reservations_on(node, cx.account, config);
+    nodes_with_room(cx.jetstream, cx.account, config, nodes, unasked)
+}
+
+/// The nodes with room to reserve the stream's `max_bytes` or, without that, those that allow its storage type. A node
+/// that seems full has the `ignored` bytes too. Runs on the meta leader, which assumes that all nodes have its own limits.
+pub(super) fn nodes_with_room(
+    jetstream: &JetStream,
+    account: &AccountName,
+    config: &StreamConfig,
+    nodes: &[NodeId],
+    ignored: impl Fn(&MetaMachine, NodeId) -> u64,
+) -> Vec<NodeId> {
     // A node gets an even share of the partitions' replicas.
     let replicas = config.partition_count() as usize * config.replica_count();
     let share =
         if config.is_partitioned() { replicas.div_ceil(nodes.len().max(config.replica_count())) } else { 1 };
     let wanted = config.reserved_local_bytes().saturating_mul(share as u64);
-    let quota = cx.jetstream.host.quota();
+    let quota = jetstream.host.quota();
     if !is_bounded(quota, config) {
         return nodes.to_vec();
     }
-    cx.jetstream.nodes.meta().read(|machine| {
+    jetstream.nodes.meta().read(|machine| {
         let has_room = |node: &NodeId| {
             let reserved = match wanted {
                 0 => 1,
-                _ => machine.reserved_on(*node, config.storage, (cx.account, config.name.as_str())),
+                _ => machine.reserved_on(*node, config.storage, account, config.name.as_str()),
             };
-            quota.check_reserved(config.storage, reserved.saturating_add(wanted)).is_ok()
+            let fits =
+                |reserved: u64| quota.check_reserved(config.storage, reserved.saturating_add(wanted)).is_ok();
+            fits(reserved) || (wanted > 0 && fits(reserved.saturating_sub(ignored(machine, *node))))
         };
         nodes.iter().copied().filter(has_room).collect()
     })
@@ -309,14 +298,21 @@ pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes
 pub(super) async fn propose(
     cx: &Context<'_>,
     config: StreamConfig,
+    count: Count,
     restoring: bool,
 ) -> Result<MetaReply, ApiError> {
     membership::wait_for_nodes(&cx.jetstream.nodes, config.replica_count()).await;
     let _turn =
         lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), &config)
             .await;
-    let (command, shortage) = command(cx, config, restoring)?;
+    let (command, shortage) = command(cx, config.clone(), count, restoring)?;
+    let fits_fewer = || {
+        let is_new = cx.jetstream.nodes.meta().read(|meta| meta.stored_config(cx.account, &config).is_none());
+        count == Count::Omitted && is_new && default_replicas::count_of_new(cx, &config) < config.num_replicas
+    };
     match unchanged::decide_stream(cx.jetstream, &command).await {
+        // Another request has taken the room. This error makes the dispatcher repeat the request.
+        Ok(MetaReply::Rejected(_)) if fits_fewer() => Err(ApiError::not_available()),
         Ok(MetaReply::Rejected(error)) => Err(shortage.explain(error)),
         Ok(decided) => Ok(decided),
         Err(error) => Err(cx.failed(&error)),
@@ -326,6 +322,7 @@ pub(super) async fn propose(
 pub(super) fn command(
     cx: &Context<'_>,
     config: StreamConfig,
+    count: Count,
     restoring: bool,
 ) -> Result<(MetaCommand, Shortage), ApiError> {
     let nodes = cx.jetstream.nodes.alive();
@@ -348,6 +345,7 @@ pub(super) fn command(
         alive,
         limits,
         restoring,
+        has_default_replicas: count == Count::Omitted,
     };
     Ok((command, Shortage { is_full, offline: offline.err() }))
 }
@@ -393,11 +391,11 @@ fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiEr
 }
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (config, options) = requested_config(cx).await?;
+    let (config, count, options) = requested_config(cx).await?;
     Box::pin(super::site::check_new_standby(cx, &config)).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;
-    let decided = propose(cx, config, false).await?;
+    let decided = propose(cx, config, count, false).await?;
     drop(guard);
     let assignment = match decided {
         MetaReply::Created(assignment) => {

@@ -9,7 +9,6 @@ use levee_protocol::api::envelope;
 use levee_protocol::api::response::{LIST_PAGE, NAMES_PAGE, StreamList, StreamNames};
 use levee_protocol::api::{ApiError, NamesRequest};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 use levee_replica::stream::{members, remote_info};
 
@@ -20,8 +19,7 @@ use crate::api::stream_info;
 /// a subject its partitions are listed, because tools go on to copy or inspect each.
 pub(super) fn names(cx: &Context<'_>) -> ApiResult {
     let (request, streams) = requested(cx)?;
-    let is_lookup = !request.subject.is_empty()
-        && cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V4);
+    let is_lookup = !request.subject.is_empty();
     let names: BTreeSet<&str> = streams
         .iter()
         .map(|one| if is_lookup { one.config.whole_name() } else { &one.config.name })

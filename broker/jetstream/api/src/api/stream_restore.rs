@@ -6,6 +6,7 @@ use levee_protocol::api::response::RestoreBegun;
 use levee_protocol::api::{Adjust, ApiError, RestoreRequest, envelope};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::default_replicas::Count;
 use crate::api::spanning;
 use crate::api::stream_create::{self, checked_config};
 
@@ -26,7 +27,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     // `Exists` means that an earlier caller missed the commit. If that restore has begun, it belongs to that
     // caller.
     let (MetaReply::Created(assignment) | MetaReply::Exists(assignment)) =
-        stream_create::propose(cx, config, true).await?
+        stream_create::propose(cx, config, Count::Fixed, true).await?
     else {
         return Err(ApiError::not_available());
     };

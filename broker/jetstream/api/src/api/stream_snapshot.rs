@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use levee_broker_core::stream::StreamMachine;
 use levee_copies::backup::snapshot::{self, Receiver, Snapshot};
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::SnapshotBegun;
@@ -20,12 +21,17 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());
     }
+    // The purges so far would remove their messages under the archive. Later ones are not awaited, because they may never end.
+    let purge = led.replica.read(|machine, _| machine.last_purge());
+    let may_begin = |machine: &StreamMachine| {
+        purge.is_none_or(|entry| machine.swept_by(entry).is_some()) && !machine.is_releasing()
+    };
     let snapshot = loop {
-        if !led.replica.swept().await {
+        if !led.replica.sweep_until(may_begin).await {
             return Err(ApiError::not_available());
         }
         match Snapshot::begin(&cx.jetstream.backups, &led.replica, &request) {
-            // Another sweep has begun.
+            // Another release has begun.
             Err(error) if error == snapshot::sweeping() => tokio::task::yield_now().await,
             begun => break begun?,
         }

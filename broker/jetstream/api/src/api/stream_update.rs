@@ -3,9 +3,8 @@
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
 use levee_meta::{advisory, unavailable};
-use levee_protocol::api::advisory::{Action, Advisory};
+use levee_protocol::api::advisory::Action;
 use levee_protocol::api::site::IMPORT_SITE;
-use levee_protocol::api::site::clients::HomeState;
 use levee_protocol::api::stream_config::ConsumerLimits;
 use levee_protocol::api::{ApiError, ConsumerConfig, NamesRequest, ResponseError, StreamConfig, call};
 use levee_protocol::command::MetaCommand;
@@ -16,36 +15,29 @@ use levee_replica::log;
 use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::default_replicas::Count;
 use crate::api::stream_create::Shortage;
 use crate::api::{self, fsync, partitioned, stream_create, unchanged};
-use crate::homes;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (config, options) = stream_create::requested_config(cx).await?;
-    let ended_standby = check_standby(cx, &config)?;
+    let (config, count, options) = stream_create::requested_config(cx).await?;
+    check_standby(cx, &config)?;
     let whole = check(cx, &config).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
-    let (command, shortage) = command(cx, config)?;
+    let (command, shortage) = command(cx, config, count)?;
     let decided = unchanged::decide_stream(cx.jetstream, &command).await;
     drop((turn, guard));
     let must_sync = options.ends_background_fsync();
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
-            options.report(cx, assignment.group);
-            if let Some(site) = ended_standby {
-                report_ended_standby(cx, site, assignment.config.mirror.is_none());
-            }
             assignment
         }
         Ok(MetaReply::Exists(assignment)) => assignment,
         Ok(MetaReply::Partitions(partitions)) => {
-            if let Some(first) = partitions.first() {
-                options.report(cx, first.group);
-            }
             let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await;
             if must_sync {
                 Box::pin(fsync::confirm_synced(cx, &partitions)).await?;
@@ -75,7 +67,7 @@ pub(super) async fn check(cx: &Context<'_>, config: &StreamConfig) -> Result<Str
     });
     let named = current(cx, config, StreamAssignment::clone);
     if config.standby_of().is_none() {
-        // The update of a partition that is a standby promotes only that one, but the others must be whole too.
+        // An update that ends the import of one partition needs the others to be whole too.
         let stream = named
             .as_ref()
             .and_then(StreamAssignment::partition)
@@ -105,13 +97,20 @@ pub(super) async fn check(cx: &Context<'_>, config: &StreamConfig) -> Result<Str
     Ok(whole)
 }
 
-pub(super) fn command(cx: &Context<'_>, config: StreamConfig) -> Result<(MetaCommand, Shortage), ApiError> {
+pub(super) fn command(
+    cx: &Context<'_>,
+    mut config: StreamConfig,
+    count: Count,
+) -> Result<(MetaCommand, Shortage), ApiError> {
     let leader = current(cx, &config, |current| current.group)
         .and_then(|group| cx.jetstream.server.directory().ready_leader(group));
     let mut alive = cx.jetstream.nodes.reachable();
     let offline = offline_nodes(cx, &config, &alive);
     alive.extend(offline.iter().flatten());
     let limits = super::tiers::meta_limits(cx, &config)?;
+    if count == Count::Omitted {
+        config.num_replicas = 0;
+    }
     let command = MetaCommand::UpdateStream {
         now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
@@ -148,43 +147,18 @@ fn offline_nodes(
 ) -> Result<Vec<NodeId>, TooFewOnline> {
     let Some(existing) = current(cx, config, StreamAssignment::clone) else { return Ok(Vec::new()) };
     let offline = stream_create::nodes_with_capacity(cx, config, &cx.jetstream.nodes.members_except(online));
-    cx.jetstream
-        .nodes
-        .meta()
-        .read(|machine| machine.offline_for_update((&existing, config), online, &offline))
+    cx.jetstream.nodes.meta().read(|machine| machine.offline_for_update(&existing, config, online, &offline))
 }
 
-/// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
-pub(super) fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
+/// Refuses an update that would end a standby's role, as an application's create-or-update would by accident.
+pub(super) fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
-    let home = || homes::current(&cx.jetstream.server, cx.account);
     match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
-        Some(site) if !cx.jetstream.server.links().may_promote_by_update() => {
-            Err(ApiError::replication_refused(format_args!(
-                "the stream is a standby of site {site}, and `levee.links.promote_by_update` forbids an update that ends this role; update the stream in site {site}, or run `levee site promote`"
-            )))
-        }
-        Some(site) if home()?.is_some_and(|home| home.state != HomeState::Anywhere && home.names(&site)) => {
-            Err(ApiError::replication_refused(format_args!(
-                "the stream is a standby of site {site}, and no update ends this role once the account's clients were moved; update the stream in site {site}, or run `levee site promote`"
-            )))
-        }
-        site => Ok(site),
+        Some(site) => Err(ApiError::replication_refused(format_args!(
+            "the stream is a standby of site {site}, and no update ends this role; update the stream in site {site}, or run `levee site promote`"
+        ))),
+        None => Ok(()),
     }
-}
-
-fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
-    let stream = cx.request.stream.to_owned();
-    let effect = if promoted {
-        format!("promoted standby '{stream}', which fences its origin in site {site}")
-    } else {
-        format!("made standby '{stream}' an ordinary mirror, which can not take over from site {site}")
-    };
-    tracing::warn!(
-        "a stream update has {effect}; `levee.links.promote_by_update: false` forbids such updates"
-    );
-    let advisory = Advisory::StandbyUpdated { stream, site, promoted, client: Box::new(cx.client.clone()) };
-    advisory::standby_updated(&cx.jetstream.server, cx.account, &advisory);
 }
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.

@@ -13,7 +13,7 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     if !*cx.jetstream.nodes.meta().caught_up().borrow() {
         return Err(ApiError::not_available());
     }
-    Ok(cx.request.endpoint.success(&upgrade::status(&cx.jetstream.host).await))
+    Ok(cx.request.endpoint.success(&upgrade::status(&cx.jetstream.nodes).await))
 }
 
 pub(super) async fn finalize(cx: &Context<'_>) -> ApiResult {

@@ -88,7 +88,7 @@ async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -
         return false;
     }
     let (router, now) = (jetstream.server.router(), led.replica.now(jetstream.server.clock()));
-    let serve = || direct_get::serve(jetstream, &led.replica, &mut router.batch(), (get, &get.items[0]), now);
+    let serve = || direct_get::serve(jetstream, &led.replica, &mut router.batch(), get, &get.items[0], now);
     match serve() {
         Served::Done => true,
         Served::NeedsRepair => false,

@@ -1,7 +1,8 @@
-//! Accounts that have streams, and that this server lacks or gives no JetStream.
+//! Accounts that have streams, and that this server lacks or gives no JetStream, or would after a reload.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use levee_config::account::Accounts;
 use levee_config::jwt::KeyKind;
 use levee_protocol::ids::AccountName;
 use levee_reports::problemz::missing_account::purge_command;
@@ -13,24 +14,56 @@ use crate::JetStream;
 #[must_use]
 pub fn missing_accounts(jetstream: &JetStream) -> Vec<Problem> {
     let (accounts, server) = (jetstream.server.accounts(), &jetstream.nodes.identity().name);
-    let mut hidden = BTreeMap::<AccountName, Vec<String>>::new();
-    jetstream.nodes.meta().read(|meta| {
-        for stream in meta.all_streams().filter(|stream| !accounts.may_have_streams(&stream.account)) {
-            hidden.entry(stream.account.clone()).or_default().push(stream.config.whole_name().to_owned());
-        }
-    });
-    let problems = hidden.into_iter().map(|(account, mut streams)| {
-        streams.sort_unstable();
-        streams.dedup();
-        let cause = cause(&account, accounts.exists(&account), &streams);
-        kinds::ACCOUNT_MISSING
-            .of(Affected { account: Some(account.to_string()), ..Affected::server(server) }, cause)
-    });
+    let problems =
+        streams_of(jetstream, |account| !accounts.may_have_streams(account)).map(|(account, streams)| {
+            let cause = cause(&account, accounts.exists(&account), &streams);
+            kinds::ACCOUNT_MISSING
+                .of(Affected { account: Some(account.to_string()), ..Affected::server(server) }, cause)
+        });
     problems.collect()
 }
 
+/// Why the server must not change to these accounts, with a line for each account that would lose its streams. A later account of
+/// that name would get them.
+pub fn check_account_change(jetstream: &JetStream, new: &Accounts) -> Result<(), String> {
+    let old = jetstream.server.accounts();
+    let orphans =
+        streams_of(jetstream, |account| old.may_have_streams(account) && !new.may_have_streams(account));
+    let lines: Vec<String> = orphans
+        .map(|(account, streams)| {
+            format!(
+                "account {account} would have no JetStream, so clients could not reach {streams}. Either keep the account, or \
+                 delete its data with `{}` as a user of the system account, and reload again",
+                purge_command(account.as_str(), None)
+            )
+        })
+        .collect();
+    if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
+}
+
+/// Each chosen account that has streams, with a phrase that names them.
+fn streams_of(
+    jetstream: &JetStream,
+    is_chosen: impl Fn(&AccountName) -> bool,
+) -> impl Iterator<Item = (AccountName, String)> {
+    let mut found = BTreeMap::<AccountName, BTreeSet<String>>::new();
+    jetstream.nodes.meta().read(|meta| {
+        for stream in meta.all_streams().filter(|stream| is_chosen(&stream.account)) {
+            found.entry(stream.account.clone()).or_default().insert(stream.config.whole_name().to_owned());
+        }
+    });
+    found.into_iter().map(|(account, mut streams)| {
+        let first = streams.pop_first().unwrap_or_default();
+        let phrase = match streams.len() {
+            0 => format!("its stream {first}"),
+            more => format!("{first} and {more} more of its streams"),
+        };
+        (account, phrase)
+    })
+}
+
 /// The server does not know whether its peers have the account, so the deletion comes second and with its condition.
-fn cause(account: &AccountName, exists: bool, streams: &[String]) -> String {
+fn cause(account: &AccountName, exists: bool, streams: &str) -> String {
     // In operator mode an account is named by its key, and a reload does not bring it back.
     let (fault, remedy) = match (KeyKind::Account.is_key(account.as_str()), exists) {
         _ if *account == AccountName::global() => {
@@ -40,10 +73,6 @@ fn cause(account: &AccountName, exists: bool, streams: &[String]) -> String {
         (false, false) => ("is not configured", "add the account under this name and reload"),
         (true, true) => ("has no JetStream", "give the resolver a JWT that allows JetStream"),
         (true, false) => ("has no JWT here", "check that the resolver is reachable and has its JWT"),
-    };
-    let streams = match streams {
-        [first, _, ..] => format!("{first} and {} more of its streams", streams.len() - 1),
-        _ => format!("its stream {}", streams.concat()),
     };
     format!(
         "account {account} {fault}, so clients cannot reach {streams}. Either {remedy}, or, if its data is \

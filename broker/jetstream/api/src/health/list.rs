@@ -17,8 +17,8 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, dropped_options, fsync, memory, partitions,
-    replica_failure, server_failure, sites, tier,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, fsync, memory, partitions, replica_failure,
+    server_failure, sites, tier,
 };
 use crate::JetStream;
 
@@ -46,7 +46,6 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     add_space(jetstream, &mut found);
     found.extend(memory::problem(&jetstream.host));
     add_replicas(jetstream, &connectivity, &mut found);
-    dropped_options::add(jetstream, &mut found);
     fsync::add_forbidden(jetstream, &mut found);
     tier::add_server(&jetstream.host, &mut found);
     sites::add_server(jetstream, &mut found);

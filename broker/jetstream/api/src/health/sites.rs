@@ -14,8 +14,6 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use crate::JetStream;
 
-/// A copy in another site that is further behind gets a warning.
-const LAG_MAX: Duration = Duration::from_secs(60);
 /// A new stream has this long to get its standby.
 const STANDBY_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -112,11 +110,11 @@ pub(super) fn add_stream(
         let (origin, behind) = (format!("{} of site {}", lag.stream, lag.site), lag.time.to_std());
         if !lag.connected {
             found.push(lagging(lag, format!("is not connected to {origin}")));
-        } else if behind > LAG_MAX {
+        } else if lag.is_long() {
             found.push(lagging(lag, format!("is {} s behind {origin}", behind.as_secs())));
         }
     }
-    for lag in state.standbys.iter().filter(|lag| lag.time.to_std() > LAG_MAX) {
+    for lag in state.standbys.iter().filter(|lag| lag.is_long()) {
         let behind = lag.time.to_std().as_secs();
         found.push(lagging(lag, format!("its standby in site {} is {behind} s behind", lag.site)));
     }

@@ -42,8 +42,7 @@ struct Difference {
     /// In the order of their groups, as the directory requires.
     changed: Vec<StreamAssignment>,
     removed: Vec<GroupId>,
-    /// The JetStream domain. Earlier releases do not send it.
-    #[serde(default)]
+    /// The JetStream domain.
     domain: String,
     /// Where the accounts' clients belong.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

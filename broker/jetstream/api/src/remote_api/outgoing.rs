@@ -39,7 +39,7 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 8192;
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The other site sends a heartbeat every second. Clients wait five seconds, and should get an error that names the cause.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// A channel without traffic, requests in flight or deliver subjects is closed after this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
@@ -195,7 +195,7 @@ impl Outgoing {
             let Err(cause) = self.use_channel().await else { return };
             self.fail_all(&cause);
             // Only deliver subjects remain. They are renewed after a pause, or with the next request.
-            let retry_at = clock::monotonic() + SWEEP_INTERVAL;
+            let retry_at = clock::monotonic() + PRUNE_INTERVAL;
             loop {
                 {
                     let mut state = self.state.lock();
@@ -208,7 +208,7 @@ impl Outgoing {
                     }
                 }
                 if tokio::time::timeout_at(retry_at, self.wake.notified()).await.is_err() {
-                    self.sweep(&mut self.state.lock(), clock::monotonic());
+                    self.prune(&mut self.state.lock(), clock::monotonic());
                     break;
                 }
             }
@@ -228,22 +228,22 @@ impl Outgoing {
             written = self.write(&mut sender) => match written {
                 Ok(()) => Ok(()),
                 // The reader gets the responses that are still on their way, and the reason for a refusal.
-                Err(cause) => Err(tokio::time::timeout(SWEEP_INTERVAL, reading).await.unwrap_or(cause)),
+                Err(cause) => Err(tokio::time::timeout(PRUNE_INTERVAL, reading).await.unwrap_or(cause)),
             },
         }
     }
 
     async fn write(&self, sender: &mut ChannelSender) -> Result<(), ApiError> {
         let mut written_at = clock::monotonic();
-        let mut sweep_at = written_at + SWEEP_INTERVAL;
+        let mut prune_at = written_at + PRUNE_INTERVAL;
         loop {
             let now = clock::monotonic();
             let frames = {
                 let mut state = self.state.lock();
                 self.follow_interest(&mut state, now);
-                if now >= sweep_at {
-                    self.sweep(&mut state, now);
-                    sweep_at = now + SWEEP_INTERVAL;
+                if now >= prune_at {
+                    self.prune(&mut state, now);
+                    prune_at = now + PRUNE_INTERVAL;
                 }
                 if state.is_idle() && now >= written_at + IDLE_TIMEOUT {
                     (state.has_task, state.client) = (false, None);
@@ -252,7 +252,7 @@ impl Outgoing {
                 std::mem::take(&mut state.buffer)
             };
             if frames.is_empty() {
-                let _ = tokio::time::timeout_at(sweep_at, self.wake.notified()).await;
+                let _ = tokio::time::timeout_at(prune_at, self.wake.notified()).await;
                 continue;
             }
             self.drained.notify_waiters();
@@ -272,7 +272,7 @@ impl Outgoing {
         }
     }
 
-    fn sweep(&self, state: &mut State, now: Instant) {
+    fn prune(&self, state: &mut State, now: Instant) {
         let expired: Vec<u64> = state
             .in_flight
             .iter()
@@ -282,7 +282,7 @@ impl Outgoing {
         for id in expired {
             state.finish(id);
         }
-        state.pushes.sweep(&self.table, now, &mut state.buffer);
+        state.pushes.prune(&self.table, now, &mut state.buffer);
     }
 
     /// Routes responses until the channel fails. Returns the cause.

@@ -123,7 +123,7 @@ impl Pushes {
     }
 
     /// Refreshes the bindings that no notification will: those with an overdue client, and those of a lost channel.
-    pub(super) fn sweep(&mut self, table: &AccountTable, now: Instant, out: &mut Vec<u8>) {
+    pub(super) fn prune(&mut self, table: &AccountTable, now: Instant, out: &mut Vec<u8>) {
         let is_due = |binding: &Binding| {
             binding.clients.values().any(|deadline| deadline.map_or(!binding.is_subscribed, |at| at <= now))
         };
@@ -134,7 +134,7 @@ impl Pushes {
         }
     }
 
-    /// The other site's subscriptions ended with the channel. The next sweep renews them.
+    /// The other site's subscriptions ended with the channel. The next call of `prune` renews them.
     pub(super) fn channel_lost(&mut self) {
         self.bindings.values_mut().for_each(|binding| binding.is_subscribed = false);
     }

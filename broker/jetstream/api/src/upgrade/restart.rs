@@ -4,15 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::join_all;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
-use levee_protocol::api::StreamInfo;
 use levee_protocol::api::upgrade::ServerBuild;
-use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{GroupId, NodeId};
-use levee_replica::stream::{StreamHost, remote_info};
+use levee_protocol::ids::NodeId;
 use prost::Message;
 
 use crate::JetStream;
@@ -22,8 +19,6 @@ use crate::health::{self, HealthQuery};
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Reasons in one report. A server that is catching up may have one for each of thousands of streams.
 const BLOCKERS_MAX: usize = 10;
-/// Log entries that a follower of a busy stream may lack and still count as current. The same bound as in `/healthz`.
-const LAG_MAX: u64 = 1024;
 
 /// Fetches what a peer's `/healthz` would report of its streams.
 struct HealthRpc;
@@ -56,18 +51,15 @@ async fn answer_health(jetstream: Arc<JetStream>, (): ()) -> Proto<HealthReport>
 }
 
 /// The reasons why no server should be stopped now.
-pub(super) async fn blockers(host: &StreamHost, servers: &BTreeMap<NodeId, ServerBuild>) -> Vec<String> {
+pub(super) async fn blockers(nodes: &Nodes, servers: &BTreeMap<NodeId, ServerBuild>) -> Vec<String> {
     let offline = servers.values().filter(|server| !server.online);
     let mut blockers: Vec<String> =
         offline.map(|server| format!("server {} is offline", server.name)).collect();
     if !blockers.is_empty() {
         return blockers;
     }
-    let (reporting, first_release): (Vec<NodeId>, Vec<NodeId>) =
-        host.nodes.alive().into_iter().partition(|node| host.nodes.peers().supports(*node, FeatureLevel::V2));
-    let reports = join_all(reporting.iter().map(|node| reported_by(&host.nodes, *node)));
-    let (reported, observed) = join(reports, seen_by_leaders(host, &first_release)).await;
-    blockers.extend(reported.into_iter().flatten().chain(observed));
+    let reports = join_all(nodes.alive().into_iter().map(|node| reported_by(nodes, node))).await;
+    blockers.extend(reports.into_iter().flatten());
     if blockers.len() > BLOCKERS_MAX {
         blockers.truncate(BLOCKERS_MAX);
         blockers.push("and more".to_owned());
@@ -83,29 +75,4 @@ async fn reported_by(nodes: &Nodes, node: NodeId) -> Vec<String> {
         }
         _ => vec![format!("server {name} does not respond")],
     }
-}
-
-/// The first release does not report its health to peers, so the leaders of the streams on `nodes` are asked instead.
-async fn seen_by_leaders(host: &StreamHost, nodes: &[NodeId]) -> Vec<String> {
-    let streams: BTreeMap<GroupId, String> = host.nodes.meta().read(|machine| {
-        let held =
-            machine.all_streams().filter(|stream| stream.replicas.iter().any(|node| nodes.contains(node)));
-        let served = held.filter(|stream| !stream.restoring);
-        served.map(|stream| (stream.group, format!("{} > {}", stream.account, stream.config.name))).collect()
-    });
-    let wanted = streams.keys().map(|group| (*group, 0)).collect();
-    let infos = remote_info::from_leaders(host, wanted, CHECK_TIMEOUT).await;
-    let blocker = |(group, name)| Some(format!("stream '{name}' {}", restart_risk(infos.get(group))?));
-    streams.iter().filter_map(blocker).collect()
-}
-
-/// A condition reported by a stream's leader that a restart could turn into an outage.
-fn restart_risk(info: Option<&StreamInfo>) -> Option<String> {
-    let Some(info) = info else { return Some("has no leader".to_owned()) };
-    let cluster = info.cluster.as_ref()?;
-    if cluster.desired.is_some() {
-        return Some("is moving to other servers".to_owned());
-    }
-    let behind = cluster.replicas.iter().find(|replica| replica.offline || replica.lag > LAG_MAX)?;
-    Some(format!("is catching up on server {}", behind.name))
 }

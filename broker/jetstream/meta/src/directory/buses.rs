@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use levee_protocol::ids::{AccountName, GroupId};
-use levee_protocol::subject;
 
 use super::Directory;
 
@@ -13,8 +12,6 @@ pub type BusesByStream = HashMap<AccountName, HashMap<String, Buses>>;
 /// The buses on one stream.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Buses {
-    /// The filters of their subjects.
-    pub subjects: Vec<String>,
     /// Whether any has `bindings`.
     pub has_bindings: bool,
 }
@@ -45,7 +42,7 @@ impl Directory {
         let stream = streams.by_group.get(&group)?;
         let name = stream.partition_of.as_ref().unwrap_or(&stream.settings.name);
         let has_bus = || streams.buses.get(&stream.account).is_some_and(|all| all.contains_key(name));
-        (stream.confirms == Some(true) || has_bus()).then(|| name.clone())
+        (stream.is_of_bus || has_bus()).then(|| name.clone())
     }
 
     /// If the stream or standby of a subject must have an MQTT message before that is acknowledged: the size of the largest
@@ -59,13 +56,6 @@ impl Directory {
                 .find_map(|all| all.find_match(subject, |_| true))
         });
         let stream = streams.by_group.get(group?)?;
-        let confirms = stream.confirms.unwrap_or_else(|| {
-            let name = stream.partition_of.as_ref().unwrap_or(&stream.settings.name);
-            let buses = streams.buses.get(account).and_then(|all| all.get(name));
-            buses.is_some_and(|buses| {
-                buses.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
-            })
-        });
-        confirms.then_some(stream.message_bytes_max)
+        stream.confirms.then_some(stream.message_bytes_max)
     }
 }

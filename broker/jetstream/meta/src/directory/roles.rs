@@ -9,7 +9,6 @@ use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{AckReply, call};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 
 use super::{Directory, Streams};
@@ -43,7 +42,7 @@ impl Directory {
         let frame = Bytes::from(frame);
         let nodes =
             to.map_or_else(|| peers.peers().iter().map(|peer| peer.node).collect(), |only| vec![only]);
-        for node in nodes.into_iter().filter(|node| peers.supports(*node, FeatureLevel::V3)) {
+        for node in nodes {
             // A disconnected peer catches up when it reconnects.
             let _ = peers.forward(node, Forward::Fences, frame.clone());
         }

@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use levee_cluster::site::{ChannelSender, LinkError};
 use levee_router::MessageRef;
 
-/// Small enough that a large message on a slow link does not look like a silent site to a release up to 0.5.0.
+/// Small enough that a large message on a slow link keeps arriving, and does not look like a silent site.
 pub const PIECE_BYTES: usize = 64 << 10;
 const HEAD_BYTES: usize = 21;
 /// The largest `max_payload`, and the headers that a server adds to a message.

@@ -31,11 +31,21 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
 /// More than the heartbeats that arrive within a timeout.
 const PROGRESS_BYTES_MIN: u64 = 1024;
 
+/// An account at another site.
+#[derive(Clone, Copy)]
+pub struct RemoteAccount<'a> {
+    /// The other site's name.
+    pub site: &'a str,
+    /// The account's name.
+    pub account: &'a AccountName,
+}
+
 /// Sends an API request to another site.
 pub async fn request_at<T: DeserializeOwned>(
     server: &Server,
-    (site, account): (&str, &AccountName),
-    (endpoint, stream): (Endpoint, &str),
+    RemoteAccount { site, account }: RemoteAccount<'_>,
+    endpoint: Endpoint,
+    stream: &str,
     body: &impl Serialize,
 ) -> Result<T, ApiError> {
     let body = Bytes::from(serde_json::to_vec(body).map_err(ApiError::stream_general)?);
@@ -47,7 +57,7 @@ pub async fn request_at<T: DeserializeOwned>(
 /// Sends a typed request to another site.
 pub async fn call_at<R>(
     server: &Server,
-    (site, account): (&str, &AccountName),
+    RemoteAccount { site, account }: RemoteAccount<'_>,
     call: Call<R>,
 ) -> Result<R, ApiError> {
     let (subject, body) = (call.target.subject(), Bytes::copy_from_slice(&call.body));
@@ -61,10 +71,11 @@ fn malformed(site: &str, error: impl Display) -> ApiError {
 
 /// Sends an idempotent request about a stream over a cluster gateway, which may be up while the link is down. It is sent only
 /// while that stream takes writes, and has no response.
-pub fn notify_through_gateway(
+pub fn notify_through_cluster_gateway(
     server: &Server,
-    (site, account): (&str, &AccountName),
-    (endpoint, stream): (Endpoint, &str),
+    RemoteAccount { site, account }: RemoteAccount<'_>,
+    endpoint: Endpoint,
+    stream: &str,
     body: &impl Serialize,
 ) {
     let Ok(payload) = &serde_json::to_vec(body) else { return };
@@ -101,19 +112,17 @@ pub async fn request(
     Ok(response)
 }
 
-/// Sends a request that only servers can make, and that [`incoming`] answers itself. `None` if the other site does not know it.
+/// Sends a request that only servers can make, and that [`incoming`] answers itself.
 pub async fn request_as_server(
     links: &Arc<Links>,
     site: &str,
     account: &AccountName,
-    (subject, payload): (&str, &[u8]),
+    subject: &str,
+    payload: &[u8],
     timeout: Duration,
-) -> Result<Option<Bytes>, ApiError> {
+) -> Result<Bytes, ApiError> {
     let message = MessageRef { subject: subject.as_bytes(), payload, ..MessageRef::default() };
-    match exchange_within(timeout, links, site, account, message).await {
-        Err(error) if error.is_remote_endpoint_missing() => Ok(None),
-        response => response.map(Some),
-    }
+    exchange_within(timeout, links, site, account, message).await
 }
 
 fn exchange_within<'a>(

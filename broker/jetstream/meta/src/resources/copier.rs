@@ -14,16 +14,15 @@ use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::is_or_partition_of;
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::export::{Fetched, Unfetched, Version};
+use super::export::{Fetched, Version};
 use crate::nodes::Nodes;
-use crate::remote_request::request_at;
+use crate::remote_request::{RemoteAccount, request_at};
 use crate::resources::Resources;
 use crate::server::Server;
 use crate::unavailable;
@@ -47,7 +46,7 @@ pub struct Report {
     /// The state of each resource.
     pub statuses: Vec<ResourceStatus>,
     /// Why the other site's resources are unknown.
-    pub unfetched: Option<Unfetched>,
+    pub unfetched: Option<ApiError>,
 }
 
 #[derive(Default)]
@@ -67,7 +66,6 @@ struct Inputs {
     local: Version,
     remote: Version,
     streams: BTreeMap<String, LocalStream>,
-    may_copy: bool,
 }
 
 /// Runs for as long as the server does, and acts while it leads the meta group.
@@ -88,7 +86,7 @@ pub async fn run(resources: Weak<Resources>) {
 /// The accounts that have standbys here, with the sites of the origins.
 fn followed(server: &Server) -> BTreeSet<Key> {
     let leads = server.nodes.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
-    if !leads || !server.links().has_remotes() || !may_copy(&server.nodes) {
+    if !leads || !server.links().has_remotes() {
         return BTreeSet::new();
     }
     let mut followed: BTreeSet<Key> = server.nodes.meta().read(|meta| {
@@ -98,10 +96,6 @@ fn followed(server: &Server) -> BTreeSet<Key> {
     });
     followed.retain(|(_, site)| server.links().is_remote(site));
     followed
-}
-
-pub(super) fn may_copy(nodes: &Nodes) -> bool {
-    nodes.meta().read(|meta| meta.level() >= FeatureLevel::V3)
 }
 
 /// Copies the changes that `site` acknowledged before the call. `None` if that takes too long for an API request; the next
@@ -121,16 +115,12 @@ pub async fn copy_now(
     site: &str,
     stream: &str,
 ) -> Result<(), ApiError> {
-    if !may_copy(&resources.server.nodes) {
-        return Ok(());
-    }
     let report = copy_for_request(resources, account, site).await;
     let is_behind =
         |one: &&ResourceStatus| is_or_partition_of(&one.stream, stream) && one.state == ResourceState::Behind;
     let why = match report.as_deref() {
         None => "the copying has not finished".to_owned(),
-        Some(Report { unfetched: Some(Unfetched::Unsupported), .. }) => return Ok(()),
-        Some(Report { unfetched: Some(Unfetched::Failed(error)), .. }) => error.description.clone(),
+        Some(Report { unfetched: Some(error), .. }) => error.description.clone(),
         Some(Report { statuses, .. }) => match statuses.iter().find(is_behind) {
             Some(behind) => format!("{}: {}", behind.resource, behind.detail),
             None => return Ok(()),
@@ -185,16 +175,12 @@ impl Copier {
             local: resources.server.nodes.meta().read(|meta| Version::of(meta.resources_of(account))),
             remote: Version::of(self.fetched.resources.iter()),
             streams: local_streams(&resources.server.nodes, account, site),
-            may_copy: may_copy(&resources.server.nodes),
         };
         if self.settled.take().as_ref() == Some(&inputs) {
             self.settled = Some(inputs);
             return None;
         }
         let plan = round.plan(&self.fetched);
-        if !inputs.may_copy {
-            return Some(Report { statuses: below_level(plan.statuses, &inputs.streams), unfetched: None });
-        }
         if plan.steps.is_empty() && plan.obsolete.is_empty() {
             self.settled = Some(inputs);
             return Some(Report { statuses: plan.statuses, unfetched: None });
@@ -267,12 +253,16 @@ impl Round<'_> {
     /// the standby's origin, or from the same cluster after it has deleted that stream.
     async fn check_origin(&self, stream: &str, is_known_cluster: bool) -> Result<(), ApiError> {
         let Self { resources, account, site } = *self;
-        let endpoint = (Endpoint::SiteInfo, stream);
         let refuse = |why: &str| Err(ApiError::replication_refused(format_args!("site {site} {why}")));
-        let origin =
-            request_at::<Replication>(&resources.server, (site, account), endpoint, &serde_json::json!({}))
-                .await;
-        let standby: Replication = resources.api.send(account, endpoint, &()).await?;
+        let origin = request_at::<Replication>(
+            &resources.server,
+            RemoteAccount { site, account },
+            Endpoint::SiteInfo,
+            stream,
+            &serde_json::json!({}),
+        )
+        .await;
+        let standby: Replication = resources.api.send(account, Endpoint::SiteInfo, stream, &()).await?;
         let identity = |stream: &Replication| stream.lineage.as_ref().map(|lineage| lineage.identity.clone());
         match origin {
             _ if standby.role != Role::Standby => Err(ApiError::not_available()),
@@ -295,19 +285,6 @@ impl Round<'_> {
             Err(error) => Err(unavailable::failed("copying a resource from another site", &error)),
         }
     }
-}
-
-/// Below feature level 3 nothing is copied, and the resources of a stream that has failed over are the operator's to apply.
-fn below_level(
-    mut statuses: Vec<ResourceStatus>,
-    streams: &BTreeMap<String, LocalStream>,
-) -> Vec<ResourceStatus> {
-    statuses.retain(|status| streams.get(&status.stream) != Some(&LocalStream::Other));
-    for status in statuses.iter_mut().filter(|status| status.state != ResourceState::Unprotected) {
-        status.state = ResourceState::Unprotected;
-        "copying it needs feature level 3 here; run `levee upgrade finalize`".clone_into(&mut status.detail);
-    }
-    statuses
 }
 
 fn local_resources(nodes: &Nodes, account: &AccountName) -> Vec<Resource> {

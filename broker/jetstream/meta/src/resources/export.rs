@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use levee_broker_core::meta::Resource;
 use levee_protocol::api::ApiError;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
@@ -47,8 +46,6 @@ impl Version {
 #[serde(rename_all = "snake_case")]
 enum Response {
     Page(Page),
-    /// The meta leader runs an earlier release.
-    Unsupported,
     Failed(ApiError),
 }
 
@@ -60,15 +57,6 @@ struct Page {
     revisions: Option<BTreeSet<u64>>,
     /// The oldest of the resources that are newer than that version.
     resources: Vec<Resource>,
-}
-
-/// Why another site's resources are unknown.
-#[derive(Debug)]
-pub enum Unfetched {
-    /// It runs a release that does not export them.
-    Unsupported,
-    /// The request failed.
-    Failed(ApiError),
 }
 
 /// Another site's resources, as of the last update. They are only kept in memory.
@@ -85,7 +73,7 @@ impl Fetched {
         server: &Server,
         account: &AccountName,
         site: &str,
-    ) -> Result<(), Unfetched> {
+    ) -> Result<(), ApiError> {
         for _ in 0..PAGES_MAX {
             let page = request(server, account, site, Version::of(self.resources.iter())).await?;
             if std::mem::replace(&mut self.cluster, page.cluster) != self.cluster
@@ -108,7 +96,7 @@ impl Fetched {
             }
         }
         self.resources.clear();
-        Err(Unfetched::Failed(ApiError::remote_request_failed(site, "its resources keep changing")))
+        Err(ApiError::remote_request_failed(site, "its resources keep changing"))
     }
 }
 
@@ -117,27 +105,22 @@ async fn request(
     account: &AccountName,
     site: &str,
     known: Version,
-) -> Result<Page, Unfetched> {
+) -> Result<Page, ApiError> {
     let body = serde_json::to_vec(&known).expect("a version is plain JSON");
     let response =
-        remote_request::request_as_server(server.links(), site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
-    let response = response.await.map_err(Unfetched::Failed)?.ok_or(Unfetched::Unsupported)?;
-    match serde_json::from_slice(&response) {
+        remote_request::request_as_server(server.links(), site, account, SUBJECT, &body, REQUEST_TIMEOUT);
+    match serde_json::from_slice(&response.await?) {
         Ok(Response::Page(page)) => Ok(page),
-        Ok(Response::Unsupported) => Err(Unfetched::Unsupported),
-        Ok(Response::Failed(error)) => Err(Unfetched::Failed(error)),
+        Ok(Response::Failed(error)) => Err(error),
         // The parser's message could quote a document.
-        Err(_) => Err(Unfetched::Failed(ApiError::remote_request_failed(site, "its response is malformed"))),
+        Err(_) => Err(ApiError::remote_request_failed(site, "its response is malformed")),
     }
 }
 
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
 pub async fn respond(nodes: &Nodes, account: &AccountName, request: &[u8]) -> Vec<u8> {
-    let leader = nodes.meta().group().and_then(|group| group.leadership().borrow().leader);
-    let levels = leader.and_then(|leader| nodes.peers().levels(leader));
     let response = match serde_json::from_slice(request) {
         Err(_) => Response::Failed(ApiError::bad_request()),
-        Ok(_) if levels.is_some_and(|levels| levels.max < FeatureLevel::V3) => Response::Unsupported,
         Ok(known) => page(nodes, account, known).await.map_or_else(Response::Failed, Response::Page),
     };
     serde_json::to_vec(&response).expect("a response is plain JSON")

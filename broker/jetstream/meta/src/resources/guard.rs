@@ -15,7 +15,6 @@ use levee_protocol::ids::{AccountName, StreamName};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
-use super::copier::may_copy;
 use crate::resources::Resources;
 
 /// The changes in progress, by account. Each holds a read lock.
@@ -68,16 +67,16 @@ pub(super) async fn check_writable(
     });
     let Some((first, origin)) = found else { return Ok(()) };
     match origin {
-        Some(site) if may_copy(&resources.server.nodes) => {
+        Some(site) => {
             let description = format!(
                 "the stream {stream} is a standby, and its resources are copies; change them in site {site}"
             );
             return Err(ApiError { description, ..ApiError::stream_is_standby(&site) });
         }
         None if resources.server.links().has_remotes() => {}
-        _ => return Ok(()),
+        None => return Ok(()),
     }
-    match resources.api.send::<Replication>(account, (Endpoint::SiteInfo, &first), &()).await {
+    match resources.api.send::<Replication>(account, Endpoint::SiteInfo, &first, &()).await {
         Ok(Replication { role: Role::Fenced, site, epoch, .. }) => Err(ApiError::stream_fenced(site, epoch)),
         // It has rejoined since meta was read, or is being promoted.
         Ok(Replication { role: Role::Standby, .. }) => Err(ApiError::not_available()),

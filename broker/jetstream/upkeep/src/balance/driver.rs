@@ -12,7 +12,6 @@ use futures::future::join_all;
 use levee_broker_core::balance::leaders::{self, LedStream, Transfer, improves_balance};
 use levee_broker_core::balance::stability::{SETTLE_DELAY, Stability};
 use levee_cluster::Connection;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_replica::stream::LeaderHandle;
 use levee_runtime::clock;
@@ -154,9 +153,6 @@ impl Driver {
         if !is_balancing && self.survey.misplaced == 0 {
             return Vec::new();
         }
-        // A first-release server fails its clients' publishes in any handover, whichever servers take part in it.
-        let peers = balancer.host.nodes.peers();
-        let may_transfer = peers.peers().iter().all(|peer| peers.supports(peer.node, FeatureLevel::V2));
 
         let mut streams = Vec::new();
         for stream in &self.survey.led {
@@ -169,7 +165,7 @@ impl Driver {
                 let balances = may_balance && *rank == stream.rank && peer.lacks_leaders(self.now);
                 is_wanted |= balances || *rank < stream.rank;
             }
-            if is_wanted && may_transfer {
+            if is_wanted {
                 streams.extend(self.movable(balancer, stream, may_balance));
             }
         }

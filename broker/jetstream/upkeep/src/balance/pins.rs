@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_cluster::kinds::Forward;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_replica::stream::StreamHost;
 use levee_runtime::clock;
@@ -90,11 +89,8 @@ impl Drain {
 pub fn pin(balancer: &Balancer, group: GroupId, to: NodeId) {
     balancer.drain.begin(&balancer.host);
     balancer.drain.release(group);
-    if balancer.host.nodes.peers().supports(to, FeatureLevel::V2) {
-        // The handover to a server that is gone fails too.
-        let _ =
-            balancer.host.nodes.peers().forward(to, Forward::LeaderPinned, group.0.encode_to_vec().into());
-    }
+    // The handover to a server that is gone fails too.
+    let _ = balancer.host.nodes.peers().forward(to, Forward::LeaderPinned, group.0.encode_to_vec().into());
 }
 
 /// Handles a peer's [`Forward::LeaderPinned`].

@@ -17,7 +17,6 @@ use levee_meta::server::Server;
 use levee_protocol::api::rebalance::{MovingStream, RebalancePlan, RebalanceStatus, ReplicaMove, ServerLoad};
 use levee_protocol::api::{ApiError, StorageType};
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_replica::stream::members;
 use levee_runtime::blocking::run_blocking;
@@ -100,7 +99,7 @@ async fn answer_capacity(balancer: Arc<Balancer>, (): ()) -> Proto<Report> {
 /// The moves that would even out the cluster now.
 pub fn plan(server: &Server) -> BoxFuture<'_, Result<RebalancePlan, ApiError>> {
     Box::pin(async move {
-        let measured = measure(server).await?;
+        let measured = measure(server).await;
         let plan = run_blocking(|| server.nodes.meta().read(|machine| plan_with(machine, &measured)));
         Ok(RebalancePlan { leaders: super::survey::leader_loads(server), ..plan })
     })
@@ -115,7 +114,16 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
     let servers = machine.nodes().zip(before).map(|(node, (replicas, bytes))| {
         let (planned_replicas, planned_bytes) = layout.load(node.id);
         let online = measured.capacities.contains_key(&node.id);
-        ServerLoad { name: node.name.clone(), online, replicas, bytes, planned_replicas, planned_bytes }
+        let drained = machine.is_drained(node.id);
+        ServerLoad {
+            name: node.name.clone(),
+            online,
+            drained,
+            replicas,
+            bytes,
+            planned_replicas,
+            planned_bytes,
+        }
     });
     let mut servers: Vec<ServerLoad> = servers.collect();
     servers.sort_by(|a, b| a.name.cmp(&b.name));
@@ -147,7 +155,7 @@ pub fn move_command<'a>(
     Box::pin(async move {
         let account = AccountName::parse(&request.account).map_err(|_| ApiError::account_not_found())?;
         let name = StreamName::parse(&request.stream).map_err(|_| ApiError::stream_not_found())?;
-        let measured = measure(server).await?;
+        let measured = measure(server).await;
         let check = |machine: &MetaMachine| {
             let stream = machine.stream(&account, &name).ok_or_else(ApiError::stream_not_found)?;
             let node_named = |name: &str| {
@@ -195,11 +203,8 @@ pub fn status(nodes: &Nodes) -> RebalanceStatus {
 }
 
 /// Requests every member's capacity and replica sizes. A member that does not respond counts as offline.
-async fn measure(server: &Server) -> Result<Measurements, ApiError> {
+async fn measure(server: &Server) -> Measurements {
     let peers = server.nodes.peers();
-    if let Some(old) = peers.peers().iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2)) {
-        return Err(ApiError::rebalance_needs_upgrade(&old.name));
-    }
     let reports = server.nodes.alive().into_iter().map(|node| async move {
         let Proto(report) = peers.call(node, CapacityRpc, (), MEASURE_TIMEOUT).await.ok()?;
         Some((node, report))
@@ -217,5 +222,5 @@ async fn measure(server: &Server) -> Result<Measurements, ApiError> {
     }
     let leader = |group: &GroupId| Some((*group, server.directory().leader(*group)?));
     measured.leaders = measured.sizes.keys().filter_map(leader).collect();
-    Ok(measured)
+    measured
 }

@@ -18,7 +18,6 @@ use levee_meta::advisory;
 use levee_meta::server::Server;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -49,8 +48,6 @@ struct Attempt {
 enum Obstacle {
     #[error("and this server is a member under another name")]
     Renamed,
-    #[error("and a lost server is replaced automatically only from feature level 3 on")]
-    Level,
     #[error("and was still running after the new server had started")]
     Overlap,
     #[error("and without it there is no quorum for {0}")]
@@ -103,11 +100,7 @@ impl Attempt {
             self.logged = Some((obstacle, self.at));
         }
         // A lost notification is repeated later.
-        if server.nodes.peers().supports(node, FeatureLevel::V3) {
-            let _ = server.nodes.peers().forward(node, Forward::JoinRefused, reason.into());
-        } else if is_due {
-            let _ = server.nodes.peers().forward(node, Forward::NameTaken, id.to_string().into());
-        }
+        let _ = server.nodes.peers().forward(node, Forward::JoinRefused, reason.into());
     }
 }
 
@@ -117,12 +110,8 @@ async fn replace(
     holder: &NodeRegistration,
     node: &NodeRegistration,
 ) -> Result<bool, Obstacle> {
-    let (is_member, level) = server.nodes.meta().read(|meta| (meta.node(node.id).is_some(), meta.level()));
-    if is_member {
+    if server.nodes.meta().read(|meta| meta.node(node.id).is_some()) {
         return Err(Obstacle::Renamed);
-    }
-    if level < FeatureLevel::V3 {
-        return Err(Obstacle::Level);
     }
     if !is_gone(server, holder.id, node.id).await? {
         return Ok(false);

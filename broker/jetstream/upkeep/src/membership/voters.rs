@@ -9,7 +9,6 @@ use levee_cluster::PeerView;
 use levee_meta::Meta;
 use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, GroupStatus};
 use levee_runtime::clock;
@@ -37,13 +36,7 @@ impl Voters {
     pub(super) async fn adjust(&mut self, server: &Server, group: &Group) {
         let status = group.status();
         let members = self.members(server, group, &status);
-        let wanted = if has_first_release(&server.nodes) {
-            // Its leaders make every node a voter, and its health check fails on a learner.
-            let votes = |member: &&Member| member.votes || member.health <= Health::Current;
-            members.iter().filter(votes).map(|member| member.node).collect()
-        } else {
-            voters::choose(server.nodes.node(), &members)
-        };
+        let wanted = voters::choose(server.nodes.node(), &members);
         // The two differ during a change, which an earlier leader may have left incomplete.
         let is_settled = status.voters == group.stable_voters();
         if is_settled && wanted != status.voters && wanted.is_subset(&status.voters) {
@@ -132,11 +125,4 @@ fn is_proven(meta: &Meta, peer: &PeerView, voters: usize) -> bool {
 fn zone_of(machine: &MetaMachine, node: NodeId) -> Option<String> {
     let node = machine.node(node).filter(|node| !node.unique_tag.is_empty())?;
     node.tags.iter().find(|tag| tag.starts_with(&node.unique_tag)).cloned()
-}
-
-/// Whether a member runs the first release, or did when it was last connected.
-fn has_first_release(nodes: &Nodes) -> bool {
-    let is_old = |node| nodes.peers().levels(node).is_some_and(|levels| levels.max < FeatureLevel::V2);
-    let members: Vec<NodeId> = nodes.meta().read(|machine| machine.nodes().map(|node| node.id).collect());
-    members.into_iter().any(is_old)
 }

@@ -13,18 +13,19 @@ use levee_meta::machine::Machine;
 use levee_meta::server::Server;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Error, Group, JoinMode, RebuildError};
+use levee_runtime::backoff::Backoff;
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 use levee_storage::Sync;
 
 use super::status::Subject;
-use super::{POLL_INTERVAL, RETRY_MAX, TRANSFER_TIMEOUT, is_filled, is_loss, losses};
+use super::{POLL_INTERVAL, TRANSFER_TIMEOUT, is_filled, is_loss, losses};
 use crate::rebuild::Rebuilds;
 
 const META: GroupId = GroupId::META;
 /// Persisted: a node row that is not empty from before the meta replica is emptied until it is current again.
 const STAGED_ROW: &str = "meta/rebuilding";
-const RETRY_MIN: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 
 /// Opens the meta group and attaches it, after rebuilding it if necessary.
 pub async fn open(rebuilds: &Arc<Rebuilds>, birth: JoinMode) -> Result<(), Error> {
@@ -107,7 +108,7 @@ async fn rebuild(rebuilds: &Rebuilds) -> Result<(), Error> {
 /// Waits until the replica has been emptied.
 async fn prepare(rebuilds: &Rebuilds) -> Result<(), Error> {
     rebuilds.statuses.announce(META, &Subject::Meta);
-    let mut pause = RETRY_MIN;
+    let mut backoff = BACKOFF;
     loop {
         // The replica is closed, so these requests are about the data that is discarded.
         rebuilds.take_request(META);
@@ -118,8 +119,7 @@ async fn prepare(rebuilds: &Rebuilds) -> Result<(), Error> {
             Err(RebuildError::Failed(error)) => return Err(error),
             Err(blocked) => rebuilds.statuses.blocked(rebuilds, META, &Subject::Meta, &blocked),
         }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(RETRY_MAX / 4);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -116,7 +116,10 @@ fn is_loss(error: &levee_raft::Error) -> bool {
     use levee_raft::Error;
     use levee_storage::Error as StorageError;
 
-    matches!(error, Error::Lost(_) | Error::Storage(StorageError::Lost(_) | StorageError::LogGap { .. }))
+    matches!(
+        error,
+        Error::Lost(_) | Error::Storage(StorageError::Lost(_) | StorageError::MissingEntry { .. })
+    )
 }
 
 /// Whether an emptied replica votes normally again, and has applied what its leader had.

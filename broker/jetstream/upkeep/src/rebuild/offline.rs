@@ -7,7 +7,6 @@ use futures::future::join_all;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::api::ApiError;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use prost::Message;
 
@@ -42,9 +41,6 @@ pub async fn error(rebuilds: &Rebuilds, account: &AccountName, stream: &str) -> 
     let ask = |node: NodeId| async move {
         if node == rebuilds.host.nodes.node() {
             return rebuilds.statuses.lasting_problem(group);
-        }
-        if !rebuilds.host.nodes.peers().supports(node, FeatureLevel::V2) {
-            return None;
         }
         rebuilds
             .host

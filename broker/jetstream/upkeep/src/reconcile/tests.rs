@@ -4,6 +4,7 @@ use futures::FutureExt as _;
 use levee_cluster::{Peers, accept};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::command::MetaCommand;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_raft::LocalNetwork;
@@ -153,6 +154,9 @@ async fn a_stream_is_served_only_when_meta_is_known_to_have_it_still() {
 
     delete(&host, "DELETED");
     testing::mark_caught_up(host.nodes.meta());
+    assert!(!host.nodes.meta().may_serve(kept.group), "the level is below the floor");
+    testing::apply(host.nodes.meta(), 4, &MetaCommand::RaiseLevel { level: FeatureLevel::FLOOR });
+    testing::notify_change(host.nodes.meta());
 
     wait_until("the stream that is there is served", || serves(&kept)).await;
     assert!(leads(&deleted) && !serves(&deleted));

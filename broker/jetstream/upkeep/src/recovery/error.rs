@@ -19,12 +19,6 @@ pub enum Error {
     PartlyConnected(String),
     #[error("server {server} is still opening {unopened} of its replicas; try again later")]
     Opening { server: String, unopened: usize },
-    #[error("server {0} runs a release that can't take part in a recovery; upgrade it first")]
-    NeedsUpgrade(String),
-    #[error(
-        "server {0} runs a release that would delete the tiered messages of the lost servers; upgrade it first"
-    )]
-    DeletesObjects(String),
     #[error("no connected server has the cluster's list of streams")]
     NoMetaState,
     #[error(

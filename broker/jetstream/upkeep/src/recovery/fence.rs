@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has had a meta leader for this long belongs to a cluster that works, and was not lost.
 const SERVING_MIN: Duration = Duration::from_secs(60);
 /// A longer time without a meta leader, or a longer pause, interrupts that.
-const GAP_MAX: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The latest recovery that this node took part in.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -129,7 +129,7 @@ pub async fn stop_when_left_behind(recovery: Arc<Recovery>, leaving: Arc<Leaving
             tokio::time::timeout(POLL_INTERVAL, recovery.host.nodes.peers().wait_until_left_behind())
                 .await
                 .is_ok();
-        if led_at.elapsed() > GAP_MAX {
+        if led_at.elapsed() > PAUSE_MAX {
             serving_since = clock::monotonic();
         }
         if recovery.host.nodes.meta().group().is_some_and(|group| group.leader_seen().is_some()) {

@@ -94,7 +94,6 @@ pub fn prepare(server: &Server) -> BoxFuture<'_, Result<Prepared, Error>> {
         }
         let survivors = survey::collect(server, &survey::connected(&server.nodes), PLAN_TIMEOUT).await?;
         let plan = survivors.plan()?;
-        survey::check_builds(&server.nodes)?;
         Ok(Prepared { plan, survivors })
     })
 }
@@ -107,11 +106,12 @@ pub fn start(recovery: &Arc<Recovery>, Prepared { plan, survivors }: Prepared) -
     }
     *status = RecoveryStatus::Running { step: "starting".to_owned() };
     drop(status);
+    let leaves_gaps = plan.leaves_gaps;
     let lost = plan.servers.into_iter().filter(|server| !server.survives).map(|server| server.name);
     let (recovery, lost) = (Arc::clone(recovery), lost.collect::<BTreeSet<_>>());
     tracing::warn!("recovering from a lost quorum on request; servers to remove: {lost:?}");
     tasks::spawn("recover from a lost quorum", async move {
-        let status = match steps::run(&recovery, &survivors, lost).await {
+        let status = match steps::run(&recovery, &survivors, lost, leaves_gaps).await {
             Ok(()) => {
                 tracing::info!("the cluster has recovered from its lost quorum");
                 RecoveryStatus::Done

@@ -15,7 +15,7 @@ use super::survey::{ListedStream, ReplicaState, Survey};
 const LISTED_MAX: usize = 1000;
 /// Added to the survivors' highest term. Servers without a replica remember the terms that the lost leaders announced, and
 /// ignore a leader of an earlier one.
-const TERM_GAP: u64 = 1000;
+const TERM_JUMP: u64 = 1000;
 
 /// The surveys of all survivors.
 pub(super) struct Survivors(pub(super) BTreeMap<NodeId, Survey>);
@@ -68,7 +68,7 @@ impl Survivors {
             return Verdict::Intact;
         }
         let highest = self.replicas(group).map(|(_, replica)| replica.raft_term).max().unwrap_or(0);
-        Verdict::Blocked { source, raft_term: highest + TERM_GAP }
+        Verdict::Blocked { source, raft_term: highest + TERM_JUMP }
     }
 
     /// The plan, or why there is none.
@@ -80,7 +80,8 @@ impl Survivors {
         let mut plan = RecoveryPlan {
             servers: self.servers(meta),
             resumes: self.0.values().any(|survey| survey.is_unfinished),
-            finalizes_upgrade: meta.level < FeatureLevel::V2,
+            finalizes_upgrade: meta.level < FeatureLevel::FLOOR,
+            leaves_gaps: meta.level >= FeatureLevel::V8,
             risks: risks::list(self, meta),
             suspends_tier_deletions: self.0.values().any(|survey| survey.has_tier),
             ..RecoveryPlan::default()
@@ -94,7 +95,6 @@ impl Survivors {
         if plan.meta_source.is_none() && plan.streams_recoverable == 0 && !plan.resumes {
             return Err(Error::NothingToRecover);
         }
-        risks::check_tier_guards(self)?;
         let order =
             |stream: &RecoveryStream| (stream.source.is_some(), stream.account.clone(), stream.name.clone());
         plan.streams.sort_by_cached_key(order);
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(verdict([Some(replica(3, 2, 90)), Some(replica(3, 2, 80))]), Verdict::Intact);
         assert_eq!(
             verdict([Some(replica(5, 2, 90)), Some(replica(5, 3, 80))]),
-            Verdict::Blocked { source: NodeId(2), raft_term: 3 + TERM_GAP }
+            Verdict::Blocked { source: NodeId(2), raft_term: 3 + TERM_JUMP }
         );
         assert_eq!(verdict([None, None]), Verdict::Lost);
     }
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(verdict([Some(leader), None, None]), Verdict::Intact);
         assert_eq!(
             verdict([Some(replica(3, 2, 90)), None, None]),
-            Verdict::Blocked { source: NodeId(1), raft_term: 2 + TERM_GAP }
+            Verdict::Blocked { source: NodeId(1), raft_term: 2 + TERM_JUMP }
         );
     }
 }

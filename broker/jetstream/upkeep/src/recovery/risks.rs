@@ -2,25 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::error::Error;
 use super::plan::{Survivors, Verdict};
 use super::survey::{ListedStream, ReplicaState, Survey};
 
 /// The most risks of single streams that a plan lists.
 const LISTED_MAX: usize = 200;
-
-/// Refuses while a survivor would delete the objects that the lost servers refer to.
-pub(super) fn check_tier_guards(survivors: &Survivors) -> Result<(), Error> {
-    let surveys = || survivors.0.values();
-    let has_tiered_streams = surveys()
-        .flat_map(|survey| survey.streams.values())
-        .any(|stream| stream.is_tiered)
-        || surveys().flat_map(|survey| survey.replicas.values()).any(|replica| replica.tiered_through > 0);
-    match surveys().find(|survey| has_tiered_streams && !survey.checks_tier_ownership) {
-        None => Ok(()),
-        Some(Survey { name, .. }) => Err(Error::DeletesObjects(name.clone())),
-    }
-}
 
 /// The risks in sentences. `meta` is the survey with the latest list of streams.
 pub(super) fn list(survivors: &Survivors, meta: &Survey) -> Vec<String> {
@@ -38,9 +24,7 @@ pub(super) fn list(survivors: &Survivors, meta: &Survey) -> Vec<String> {
         for origin in stream.origins.iter().filter(|origin| rolled_back.contains(&(&stream.account, *origin)))
         {
             let name = name(stream);
-            risks.push(format!(
-                "{name} copies from '{origin}', and may hold messages whose sequences that stream uses again."
-            ));
+            risks.push(format!("{name} copies from '{origin}', and may hold messages that are lost there."));
         }
     }
     if let Some(more) = risks.len().checked_sub(LISTED_MAX).filter(|more| *more > 0) {

@@ -12,7 +12,6 @@ use levee_cluster::generation::next_uid;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,7 @@ use super::error::{Error, Response, from_response, to_response};
 use super::fence::{FenceRequest, FenceRpc, Record};
 use super::plan::{Survivors, Verdict};
 use super::survey;
+use crate::membership;
 use crate::recovery::Recovery;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,6 +58,8 @@ impl Rpc for RemoveRpc {
 struct RemoveRequest {
     survivors: BTreeSet<NodeId>,
     holders: BTreeMap<GroupId, Vec<NodeId>>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    gaps: BTreeSet<GroupId>,
 }
 
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
@@ -75,6 +77,7 @@ pub(super) async fn run(
     recovery: &Recovery,
     planned: &Survivors,
     lost: BTreeSet<String>,
+    leaves_gaps: bool,
 ) -> Result<(), Error> {
     let survivors = planned.nodes();
     let uid = next_uid(planned.0.values().map(|survey| survey.uid.as_str()), &survivors);
@@ -97,7 +100,12 @@ pub(super) async fn run(
     let streams: Vec<GroupId> = current.0[&leader].streams.keys().copied().collect();
     let holders = streams.iter().map(|group| (*group, current.holders(*group)));
     let holders = holders.filter(|(_, holders)| !holders.is_empty()).collect();
-    coordinator.call(leader, RemoveRpc, Json(RemoveRequest { survivors: planned.nodes(), holders })).await?;
+    // A stream that has a quorum has every acknowledged message.
+    let is_blocked = |group: &GroupId| matches!(current.verdict(*group), Verdict::Blocked { .. });
+    let gaps = streams.iter().copied().filter(|group| leaves_gaps && is_blocked(group)).collect();
+    coordinator
+        .call(leader, RemoveRpc, Json(RemoveRequest { survivors: planned.nodes(), holders, gaps }))
+        .await?;
     // A stream's new leader must know of the recovery before it accepts a publish.
     let (current, _) = coordinator.wait_for_none(unsettled).await?;
     recovery.report("electing stream leaders");
@@ -216,9 +224,12 @@ async fn force(server: &Server, ForceRequest { uid, groups }: ForceRequest) -> R
     try_join_all(groups.into_iter().map(force)).await.map(drop)
 }
 
-async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveRequest) -> Result<(), Error> {
+async fn remove(
+    server: &Server,
+    RemoveRequest { survivors, holders, gaps }: RemoveRequest,
+) -> Result<(), Error> {
     let meta = server.nodes.meta();
-    let (level, mut lost) = meta.read(|machine| {
+    let mut lost = meta.read(|machine| {
         let mut nodes: BTreeSet<NodeId> = machine.nodes().map(|node| node.id).collect();
         // Nodes that were removed earlier may still be assigned replicas.
         for stream in machine.all_streams() {
@@ -226,15 +237,13 @@ async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveReq
                 stream.replicas.iter().chain(stream.moving.iter().flat_map(|moving| &moving.held_by)),
             );
         }
-        (machine.level(), nodes)
+        nodes
     });
     // A connected node that is not a survivor has joined since the meta group has a leader again.
     lost.retain(|node| !survivors.contains(node) && !server.nodes.is_connected(*node));
-    let raise = (level < FeatureLevel::V2).then_some(MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
+    membership::reach_floor(&server.nodes).await.map_err(Error::NotRemoved)?;
     let recover =
-        MetaCommand::Recover { now: server.clock().now(), lost: lost.into_iter().collect(), holders };
-    for command in raise.into_iter().chain([recover]) {
-        meta.propose(&command).await.map_err(Error::NotRemoved)?;
-    }
+        MetaCommand::Recover { now: server.clock().now(), lost: lost.into_iter().collect(), holders, gaps };
+    meta.propose(&recover).await.map_err(Error::NotRemoved)?;
     Ok(())
 }

@@ -50,7 +50,7 @@ pub(super) struct Survey {
     /// Streams that it stores and has not opened.
     pub(super) unopened: usize,
     pub(super) has_tier: bool,
-    /// False for the releases that delete objects without regard to other clusters.
+    /// Always set. A coordinator of 0.7.0 refuses a survivor without it.
     pub(super) checks_tier_ownership: bool,
 }
 
@@ -117,13 +117,6 @@ pub(super) fn connected(nodes: &Nodes) -> BTreeSet<NodeId> {
     peers.map(|peer| peer.node).chain([nodes.node()]).collect()
 }
 
-/// A recovery raises the feature level, which every connected server has to support.
-pub(super) fn check_builds(nodes: &Nodes) -> Result<(), Error> {
-    let peers = nodes.peers();
-    let old = peers.peers().into_iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2));
-    old.map_or(Ok(()), |peer| Err(Error::NeedsUpgrade(peer.name)))
-}
-
 /// Fails unless all `nodes` respond.
 pub(super) async fn collect(
     server: &Server,
@@ -132,12 +125,9 @@ pub(super) async fn collect(
 ) -> Result<Survivors, Error> {
     let request = |node: NodeId| async move {
         let name = || server.nodes.peers().name(node).unwrap_or_else(|| server.nodes.name(node));
-        if !server.nodes.peers().supports(node, FeatureLevel::V2) {
-            return Err(Error::NeedsUpgrade(name()));
-        }
         let response = server.nodes.peers().call(node, SurveyRpc, (), timeout).await;
         let survey = from_response(response).map_err(|cause| Error::NoSurvey { server: name(), cause })?;
-        Ok((node, survey))
+        Ok::<_, Error>((node, survey))
     };
     Ok(Survivors(try_join_all(nodes.iter().copied().map(request)).await?.into_iter().collect()))
 }

@@ -8,10 +8,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
-use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::metric_names::SCRUB_MISMATCHES;
 use metrics::counter;
@@ -32,18 +30,10 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Whether this server compares the stream: the servers that can take part share their streams by group number.
 pub(super) fn is_coordinator(server: &Server, stream: &StreamAssignment) -> bool {
     let mut nodes: Vec<NodeId> =
-        stream.replicas.iter().copied().filter(|node| obstacle(&server.nodes, *node).is_none()).collect();
+        stream.replicas.iter().copied().filter(|node| server.nodes.is_connected(*node)).collect();
     nodes.sort_unstable();
     let turn = stream.group.0.checked_rem(nodes.len() as u64);
     stream.replicas.len() > 1 && turn.is_some_and(|turn| nodes[turn as usize] == server.nodes.node())
-}
-
-/// The reason why a server cannot take part in a scrub.
-pub(super) fn obstacle(nodes: &Nodes, node: NodeId) -> Option<&'static str> {
-    if !nodes.is_connected(node) {
-        return Some("it is offline");
-    }
-    (!nodes.peers().supports(node, FeatureLevel::V2)).then_some("it runs an earlier release")
 }
 
 /// Compares the stream if this server coordinates it.
@@ -188,8 +178,8 @@ impl Comparison<'_> {
     async fn request(&self, node: NodeId, request: DigestRequest) -> Result<Digest, String> {
         let mut reason = String::new();
         for attempt in 0..ATTEMPTS {
-            if let Some(obstacle) = obstacle(&self.scrubber.host.nodes, node) {
-                return Err(obstacle.to_owned());
+            if !self.scrubber.host.nodes.is_connected(node) {
+                return Err("it is offline".to_owned());
             }
             if attempt > 0 {
                 tokio::time::sleep(RETRY_DELAY).await;

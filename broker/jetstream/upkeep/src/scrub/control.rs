@@ -12,11 +12,9 @@ use levee_meta::server::Server;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::scrub::{LISTED_MAX, PassState, ScrubRequest, ScrubStatus, ServerScrub};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::compare::obstacle;
 use super::progress::Progress;
 use crate::scrub::Scrubber;
 
@@ -92,24 +90,14 @@ pub fn send_to_all<'a>(server: &'a Server, command: &'a Command) -> BoxFuture<'a
 }
 
 async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command: &Command) -> ScrubStatus {
-    let is_for_partitions = matches!(command, Command::Start { group: Some(group), scope }
-        if server.directory().siblings(GroupId(*group)).is_some_and(|all| all.stream == scope.stream));
     let call = |node| async move {
         let failed = |error: &str| ServerScrub {
             name: server.nodes.name(node),
             error: error.to_owned(),
             ..ServerScrub::default()
         };
-        if let Some(obstacle) = obstacle(&server.nodes, node) {
-            return failed(obstacle);
-        }
-        if matches!(command, Command::Start { scope, .. } if scope.tier)
-            && !server.nodes.peers().supports(node, FeatureLevel::V3)
-        {
-            return failed("it runs an earlier release, which does not verify the object store");
-        }
-        if is_for_partitions && !server.nodes.peers().supports(node, FeatureLevel::V4) {
-            return failed("it runs an earlier release, which verifies one partition at a time");
+        if !server.nodes.is_connected(node) {
+            return failed("it is offline");
         }
         let response = server.nodes.peers().call(node, ScrubRpc, Json(command.clone()), CALL_TIMEOUT).await;
         response.map_or_else(|_| failed("it does not respond"), |Json(status)| status)

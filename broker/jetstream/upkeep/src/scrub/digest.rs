@@ -17,7 +17,6 @@ use levee_replica::stream::{Replica, StreamHost};
 use levee_runtime::blocking::run_blocking;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
-use tokio::time::Instant;
 
 use super::{STEP_BYTES, pacer};
 use crate::scrub::Scrubber;
@@ -26,7 +25,6 @@ use crate::scrub::Scrubber;
 const MESSAGES_MAX: Threshold<usize> = Threshold::new("scrub.digest", 4096, 8);
 /// How long a replica may take to apply the log up to the requested position.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The timeout of the RPC, with time for a slow disk.
 pub(super) const TIMEOUT: Duration = pacer::WAIT_MAX.saturating_add(Duration::from_secs(20));
 /// The hash of a live message that the store does not have.
@@ -118,31 +116,29 @@ async fn respond(scrubber: Arc<Scrubber>, Proto(request): Proto<DigestRequest>) 
 }
 
 async fn caught_up_replica(host: &StreamHost, request: &DigestRequest) -> Result<Arc<Replica>, &'static str> {
-    let began = Instant::now();
-    loop {
-        let replica = host.replica(GroupId(request.group)).ok_or("its replica is not open")?;
-        if replica.applied_next().is_some_and(|applied_next| applied_next >= request.applied_next) {
-            return Ok(replica);
-        }
-        if began.elapsed() >= CATCH_UP_TIMEOUT {
-            return Err("its replica is behind");
-        }
-        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
-    }
+    const NOT_OPEN: &str = "its replica is not open";
+    let replica = host.replica(GroupId(request.group)).ok_or(NOT_OPEN)?;
+    // The removal of a replica also clears its leader state, which wakes the wait.
+    let is_open = || host.replica(replica.group_id()).is_some_and(|open| Arc::ptr_eq(&open, &replica));
+    let has_applied = || replica.applied_next().is_some_and(|next| next >= request.applied_next);
+    let waited =
+        tokio::time::timeout(CATCH_UP_TIMEOUT, replica.wait_until(|| has_applied() || !is_open())).await;
+    waited.map_err(|_| "its replica is behind")?;
+    if is_open() { Ok(replica) } else { Err(NOT_OPEN) }
 }
 
 fn compute(replica: &Replica, request: &DigestRequest) -> Result<Digest, &'static str> {
     let (mut digest, stored) =
         read_range(replica, request).map_err(|_| "its replica has unreadable messages")?;
     let applied_next = replica.read(|machine, _| {
-        let mut next = machine.next_live(Seq(request.first).max(machine.tier().last().next()));
+        let mut next = machine.stored().first_from(Seq(request.first).max(machine.tier().last().next()));
         while let Some(Seq(seq)) = next.filter(|seq| seq.0 <= digest.covered) {
             let found = stored.binary_search_by_key(&seq, |message| message.seq);
             digest.messages.push(MessageHash { seq, hash: found.map_or(MISSING, |at| stored[at].hash) });
             if digest.messages.len() == MESSAGES_MAX.get() {
                 digest.covered = seq;
             }
-            next = machine.next_live(Seq(seq + 1));
+            next = machine.stored().first_from(Seq(seq + 1));
         }
         digest.last_seq = machine.last_seq().0;
         replica.applied_next()

@@ -107,7 +107,8 @@ async fn to_download(replica: &Replica, wants_all: bool) -> Result<Vec<TierObjec
 pub(super) fn assess(replica: &Replica, problem: Problem) -> Problem {
     let damage = replica.tier_damage();
     let Some(first) = damage.first() else {
-        let is_live = |(first, _): &(u64, u64)| replica.read(|machine, _| machine.is_live(Seq(*first)));
+        let is_live =
+            |(first, _): &(u64, u64)| replica.read(|machine, _| machine.stored().contains(Seq(*first)));
         let outcome =
             if problem.sequences.iter().any(is_live) { Outcome::Repaired } else { Outcome::Removed };
         return Problem { outcome, detail: "in the object store".to_owned(), ..problem };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use levee_runtime::pacer::Pacer;
+use levee_runtime::pacer::{self, Pacer};
 use tokio::time::Instant;
 
 /// The least that a step costs, so that thousands of empty streams are paced too.
@@ -18,7 +18,7 @@ impl ReadLimit {
     /// burst.
     pub(super) async fn wait(&self, bytes: u64, rate: u64) {
         let now = Instant::now();
-        let cost = Duration::from_secs_f64(bytes.max(STEP_COST_MIN) as f64 / rate as f64);
+        let Some(cost) = pacer::cost(bytes.max(STEP_COST_MIN), rate) else { return };
         let until = self.0.reserve(cost, now);
         tokio::time::sleep_until(until.min(now + WAIT_MAX)).await;
     }

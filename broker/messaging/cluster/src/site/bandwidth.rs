@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_runtime::pacer::Pacer;
+use levee_runtime::pacer::{self, Pacer};
 use tokio::time::Instant;
 
 /// Unused time that a sender may catch up on. It makes up for late timers.
@@ -67,8 +67,7 @@ impl BandwidthLimit {
     }
 
     fn cost(&self, bytes: usize) -> Option<Duration> {
-        let rate = self.rate.load(Ordering::Relaxed);
-        (bytes as u64 * 1_000_000_000).checked_div(rate).map(Duration::from_nanos)
+        pacer::cost(bytes as u64, self.rate.load(Ordering::Relaxed))
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_config::Listen;
+use levee_runtime::backoff::Backoff;
 use levee_runtime::net::{tcp, udp};
-use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use metrics::counter;
 use tokio::sync::Semaphore;
@@ -18,7 +18,7 @@ use super::remote::Remote;
 use super::status::RECONNECTS;
 use super::{Links, Service, Transport, connection};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), BACKOFF_MAX);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A dialer logs at most one failure in this time.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,7 +64,7 @@ struct Dialer {
 
 impl Dialer {
     async fn run(mut self) {
-        let (mut backoff, mut rng, mut was_connected) = (BACKOFF_MIN, Rng::new(), false);
+        let (mut backoff, mut was_connected) = (BACKOFF, false);
         loop {
             let started = clock::monotonic();
             match self.attempt().await {
@@ -75,15 +75,13 @@ impl Dialer {
                     connection::run(&self.links, established).await;
                     // A connection that ends at once counts as a failure.
                     if started.elapsed() > BACKOFF_MAX {
-                        backoff = BACKOFF_MIN;
+                        backoff = BACKOFF;
                     }
                 }
                 Err(error) => self.report(error),
             }
             // Counted from the start of the attempt: one that timed out has waited already.
-            let jitter = 0.5 + rng.below(500) as f64 / 1000.0;
-            tokio::time::sleep_until(started + backoff.mul_f64(jitter)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep_until(started + backoff.next_jittered()).await;
         }
     }
 

@@ -25,7 +25,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an incoming channel may take to name its account.
 const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this much silence, new channels prefer other connections. Keep-alives arrive more than twice as often.
-const SUSPECT_AFTER: Duration = Duration::from_millis(1200);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1200);
 
 pub(super) struct Connection {
     pub(super) quic: quinn::Connection,
@@ -68,8 +68,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn is_suspect(&self) -> bool {
-        self.heard.lock().1.elapsed() > SUSPECT_AFTER
+    pub(super) fn is_unresponsive(&self) -> bool {
+        self.heard.lock().1.elapsed() > UNRESPONSIVE_AFTER
     }
 
     pub(super) fn close(&self, reason: &str) {

@@ -25,7 +25,6 @@ mod transport;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -94,7 +93,6 @@ pub struct Links {
     handlers: RwLock<BTreeMap<Service, Handler>>,
     relay: Arc<Relay>,
     refusals: Arc<Refusals>,
-    promote_by_update: AtomicBool,
     connected: watch::Sender<u64>,
     /// Wakes the task that publishes metrics and adverts when a connection opens or closes.
     changed: Notify,
@@ -114,7 +112,6 @@ impl Links {
             handlers: RwLock::default(),
             relay: Relay::new(Arc::clone(peers)),
             refusals: Arc::default(),
-            promote_by_update: AtomicBool::new(true),
             connected: watch::Sender::new(0),
             changed: Notify::new(),
         })
@@ -144,7 +141,6 @@ impl Links {
 
     /// Applies the remotes of a new configuration. Channels of removed sites and accounts fail.
     pub fn reload(self: &Arc<Self>, config: &levee_config::levee::Links) {
-        self.promote_by_update.store(config.promote_by_update, Ordering::Relaxed);
         let Some(transport) = self.transport.get() else { return };
         let mut remotes = self.remotes.write();
         remotes.retain(|site, remote| {
@@ -180,12 +176,6 @@ impl Links {
     #[must_use]
     pub fn has_remotes(&self) -> bool {
         !self.remotes.read().is_empty()
-    }
-
-    /// The setting `levee.links.promote_by_update`.
-    #[must_use]
-    pub fn may_promote_by_update(&self) -> bool {
-        self.promote_by_update.load(Ordering::Relaxed)
     }
 
     /// Whether a site is listed under `remotes` now.

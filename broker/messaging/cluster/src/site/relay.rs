@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
@@ -113,7 +112,7 @@ impl Relay {
     /// Sends this server's advert to all peers.
     pub(super) fn advertise(&self, advert: &Advert) {
         let message = Message::Advert(advert.clone());
-        for node in self.capable_peers() {
+        for node in self.jetstream_peers() {
             // The next advert replaces a lost one.
             let _ = self.send(node, 0, &message);
         }
@@ -139,13 +138,10 @@ impl Relay {
         }
     }
 
-    /// The connected peers that understand the messages of links.
-    pub(super) fn capable_peers(&self) -> Vec<NodeId> {
+    /// The connected peers that have JetStream.
+    pub(super) fn jetstream_peers(&self) -> Vec<NodeId> {
         let with_streams = self.peers.peers().into_iter().filter(|peer| peer.jetstream);
-        with_streams
-            .map(|peer| peer.node)
-            .filter(|node| self.peers.supports(*node, FeatureLevel::V2))
-            .collect()
+        with_streams.map(|peer| peer.node).collect()
     }
 
     fn send(&self, node: NodeId, id: u64, message: &Message) -> Result<(), Failure> {

@@ -160,7 +160,7 @@ impl Remote {
         };
         let first = turn.checked_rem(fitting.len())?;
         fitting.rotate_left(first);
-        fitting.into_iter().min_by_key(|one| one.is_suspect())
+        fitting.into_iter().min_by_key(|one| one.is_unresponsive())
     }
 
     pub(super) fn connections(&self) -> Vec<Arc<Connection>> {

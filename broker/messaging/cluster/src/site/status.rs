@@ -42,7 +42,7 @@ impl Links {
     /// The views of the reachable servers of this cluster, merged.
     pub async fn cluster_status(&self) -> Vec<LinkStatus> {
         let mut merged = self.status();
-        let peers = self.relay.capable_peers().into_iter();
+        let peers = self.relay.jetstream_peers().into_iter();
         let calls = peers.map(|node| self.peers.call(node, LinkStatusRpc, (), PEER_TIMEOUT));
         for Json(response) in join_all(calls).await.into_iter().flatten() {
             for other in response {

@@ -41,8 +41,7 @@ impl Server {
             accounts: [AccountName::global(), shop()].into(),
             max_bandwidth: None,
         };
-        let config =
-            levee::Links { listen: None, tls: tls.clone(), remotes: vec![remote], promote_by_update: true };
+        let config = levee::Links { listen: None, tls: tls.clone(), remotes: vec![remote] };
         let alone = PeersConfig {
             failure_timeout: levee_raft::Config::default().failure_timeout,
             node: NodeId(1),

@@ -295,8 +295,11 @@ impl Applicant {
         let Connect { name, cluster, remote_account, .. } = &self.connect;
         let Grant { publish, subscribe: mut outbound, responses } =
             identity.permissions.as_ref().map(|own| own.grant().clone()).unwrap_or_default();
-        let accounts = (remote_account.as_str(), identity.account.as_str());
-        let unwanted = documents::deny_list(self.connect.deny_pub.iter().flatten(), accounts);
+        let unwanted = documents::deny_list(
+            self.connect.deny_pub.iter().flatten(),
+            remote_account.as_str(),
+            identity.account.as_str(),
+        );
         outbound
             .deny
             .extend(unwanted.map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?);

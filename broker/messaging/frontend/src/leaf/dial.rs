@@ -77,7 +77,7 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
         let pause =
             if is_misconfigured { MISCONFIGURED_PAUSE } else { dialer.links.settings().leaf.reconnect };
         // The leaves of a hub that restarts do not all return at the same moment.
-        tokio::time::sleep(pause + pause.mul_f64(Rng::new().below(100) as f64 / 1000.0)).await;
+        tokio::time::sleep(Rng::new().jitter(pause, 1.0..1.1)).await;
     }
 }
 
@@ -188,10 +188,13 @@ impl Dialer {
     }
 
     fn terms(&self, hello: Info, welcome: Info) -> Result<Terms, HandshakeError> {
-        let accounts = (self.remote.account.as_str(), welcome.remote_account.as_str());
         let narrowed = |lists: &Option<SubjectLists>, denied: &[Filter]| {
             let mut grant = lists.as_ref().map(SubjectLists::grant).transpose()?.unwrap_or_default();
-            grant.deny.extend(documents::deny_list(denied.iter().map(Filter::as_str), accounts)?);
+            grant.deny.extend(documents::deny_list(
+                denied.iter().map(Filter::as_str),
+                self.remote.account.as_str(),
+                welcome.remote_account.as_str(),
+            )?);
             Ok::<_, HandshakeError>(grant)
         };
         Ok(Terms {

@@ -99,7 +99,7 @@ pub(super) struct Connect {
     /// Only clients send it.
     #[serde(skip_serializing)]
     pub(super) lang: String,
-    /// Only gateways send it.
+    /// Only cluster gateways send it.
     #[serde(skip_serializing)]
     pub(super) gateway: String,
 }
@@ -138,7 +138,8 @@ fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>, Handshake
 /// Parses a deny list of the dialing side, whose account is `own`. The accepting side's account is `remote`.
 pub(super) fn deny_list(
     entries: impl IntoIterator<Item = impl AsRef<str>>,
-    (own, remote): (&str, &str),
+    own: &str,
+    remote: &str,
 ) -> Result<Vec<GroupFilter>, HandshakeError> {
     let hashes = AccountHashes { leaf_remote: Some(remote), ..AccountHashes::of(own) };
     let expand = |entry: &str| match entry.split_once(' ') {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_cluster::kinds::Forward;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -63,7 +62,7 @@ fn report(links: &LeafLinks) -> Vec<String> {
     let report =
         Report { urls: port.map(|port| port.urls.clone()).unwrap_or_default(), links: links.quota.here() };
     let frame = Bytes::from(serde_json::to_vec(&report).expect("names are strings"));
-    for peer in links.peers.peers().iter().filter(|peer| links.peers.supports(peer.node, FeatureLevel::V2)) {
+    for peer in links.peers.peers() {
         // A disconnected peer gets the next one.
         let _ = links.peers.forward(peer.node, Forward::LeafReport, frame.clone());
     }

@@ -307,7 +307,7 @@ async fn a_lost_node_takes_its_interest_along_and_brings_it_back() {
     drop(two);
     wait_until("it is gone", || one.knows(&[]) && !one.has_interest("a")).await;
     assert_eq!(events.recv().await.unwrap(), PeerEvent::Down(NodeId(2)));
-    assert_eq!(one.peers.forward(NodeId(2), Forward::Publish, Bytes::new()), Err(PeerGone));
+    assert_eq!(one.peers.forward(NodeId(2), Forward::TrackedPublish, Bytes::new()), Err(PeerGone));
 
     let again = Node::with(Settings { listen: address, ..Settings::new(2, &[]) });
     // It has no route: the other one dials.

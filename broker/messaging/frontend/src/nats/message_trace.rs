@@ -102,7 +102,8 @@ impl Session {
             let queues = groups.map(|group| group.name.to_vec()).collect();
             let plain = route.links.iter().any(|peer| peer.slot == slot);
             self.sessions.notify_peer(
-                (link.node(), &link.name()),
+                link.node(),
+                &link.name(),
                 Notice { plain, queues, ..notice.clone() },
                 &mut events,
             );

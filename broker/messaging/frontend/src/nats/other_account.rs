@@ -30,7 +30,7 @@ const READS: &[Endpoint] = &[
 
 /// The event gateway has one subject for all requests.
 #[derive(Deserialize)]
-struct GatewayRequest {
+struct EventGatewayRequest {
     method: String,
     path: String,
 }
@@ -64,7 +64,7 @@ impl Session {
 fn change(subject: &[u8], payload: &[u8]) -> Option<String> {
     let shown = |text: &[u8]| quoted(&text[..text.len().min(LOGGED_BYTES_MAX)]);
     if subject == GATEWAY_SUBJECT
-        && let Ok(GatewayRequest { method, path }) = serde_json::from_slice(payload)
+        && let Ok(EventGatewayRequest { method, path }) = serde_json::from_slice(payload)
     {
         return (method != "GET")
             .then(|| format!("gateway {}", shown(format!("{method} {path}").as_bytes())));

@@ -59,7 +59,7 @@ pub(crate) enum Op {
     },
     Ping,
     Pong,
-    /// `+OK`, or a gateway's `A+` or `A-`, which mean nothing in interest-only mode.
+    /// `+OK`, or a cluster gateway's `A+` or `A-`, which mean nothing in interest-only mode.
     Ok,
     Info {
         json: Span,
@@ -227,7 +227,7 @@ pub(crate) fn split_delivery(reply: Span, buf: &[u8]) -> Option<(Span, Span)> {
     (!stored.is_empty()).then(|| (span(reply.start as usize, at), stored))
 }
 
-/// A hub with gateways puts `_GR_.<cluster>.<server>.` before reply subjects from other clusters. Clients may not publish
+/// A hub with cluster gateways puts `_GR_.<cluster>.<server>.` before reply subjects from other clusters. Clients may not publish
 /// on such subjects, and respond on the original one.
 #[inline]
 pub(crate) fn without_gateway_prefix(reply: Span, buf: &[u8]) -> Span {

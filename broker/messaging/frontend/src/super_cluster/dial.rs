@@ -6,6 +6,7 @@ use std::time::Duration;
 use levee_config::Listen;
 use levee_config::super_cluster::RemoteCluster;
 use levee_protocol::wire::encode;
+use levee_runtime::backoff::Backoff;
 use levee_runtime::clock;
 use levee_runtime::net::tcp::{self, HANDSHAKE_TIMEOUT};
 use levee_runtime::rng::Rng;
@@ -23,7 +24,8 @@ use crate::server_link::{line, tls};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pauses with `connect_backoff`, as in nats-server.
+const BACKOFF: Backoff = Backoff::new(PAUSE, Duration::from_secs(30));
 /// The pause after a connection that has worked. Messages are lost until the next one opens.
 const PAUSE_AFTER_CLOSE: Duration = Duration::from_millis(20);
 /// How often the log repeats that a cluster can't be reached.
@@ -31,7 +33,7 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until it is dropped, or until it forgets a discovered cluster.
 pub(super) async fn run(gateway: Arc<ClusterGateway>, name: String) {
-    let (mut failures, mut logged) = (0, None);
+    let (mut failures, mut backoff, mut logged) = (0, BACKOFF, None);
     loop {
         let known = gateway
             .state
@@ -64,18 +66,16 @@ pub(super) async fn run(gateway: Arc<ClusterGateway>, name: String) {
                 "Gateway {name:?} is not configured and does not answer, so it is no longer dialed"
             );
         }
-        let pause = pause(failures, gateway.settings().config.connect_backoff);
+        let pause = if has_worked {
+            backoff = BACKOFF;
+            PAUSE_AFTER_CLOSE
+        } else if gateway.settings().config.connect_backoff {
+            backoff.next_delay()
+        } else {
+            PAUSE
+        };
         // The servers of a cluster do not all return at the same moment.
-        let _ =
-            timeout(pause + pause.mul_f64(Rng::new().below(100) as f64 / 1000.0), is_back.notified()).await;
-    }
-}
-
-fn pause(failures: u64, doubles: bool) -> Duration {
-    match failures {
-        0 => PAUSE_AFTER_CLOSE,
-        _ if doubles => (PAUSE * (1 << (failures - 1).min(5))).min(PAUSE_MAX),
-        _ => PAUSE,
+        let _ = timeout(Rng::new().jitter(pause, 1.0..1.1), is_back.notified()).await;
     }
 }
 

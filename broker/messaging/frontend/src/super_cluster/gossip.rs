@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::AccountTable;
 use levee_router::super_cluster::replies::ReturnPath;
@@ -156,7 +155,7 @@ fn take_stock(gateway: &ClusterGateway, known: &mut BTreeMap<NodeId, PeerGateway
 }
 
 fn send_to_peers(peers: &Peers, kind: Forward, frame: &Bytes) {
-    for peer in peers.peers().iter().filter(|peer| peers.supports(peer.node, FeatureLevel::V3)) {
+    for peer in peers.peers() {
         // A disconnected peer gets no request either, and the next report when it returns.
         let _ = peers.forward(peer.node, kind, frame.clone());
     }

@@ -35,8 +35,8 @@ use levee_router::closing::CloseReason;
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 
-pub use self::registry::{ClusterGateway, GatewayParts};
-pub use self::views::{ClusterView, ConnectionView, GatewayTotals};
+pub use self::registry::{ClusterGateway, ClusterGatewayParts};
+pub use self::views::{ClusterGatewayTotals, ClusterView, ConnectionView};
 use crate::Frontend;
 
 /// The gateway port and the dialers of a node.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use levee_auth::keyring::Keyring;
 use levee_cluster::Peers;
 use levee_config::account::Accounts;
-use levee_config::super_cluster::{CLUSTERS_MAX, GatewayConfig, RemoteCluster, is_cluster_name};
+use levee_config::super_cluster::{CLUSTERS_MAX, ClusterGatewayConfig, RemoteCluster, is_cluster_name};
 use levee_config::{Config, Listen};
 use levee_router::closing::CloseReason;
 use levee_router::leaf::rules::FrontendSubjects;
@@ -24,7 +24,7 @@ use super::dial;
 use super::documents::Info;
 use super::handle::Handle;
 use super::settings::Settings;
-use super::views::GatewayTotals;
+use super::views::ClusterGatewayTotals;
 use crate::encrypted::ClientTlsAcceptor;
 use crate::listener::AcceptGate;
 use crate::nats::Sessions;
@@ -50,7 +50,7 @@ pub struct ClusterGateway {
 }
 
 /// The parts of a node that its cluster gateway uses.
-pub struct GatewayParts<'a> {
+pub struct ClusterGatewayParts<'a> {
     /// The bound address of the port.
     pub listen: Listen,
     /// The certificates of the port.
@@ -73,7 +73,7 @@ pub(super) struct State {
     /// The servers of this cluster that have no gateway.
     pub(super) servers_without: Vec<String>,
     /// Of the connections that have ended.
-    pub(super) closed: GatewayTotals,
+    pub(super) closed: ClusterGatewayTotals,
     is_stopped: bool,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Cluster {
     pub(super) outbound: Option<Arc<Handle>>,
     pub(super) inbound: BTreeMap<u64, Arc<Handle>>,
     /// Of its connections that have ended.
-    pub(super) closed: GatewayTotals,
+    pub(super) closed: ClusterGatewayTotals,
     /// Ends the dialer's pause.
     pub(super) is_back: Arc<Notify>,
     /// Dropping it closes the outbound connection.
@@ -100,8 +100,8 @@ pub(super) struct Cluster {
 
 impl ClusterGateway {
     /// Starts without connections.
-    pub fn new(gateway: &GatewayConfig, config: &Config, parts: GatewayParts<'_>) -> Arc<Self> {
-        let GatewayParts { listen, keyring, subjects, sessions, peers, gate } = parts;
+    pub fn new(gateway: &ClusterGatewayConfig, config: &Config, parts: ClusterGatewayParts<'_>) -> Arc<Self> {
+        let ClusterGatewayParts { listen, keyring, subjects, sessions, peers, gate } = parts;
         if gateway.authorization.is_none() && gateway.tls.is_none() {
             tracing::warn!(
                 "the gateway port {listen} does not authenticate other clusters: any program that reaches it can read and \
@@ -213,7 +213,7 @@ impl ClusterGateway {
                 failure: "it is connecting".to_owned(),
                 outbound: None,
                 inbound: BTreeMap::new(),
-                closed: GatewayTotals::default(),
+                closed: ClusterGatewayTotals::default(),
                 is_back: Arc::default(),
                 dialer: self.dialer(name),
             };
@@ -330,7 +330,7 @@ fn addresses(urls: &[String]) -> impl Iterator<Item = Listen> {
 }
 
 /// For a wildcard listener, that is the machine's first address, as on nats-server.
-fn advertised(gateway: &GatewayConfig, listen: &Listen) -> Listen {
+fn advertised(gateway: &ClusterGatewayConfig, listen: &Listen) -> Listen {
     if let Some(advertise) = &gateway.advertise {
         return host_and_port(advertise, listen.port);
     }

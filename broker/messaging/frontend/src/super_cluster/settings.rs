@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use levee_auth::users::{AuthConfig, Secret, User};
 use levee_auth::{Authenticator, Credentials};
-use levee_config::super_cluster::{GatewayConfig, RemoteCluster};
+use levee_config::super_cluster::{ClusterGatewayConfig, RemoteCluster};
 use levee_config::tls::RemoteTls;
 use levee_config::{Config, Listen, Login};
 use levee_protocol::ids::AccountName;
@@ -16,13 +16,13 @@ use crate::settings::NEVER;
 
 /// The settings in effect.
 pub(super) struct Settings {
-    pub(super) config: GatewayConfig,
+    pub(super) config: ClusterGatewayConfig,
     pub(super) write_deadline: Duration,
     authenticator: Authenticator,
 }
 
 impl Settings {
-    pub(super) fn new(gateway: &GatewayConfig, config: &Config, sessions: &Sessions) -> Self {
+    pub(super) fn new(gateway: &ClusterGatewayConfig, config: &Config, sessions: &Sessions) -> Self {
         let users = gateway.authorization.iter().map(|login| User {
             name: login.user.clone(),
             password: Secret::new(login.password.clone()),

@@ -69,7 +69,7 @@ pub struct ConnectionView {
 
 /// The totals of some connections.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct GatewayTotals {
+pub struct ClusterGatewayTotals {
     /// Messages to other clusters.
     pub sent: TrafficCount,
     /// Messages from other clusters.
@@ -80,7 +80,7 @@ pub struct GatewayTotals {
     pub stale_connections: u64,
 }
 
-impl GatewayTotals {
+impl ClusterGatewayTotals {
     pub(super) fn add(&mut self, connection: &Handle) {
         let outbound = &connection.subscriber.outbound;
         self.sent += outbound.tally();
@@ -101,7 +101,7 @@ impl ClusterGateway {
     pub fn views(&self, with_subjects: bool) -> Vec<ClusterView> {
         let state = self.state.lock();
         let clusters = state.clusters.iter().map(|(name, cluster)| {
-            let GatewayTotals { sent, received, .. } = cluster.closed.with(cluster.connections());
+            let ClusterGatewayTotals { sent, received, .. } = cluster.closed.with(cluster.connections());
             let view = ClusterView {
                 name: name.clone(),
                 is_configured: cluster.config.is_some(),
@@ -126,7 +126,7 @@ impl ClusterGateway {
 
     /// The totals of all connections since startup.
     #[must_use]
-    pub fn totals(&self) -> GatewayTotals {
+    pub fn totals(&self) -> ClusterGatewayTotals {
         let state = self.state.lock();
         state.closed.with(state.clusters.values().flat_map(|cluster| cluster.connections()))
     }

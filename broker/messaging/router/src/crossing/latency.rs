@@ -81,7 +81,8 @@ impl Sample {
     /// Starts a sample, if the export's sampling selects this request.
     pub(crate) fn start(
         import: &ServiceImport,
-        (requester, share): (&Arc<Caller>, bool),
+        requester: &Arc<Caller>,
+        share: bool,
         header: &[u8],
         rng: &mut Rng,
     ) -> Option<Box<Self>> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use levee_config::Config;
 use levee_config::sharing::{
-    self, Access, Export, Import, ImportFault, Kind, Renaming, ResolvedImport, ResponseType,
+    self, Export, Import, ImportFault, Kind, Renaming, ResolvedImport, ResponseType,
 };
 use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
@@ -23,7 +23,7 @@ use super::replies::{REPLY_PREFIX, ReplyTable};
 use super::rules::{AccountRules, ServiceImport, StreamImport};
 use crate::{AccountTable, Router};
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stream imports of each account: the exporter, and the subjects.
 pub(crate) type StreamImports = BTreeMap<AccountName, Vec<(AccountName, Renaming)>>;
@@ -77,7 +77,6 @@ struct Draft<'a> {
     router: &'a Router,
     state: &'a mut State,
     server: Arc<ServerNames>,
-    has_operator: bool,
     rules: BTreeMap<AccountName, AccountRules>,
     replies: BTreeMap<AccountName, Arc<ReplyTable>>,
     stream_imports: StreamImports,
@@ -100,7 +99,6 @@ impl Router {
             router: self,
             state: &mut state,
             server: Arc::new(server),
-            has_operator: config.operator.is_some(),
             rules: BTreeMap::new(),
             replies: BTreeMap::new(),
             stream_imports: StreamImports::new(),
@@ -171,23 +169,23 @@ impl Router {
     /// Expires reply subjects and publishes latency measurements, until it is dropped.
     pub async fn run_imports(self: Arc<Self>, clock: Clock) {
         let (registry, mut batch) = (&self.crossings, self.batch());
-        let mut sweep_at = clock::monotonic();
+        let mut prune_at = clock::monotonic();
         loop {
             let is_idle = registry.state.lock().replies.is_empty();
             // Cancel safe: all only wait.
             tokio::select! {
                 () = registry.changed.notified() => {}
                 () = registry.measurements.arrival() => {}
-                () = tokio::time::sleep_until(sweep_at), if !is_idle => {
-                    sweep_at = clock::monotonic() + SWEEP_INTERVAL;
+                () = tokio::time::sleep_until(prune_at), if !is_idle => {
+                    prune_at = clock::monotonic() + PRUNE_INTERVAL;
                     let tables: Vec<_> = registry.state.lock().replies.values().cloned().collect();
-                    tables.iter().for_each(|table| table.sweep(clock::ticks()));
+                    tables.iter().for_each(|table| table.prune(clock::ticks()));
                 }
             }
             registry.measurements.take().iter().for_each(|one| Measurement::publish(one, &mut batch, &clock));
             batch.flush();
             if let Some(room) = batch.capacity() {
-                let _ = tokio::time::timeout(SWEEP_INTERVAL, room).await;
+                let _ = tokio::time::timeout(PRUNE_INTERVAL, room).await;
             }
         }
     }
@@ -219,9 +217,7 @@ impl Draft<'_> {
                 .entry(importer.clone())
                 .or_default()
                 .push((exporter.clone(), subjects.clone()));
-            let is_uninvited =
-                self.has_operator && matches!(export.access, Access::Public | Access::AccountToken(_));
-            let active = StreamImport { importer: self.router.account(importer), subjects, is_uninvited };
+            let active = StreamImport { importer: self.router.account(importer), subjects };
             self.rules_of(exporter).stream_importers.insert(import.subjects.exported().as_bytes(), active);
             return;
         }

@@ -211,7 +211,7 @@ impl ReplyTable {
     }
 
     /// Removes expired requests, and reports those that were sampled.
-    pub(super) fn sweep(&self, now: u64) {
+    pub(super) fn prune(&self, now: u64) {
         let mut state = self.state.lock();
         let least = state.threshold_min.unwrap_or(0);
         let old = state.pending.values().take_while(|pending| pending.created.saturating_add(least) <= now);
@@ -378,9 +378,9 @@ mod tests {
         let kept = table.state.lock().pending.len();
         assert_eq!(kept, TABLE_BYTES_MAX / all[0].bytes());
         assert!(!table.admit(&all[0], response(false)));
-        table.sweep(clock::ticks());
+        table.prune(clock::ticks());
         assert_eq!(table.state.lock().pending.len(), kept);
-        table.sweep(clock::ticks() + THRESHOLD.as_nanos() as u64);
+        table.prune(clock::ticks() + THRESHOLD.as_nanos() as u64);
         assert_eq!(table.state.lock().pending.len(), 0);
         assert!(!table.admit(&all[99], response(false)));
     }

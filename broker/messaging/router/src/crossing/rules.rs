@@ -42,8 +42,6 @@ pub(super) struct ActiveMapping {
 pub(super) struct StreamImport {
     pub(super) importer: Arc<AccountTable>,
     pub(super) subjects: Renaming,
-    /// Whether any tenant could have added it: the export is public, and accounts write their own JWTs.
-    pub(super) is_uninvited: bool,
 }
 
 /// An active service import, with the settings of its export.

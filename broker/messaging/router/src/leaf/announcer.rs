@@ -144,8 +144,8 @@ impl Announcer {
             let Some(interest) = accounts.get_mut(account) else { return };
             let (subjects, imports) = (subjects(), Arc::clone(&interest.imports));
             let before = interest.serve(id, subjects.clone());
-            importers::pass_served(accounts, (account, &imports), &subjects, 1);
-            importers::pass_served(accounts, (account, &imports), &before, -1);
+            importers::pass_served(accounts, account, &imports, &subjects, 1);
+            importers::pass_served(accounts, account, &imports, &before, -1);
         });
     }
 
@@ -290,7 +290,7 @@ impl AccountInterest {
         let before = known.map_or(0, |at| others.swap_remove(at).1);
         let weight = change(before);
         for link in &self.links {
-            link.send_change((filter, queue), source, (before, weight), &others);
+            link.send_change((filter, queue), source, before, weight, &others);
         }
         if weight > 0 {
             others.push((source, weight));

@@ -24,7 +24,7 @@ const PENDING_BYTES_MAX: usize = 256 << 20;
 /// Bytes of one batch, which may exceed it by one message.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Abandoned requests are removed when the table has doubled, and has at least this size.
-const SWEEP_MIN: usize = 256;
+const PRUNE_MIN: usize = 256;
 
 /// A message to publish.
 #[derive(Clone, Debug, Default)]
@@ -139,7 +139,7 @@ impl Requester {
             next_id: 0,
             responses: HashMap::default(),
             groups: BTreeMap::new(),
-            sweep_at: SWEEP_MIN,
+            prune_at: PRUNE_MIN,
         };
         tasks::spawn("local requests", run(client, pending, queued));
         Self { queue }
@@ -188,7 +188,7 @@ struct Pending {
     responses: HashMap<u64, oneshot::Sender<Outcome>>,
     /// By the id of their first request.
     groups: BTreeMap<u64, Group>,
-    sweep_at: usize,
+    prune_at: usize,
 }
 
 /// Requests with consecutive ids, whose outcomes are passed on together.
@@ -223,10 +223,10 @@ impl Pending {
                 }
             }
         }
-        if self.responses.len() + self.groups.len() >= self.sweep_at {
+        if self.responses.len() + self.groups.len() >= self.prune_at {
             self.responses.retain(|_, respond| !respond.is_closed());
             self.groups.retain(|_, group| !group.respond.is_closed());
-            self.sweep_at = SWEEP_MIN.max(2 * (self.responses.len() + self.groups.len()));
+            self.prune_at = PRUNE_MIN.max(2 * (self.responses.len() + self.groups.len()));
         }
     }
 

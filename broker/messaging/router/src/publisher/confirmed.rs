@@ -17,14 +17,12 @@ pub struct ConfirmingStream {
     pub account: AccountName,
     /// The subject of the message there.
     pub subject: Vec<u8>,
-    /// Whether the message reaches it through a stream import, which carries no responses.
-    pub is_importer: bool,
     /// `None` for a standby.
     sink: Option<SinkId>,
 }
 
 impl Publisher {
-    /// The streams that confirm the next message on this route, after mappings and imports. With a `size`, only those that would
+    /// The streams that confirm the next message on this route, after mappings and service imports. With a `size`, only those that would
     /// refuse a message of that size.
     #[inline]
     pub fn confirming_streams(
@@ -36,7 +34,7 @@ impl Publisher {
         let Some(account) = &self.account else { return Vec::new() };
         let mut search =
             Search { services: self.router.services(), stage: &mut self.stage, size, found: Vec::new() };
-        search.visit(self.routes.route(at), &account.name, subject, false);
+        search.visit(self.routes.route(at), &account.name, subject);
         search.found
     }
 
@@ -74,10 +72,10 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn visit(&mut self, route: &mut Route, account: &AccountName, subject: &[u8], is_importer: bool) {
+    fn visit(&mut self, route: &mut Route, account: &AccountName, subject: &[u8]) {
         if route.is_mapped {
             if let Some(Crossing { table, subject, route, .. }) = route.mapped(self.stage.next_roll()) {
-                self.visit(route, &table.name, subject, is_importer);
+                self.visit(route, &table.name, subject);
             }
             return;
         }
@@ -90,13 +88,12 @@ impl Search<'_> {
             let mut sinks = route.sinks.iter().map(|at| self.stage.sink_id(*at));
             let sink = sinks.find(|sink| matches!(sink, SinkId::Stream(_)));
             let (account, subject) = (account.clone(), subject.to_vec());
-            self.found.push(ConfirmingStream { account, subject, is_importer, sink });
+            self.found.push(ConfirmingStream { account, subject, sink });
         }
         for Crossing { kind, table, subject, route } in &mut route.crossings {
             match kind {
-                // Otherwise any tenant could stop the exporter's clients with a full stream.
-                CrossingKind::Stream if !route.is_uninvited => self.visit(route, &table.name, subject, true),
-                CrossingKind::Request { .. } => self.visit(route, &table.name, subject, is_importer),
+                CrossingKind::Request { .. } => self.visit(route, &table.name, subject),
+                // The importer of a stream could otherwise stop the exporter's clients with a full stream.
                 CrossingKind::Stream | CrossingKind::Mapped(_) | CrossingKind::Response { .. } => {}
             }
         }

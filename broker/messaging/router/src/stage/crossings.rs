@@ -121,7 +121,7 @@ impl Stage {
                 CrossingKind::Request { .. } if is_secondary => 0,
                 CrossingKind::Request { import, first } => self.request(to, passage, import, first),
                 CrossingKind::Response { pending, replies, reverse } => {
-                    self.respond(to, passage, pending, (replies, reverse))
+                    self.respond(to, passage, pending, replies, reverse)
                 }
             };
         }
@@ -182,7 +182,7 @@ impl Stage {
         caller.put_header(&mut buffer, passage.header, first.share, via);
         let header_len = buffer.len();
         // The node's own messages include measurements, which could otherwise cause each other without end.
-        let start = || Sample::start(import, (&caller, first.share), passage.header, &mut self.rng);
+        let start = || Sample::start(import, &caller, first.share, passage.header, &mut self.rng);
         let sample = self.has_own.then(start).flatten();
         let pending = if needs_mapping(message.reply) {
             let terms = ReplyTerms {
@@ -217,7 +217,8 @@ impl Stage {
         to: Destination<'_>,
         passage: &Passage<'_>,
         pending: &PendingReply,
-        (replies, reverse): (&Arc<ReplyTable>, &Arc<ReplyTable>),
+        replies: &Arc<ReplyTable>,
+        reverse: &Arc<ReplyTable>,
     ) -> usize {
         let (mut staged, mut reply) = (passage.staged, Vec::new());
         let message = staged.message;

@@ -127,7 +127,8 @@ impl Route {
     pub(crate) fn prefer_this_cluster(
         &mut self,
         router: &Router,
-        (account, subject): (&AccountName, &[u8]),
+        account: &AccountName,
+        subject: &[u8],
         may_request: bool,
     ) {
         if self.leaves.iter().all(|target| target.cluster.is_none()) {

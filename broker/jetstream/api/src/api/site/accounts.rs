@@ -70,7 +70,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     }
     if site.is_empty() {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
-        return internal::exchange(cx.jetstream, (&account, &client), &subject, &body).await;
+        return internal::exchange(cx.jetstream, &account, &client, &subject, &body).await;
     }
     match remote_request::request(
         &cx.jetstream.server,

@@ -59,8 +59,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         origins.iter().try_for_each(|stream| trial.rejoin(stream))
     })?;
     let Trial { conflicts, differences, .. } = trial;
-    let promote_by_update = cx.jetstream.server.links().may_promote_by_update();
-    Ok(cx.request.endpoint.success(&Outlook { conflicts, differences, promote_by_update }))
+    Ok(cx.request.endpoint.success(&Outlook { conflicts, differences }))
 }
 
 /// The state of each stream, in the order of `names`.
@@ -87,7 +86,7 @@ async fn report(cx: &Context<'_>, name: &str, request: &InfoRequest, begun: Inst
     if let Err(error) = StreamName::parse(name) {
         return failed(error.to_string());
     }
-    let info = cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, name), request);
+    let info = cx.jetstream.local_api.send(cx.account, Endpoint::SiteInfo, name, request);
     match tokio::time::timeout_at(begun + REPORT_TIMEOUT, info).await {
         Ok(Ok(replication)) => replication,
         Ok(Err(error)) => failed(error.description),

@@ -24,7 +24,6 @@ pub(super) async fn status(cx: &Context<'_>, ClientsQuery { clients }: ClientsQu
 
 pub(super) async fn move_clients(cx: &Context<'_>, request: MoveRequest) -> ApiResult {
     let server = &cx.jetstream.server;
-    homes::require_level(server)?;
     // A move replaces a stored home that does not parse.
     let before =
         homes::current(server, cx.account).unwrap_or_else(|_| server.router().homes().of(cx.account));

@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use levee_broker_core::meta::protected::ProtectedName;
+use levee_broker_core::takes_fewer_replicas;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{InfoRequest, Replication, SYNC_SITE_KEY};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::{
     ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, DeliverPolicy, PersistMode,
-    RetentionPolicy, StreamConfig, code, leader_tags,
+    StreamConfig, code, leader_tags,
 };
 use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
@@ -39,8 +40,12 @@ pub(in crate::api) async fn fit_stream(cx: &Context<'_>, config: &mut StreamConf
         return;
     }
     // The record follows a promotion only after a moment.
-    let endpoint = (Endpoint::SiteInfo, first.config.name.as_str());
-    let info = cx.jetstream.local_api.send::<Replication>(cx.account, endpoint, &());
+    let info = cx.jetstream.local_api.send::<Replication>(
+        cx.account,
+        Endpoint::SiteInfo,
+        first.config.name.as_str(),
+        &(),
+    );
     let state = tokio::time::timeout(STATE_TIMEOUT, info).await.ok().and_then(Result::ok);
     let record = match &state {
         Some(state) => ProtectedName::of(state, record.as_ref()),
@@ -137,7 +142,8 @@ fn own_settings(config: &StreamConfig) -> [(&'static str, String); 6] {
 /// Drops a consumer's number of replicas if a promotion would do so, or has done so. It shares those of its stream anyway.
 pub(in crate::api) fn fit_consumer(
     cx: &Context<'_>,
-    (led, name): (&LeaderHandle, &ConsumerName),
+    led: &LeaderHandle,
+    name: &ConsumerName,
     request: &mut ConsumerCreateRequest,
 ) {
     let (asked, assignment) = (request.config.num_replicas, led.replica.assignment());
@@ -145,7 +151,7 @@ pub(in crate::api) fn fit_consumer(
         return;
     }
     let (stream, has) = (&assignment.config, assignment.config.num_replicas);
-    let fits = asked == has || (asked < has && stream.retention == RetentionPolicy::Limits);
+    let fits = asked == has || (asked < has && takes_fewer_replicas(stream, assignment.level));
     let was_dropped = request.action == ConsumerCreateAction::Create
         && led
             .replica

@@ -1,7 +1,7 @@
 //! How a rejoin consults a standby's lease. Equal terms do not rule out a snapshot of a server's memory (broker/design/mirrors.md).
 
 use levee_broker_core::feed::standby;
-use levee_meta::remote_request::call_at;
+use levee_meta::remote_request::{RemoteAccount, call_at};
 use levee_protocol::api::site::witnesses::{LeaseReport, LeaseRequest};
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, call};
@@ -19,7 +19,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
             return machine.site().may_have_unsent(&lease_of, last_seq, witnesses.latest);
         }
         let newest = witnesses.at_or_before.map(|(seq, at)| MessageStamp { seq, at });
-        standby::contradicts_lease(machine, view, (newest, last_seq), &lease_of)
+        standby::contradicts_lease(machine, view, newest, last_seq, &lease_of)
     });
     Ok(cx.request.endpoint.success(&LeaseReport { is_in_doubt }))
 }
@@ -31,7 +31,7 @@ pub(super) async fn is_in_doubt(
     site: &str,
     last_seq: u64,
 ) -> Result<bool, ApiError> {
-    let (jetstream, there) = (&cx.jetstream, (site, cx.account));
+    let (jetstream, there) = (&cx.jetstream, RemoteAccount { site, account: cx.account });
     let around = call::site_witnesses(&local.stream, last_seq);
     let copy_in = |site: &str| RemoteStream { site: site.to_owned(), stream: local.stream.clone() };
     let report = if local.role == Role::Standby {

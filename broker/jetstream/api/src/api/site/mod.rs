@@ -29,7 +29,6 @@ use levee_protocol::api::site::{
 use levee_protocol::api::{ApiError, StreamConfig, stream_check};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::remote_info;
 
 pub(super) use self::orphans::require_orphan;
@@ -38,9 +37,6 @@ use crate::api::context::{ApiResult, Context};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let endpoint = cx.request.endpoint;
-    if needs_replication(endpoint) {
-        require_level(cx)?;
-    }
     match endpoint {
         Endpoint::SiteStatus => status::status(cx).await,
         Endpoint::SiteProtect => Box::pin(protect::handle(cx)).await,
@@ -74,30 +70,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
 }
 
-/// Whether a request needs the feature level of replication. The others only report, or require a level themselves.
-fn needs_replication(endpoint: Endpoint) -> bool {
-    !matches!(
-        endpoint,
-        Endpoint::SiteStatus
-            | Endpoint::SiteInfo
-            | Endpoint::SiteDeletion
-            | Endpoint::SiteInventory
-            | Endpoint::SiteTerms
-            | Endpoint::SiteWitnesses
-            | Endpoint::SiteLease
-            | Endpoint::SiteAccounts
-            | Endpoint::SiteAccount
-            | Endpoint::SiteLaterAccounts
-            | Endpoint::ClientsStatus
-            | Endpoint::ClientsMove
-    )
-}
-
 /// Checks the replication keys in the configuration of a create, update or restore.
 pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
     let current = assignment(cx).ok().map(|assignment| assignment.config);
     if config.mirror.is_none() && current.as_ref().is_some_and(|current| current.standby_of().is_some()) {
-        // A promotion by an update that only removes `mirror`.
+        // An update that only removes `mirror` ends an import. That of another standby is refused with its own reason.
         config.metadata.remove(STANDBY_KEY);
     }
     if let Some(current) = current.as_ref().filter(|current| current.standby_of().is_some()) {
@@ -105,16 +82,9 @@ pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Resul
         config.set_origin_loss(current.origin_loss().filter(|_| config.standby_of().is_some()));
     }
     check_replication(config, cx.jetstream.nodes.domain())?;
-    if config.standby_of().is_some() || config.sync_site().is_some() {
-        require_level(cx)?;
-    }
     // A misspelled site would stop all publishing.
     let is_new = |site: &&str| current.as_ref().is_none_or(|current| current.sync_site() != Some(site));
     config.sync_site().filter(is_new).map_or(Ok(()), |site| require_link(cx, site))
-}
-
-pub(super) fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
-    cx.jetstream.nodes.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
 }
 
 /// Fails unless this site has a link to `site`.
@@ -141,7 +111,7 @@ fn assignment(cx: &Context<'_>) -> Result<StreamAssignment, ApiError> {
 
 /// The state of that stream, from its leader.
 async fn replication(cx: &Context<'_>, request: InfoRequest) -> Result<Replication, ApiError> {
-    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
+    cx.jetstream.local_api.send(cx.account, Endpoint::SiteInfo, cx.request.stream, &request).await
 }
 
 /// Gives the stream a configuration that is derived from another site's, and returns when it is in force.

@@ -1,7 +1,9 @@
 //! What the site commands have the origin's site confirm.
 
 use levee_copies::replication::{describe, names};
+use levee_meta::remote_request::RemoteAccount;
 use levee_protocol::api::site::InfoRequest;
+use levee_protocol::api::site::protection::Deletion;
 use levee_protocol::api::{ApiError, code};
 
 use crate::api::context::{ApiResult, Context};
@@ -15,11 +17,17 @@ pub(super) async fn confirm_deletion(cx: &Context<'_>) -> ApiResult {
     let lineage = describe(&cx.jetstream.server, &led, &InfoRequest::default()).lineage;
     let deletion = match (config.standby_of(), &config.mirror, &lineage) {
         (Some(site), Some(source), Some(lineage)) => {
-            names::deletion(&cx.jetstream.server, (site, cx.account), &source.name, &lineage.identity).await?
+            names::deletion(
+                &cx.jetstream.server,
+                RemoteAccount { site, account: cx.account },
+                &source.name,
+                &lineage.identity,
+            )
+            .await?
         }
-        _ => None,
+        _ => Deletion::default(),
     };
-    Ok(cx.request.endpoint.success(&deletion.unwrap_or_default()))
+    Ok(cx.request.endpoint.success(&deletion))
 }
 
 /// Fails unless the stream is a standby, and `site` confirms now that its origin is gone.

@@ -13,7 +13,6 @@ use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig, code};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{PartitionStep, SeenPartition, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::PartitionName;
 use levee_replica::stream::remote_info;
 use serde::de::IgnoredAny;
@@ -38,8 +37,7 @@ impl Whole {
             let whole = match meta.stream(cx.account, &name) {
                 Some(stream) => meta.partitioned_of(stream),
                 None => meta.partitioned(cx.account, PartitionName::stream_of(name.as_str())),
-            };
-            let whole = whole.filter(|_| meta.level() >= FeatureLevel::V4)?;
+            }?;
             let partitions = meta.partitions(cx.account, whole.name()).cloned().collect();
             Some(Self { config: whole.config.clone(), partitions })
         })
@@ -58,7 +56,7 @@ fn index(partition: &StreamAssignment) -> u32 {
 /// The state of a partition, from its leader.
 async fn state(cx: &Context<'_>, partition: &StreamAssignment) -> Result<Replication, ApiError> {
     let with_config = InfoRequest { config: true, ..InfoRequest::default() };
-    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &partition.config.name), &with_config).await
+    cx.jetstream.local_api.send(cx.account, Endpoint::SiteInfo, &partition.config.name, &with_config).await
 }
 
 /// The step for a partition that the stream no longer has.
@@ -149,8 +147,11 @@ async fn create_standby(cx: &Context<'_>, standby: StreamConfig) -> Result<(), A
     if let Some((site, source)) = standby.standby_of().zip(standby.mirror.as_ref()) {
         origin(cx, site, &source.name).await?;
     }
-    let endpoint = (Endpoint::StreamCreate, standby.name.as_str());
-    cx.jetstream.local_api.send::<IgnoredAny>(cx.account, endpoint, &standby).await.map(drop)
+    cx.jetstream
+        .local_api
+        .send::<IgnoredAny>(cx.account, Endpoint::StreamCreate, standby.name.as_str(), &standby)
+        .await
+        .map(drop)
 }
 
 /// Refuses a new standby partition if the existing ones are copies of a stream that was deleted. A promotion would join the two.

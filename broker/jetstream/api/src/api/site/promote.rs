@@ -4,7 +4,8 @@ use levee_meta::resources::copier;
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{
-    IMPORT_SITE, InfoRequest, PromoteRequest, Promoted, Replication, Role, promoted_config,
+    IMPORT_SITE, InfoRequest, PromoteRequest, Promoted, Replication, Role, SUSPENDED_SYNC_SITE_KEY,
+    promoted_config,
 };
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
@@ -33,10 +34,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Role::Origin | Role::Mirror => {}
         Role::Fenced => {
             gap::prepare(cx, name).await?;
-            cx.jetstream
-                .local_api
-                .send::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
-                .await?;
+            cx.jetstream.local_api.send::<Replication>(cx.account, Endpoint::SiteReclaim, name, &()).await?;
         }
         // An earlier request was decided, and the stream is about to follow.
         Role::Standby if current.config.standby_of().is_none() => {
@@ -84,7 +82,11 @@ pub(super) fn taking_over(
 ) -> (StreamConfig, bool) {
     let was_zero_loss = origin.sync_site().is_some();
     let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());
-    (promoted_config(standby, origin, sync_site), was_zero_loss && !request.planned)
+    let mut config = promoted_config(standby, origin, sync_site);
+    if let Some(site) = origin.sync_site().filter(|_| request.from == IMPORT_SITE) {
+        config.metadata.insert(SUSPENDED_SYNC_SITE_KEY.to_owned(), site.to_owned());
+    }
+    (config, was_zero_loss && !request.planned)
 }
 
 pub(super) fn other_origin(site: &str, from: &str) -> ApiError {

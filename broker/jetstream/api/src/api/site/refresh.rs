@@ -59,16 +59,16 @@ async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
     let Some(name) = name else { return Ok(()) };
     let (jetstream, account) = (cx.jetstream, cx.account);
     let after = InfoRequest { after_seq: seed.through, ..InfoRequest::default() };
-    let left: Replication = jetstream.local_api.send(account, (Endpoint::SiteInfo, &name), &after).await?;
+    let left: Replication = jetstream.local_api.send(account, Endpoint::SiteInfo, &name, &after).await?;
     if left.stream != name {
         // Its log has not taken the new name yet, and refuses a purge.
         return Err(ApiError::not_available());
     }
     if left.messages_after == 0 {
-        jetstream.local_api.send::<IgnoredAny>(account, (Endpoint::StreamDelete, &name), &()).await?;
+        jetstream.local_api.send::<IgnoredAny>(account, Endpoint::StreamDelete, &name, &()).await?;
     } else if left.messages > left.messages_after {
         let purge = PurgeRequest { seq: seed.through + 1, ..PurgeRequest::default() };
-        jetstream.local_api.send::<IgnoredAny>(account, (Endpoint::StreamPurge, &name), &purge).await?;
+        jetstream.local_api.send::<IgnoredAny>(account, Endpoint::StreamPurge, &name, &purge).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `LEVEE.SITE.REJOIN.*`, from the meta leader: a stream becomes a standby of its copy that another site has promoted.
 
 use levee_broker_core::feed::rejoin::{Rejoin, plan};
-use levee_meta::remote_request::{call_at, request_at};
+use levee_meta::remote_request::{RemoteAccount, call_at, request_at};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::{
@@ -10,7 +10,6 @@ use levee_protocol::api::site::{
 };
 use levee_protocol::api::{ApiError, GetRequest, call, code};
 use levee_protocol::command::meta::RoleChange;
-use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{
@@ -50,12 +49,12 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Some(change) = change {
         let theirs = origin.origin_config.ok_or_else(ApiError::not_available)?;
         let mut config = refreshed_config(&current.config, &theirs, &from);
-        zero_loss::remember(cx, &mut config, &current.config, &theirs);
+        zero_loss::remember(&mut config, &current.config, &theirs);
         if dry_run {
             validate(cx, &mut config)?;
             let limits = tiers::meta_limits(cx, &config)?;
             cx.jetstream.nodes.meta().read(|meta| {
-                meta.check_role_change((cx.account, &limits), (&config, current.revision), &change)
+                meta.check_role_change(cx.account, &limits, &config, current.revision, &change)
             })?;
         } else {
             change_role(cx, &current, config, change).await?;
@@ -68,7 +67,14 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 /// The state and the configuration of a stream in another site.
 pub(super) async fn origin(cx: &Context<'_>, site: &str, name: &str) -> Result<Replication, ApiError> {
     let with_config = InfoRequest { config: true, ..InfoRequest::default() };
-    request_at(&cx.jetstream.server, (site, cx.account), (Endpoint::SiteInfo, name), &with_config).await
+    request_at(
+        &cx.jetstream.server,
+        RemoteAccount { site, account: cx.account },
+        Endpoint::SiteInfo,
+        name,
+        &with_config,
+    )
+    .await
 }
 
 /// From then on the stream's messages do not change.
@@ -80,7 +86,7 @@ pub(super) async fn fence(
 ) -> Result<Replication, ApiError> {
     let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
     let fence = FenceRequest { site: site.to_owned(), identity, epoch, planned: true };
-    cx.jetstream.local_api.send(cx.account, (Endpoint::SiteFence, &local.stream), &fence).await
+    cx.jetstream.local_api.send(cx.account, Endpoint::SiteFence, &local.stream, &fence).await
 }
 
 /// What the rejoin of a stream has to do, and its result.
@@ -91,10 +97,10 @@ pub(super) async fn compare(
     from: &str,
 ) -> Result<(Rejoin, Rejoined), ApiError> {
     let (mut rejoin, mut common_seq) = plan(local, origin, from)?;
-    if let Some(seq) = divergence(cx, local, (origin, from), (rejoin, common_seq)).await? {
+    if let Some(seq) = divergence(cx, local, origin, from, rejoin, common_seq).await? {
         (rejoin, common_seq) = (Rejoin::Rebuild, seq);
     }
-    if local.role != Role::Standby && has_reused_sequences(cx, local, (origin, from), common_seq).await? {
+    if local.role != Role::Standby && has_reused_sequences(cx, local, origin, from, common_seq).await? {
         (rejoin, common_seq) = (Rejoin::Rebuild, 0);
     }
     if rejoin != Rejoin::Rebuild {
@@ -107,7 +113,7 @@ pub(super) async fn compare(
     }
     let after = InfoRequest { after_seq: common_seq, ..InfoRequest::default() };
     let counted: Replication =
-        cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &local.stream), &after).await?;
+        cx.jetstream.local_api.send(cx.account, Endpoint::SiteInfo, &local.stream, &after).await?;
     Ok((rejoin, diverged(local, common_seq, counted.messages_after)))
 }
 
@@ -139,18 +145,25 @@ pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> R
 async fn divergence(
     cx: &Context<'_>,
     local: &Replication,
-    (origin, site): (&Replication, &str),
-    (rejoin, common_seq): (Rejoin, u64),
+    origin: &Replication,
+    site: &str,
+    rejoin: Rejoin,
+    common_seq: u64,
 ) -> Result<Option<u64>, ApiError> {
     let own = cx.jetstream.local_api.call(cx.account, call::site_terms(&local.stream)).await?;
-    let theirs = call_at(&cx.jetstream.server, (site, cx.account), call::site_terms(&local.stream)).await?;
+    let theirs = call_at(
+        &cx.jetstream.server,
+        RemoteAccount { site, account: cx.account },
+        call::site_terms(&local.stream),
+    )
+    .await?;
     let seq = common_seq.min(theirs.last_seq);
     let (has_own, has_theirs) = (own.terms.of(seq).is_some(), theirs.terms.of(seq).is_some());
     if has_own && has_theirs {
         let diverged = own.terms.divergence(&theirs.terms, seq);
         let shared = diverged.unwrap_or(seq);
         if Box::pin(leases::is_in_doubt(cx, local, site, shared)).await? {
-            return Ok(Box::pin(unproven_after(cx, &local.stream, (site, true), shared))
+            return Ok(Box::pin(unproven_after(cx, &local.stream, site, true, shared))
                 .await?
                 .or(Some(shared)));
         }
@@ -160,11 +173,10 @@ async fn divergence(
     let is_verified = match rejoin {
         // The origin checks a standby whenever it subscribes.
         Rejoin::Done => !(has_own && theirs.terms.has_forgotten(seq)),
-        // A switchover has compared the contents. Below feature level 4, no fork says that it was one.
+        // A switchover has compared the contents.
         Rejoin::InPlace => {
             let mut forks = origin.lineage.iter().flat_map(|lineage| &lineage.promotions);
-            let is_planned = forks.find(|fork| fork.epoch > local.epoch).is_some_and(|fork| fork.is_lossless)
-                || cx.jetstream.nodes.meta().read(|meta| meta.level() < FeatureLevel::V4);
+            let is_planned = forks.find(|fork| fork.epoch > local.epoch).is_some_and(|fork| fork.is_lossless);
             is_planned && !has_theirs
         }
         Rejoin::Rebuild => false,
@@ -172,7 +184,7 @@ async fn divergence(
     if is_verified {
         return Ok(None);
     }
-    Box::pin(unproven_after(cx, &local.stream, (site, has_theirs), common_seq)).await
+    Box::pin(unproven_after(cx, &local.stream, site, has_theirs, common_seq)).await
 }
 
 /// Where terms do not, only a message that both sites have proves that they agree up to it. Returns the last of those, or 0, if this site
@@ -180,7 +192,8 @@ async fn divergence(
 async fn unproven_after(
     cx: &Context<'_>,
     name: &str,
-    (site, has_witnesses): (&str, bool),
+    site: &str,
+    has_witnesses: bool,
     common_seq: u64,
 ) -> Result<Option<u64>, ApiError> {
     let mut last = common_seq;
@@ -188,14 +201,15 @@ async fn unproven_after(
         let has_unproven = last < common_seq;
         let own = cx.jetstream.local_api.call(cx.account, call::site_witnesses(name, last)).await?;
         let Some((seq, time)) = own.at_or_before else { return Ok(has_unproven.then_some(0)) };
-        let at = (site, cx.account);
+        let at = RemoteAccount { site, account: cx.account };
         // A promoted stream remembers the time of its last inherited message after removing it.
         let theirs = call_at(&cx.jetstream.server, at, call::site_witnesses(name, seq)).await?;
-        let (get, request) = ((Endpoint::MessageGet, name), GetRequest { seq, ..GetRequest::default() });
+        let request = GetRequest { seq, ..GetRequest::default() };
         if theirs.latest == Some(time)
             || theirs.at_or_before == Some((seq, time))
             || (!has_witnesses
-                && time_of(request_at(&cx.jetstream.server, at, get, &request).await)? == Some(time))
+                && time_of(request_at(&cx.jetstream.server, at, Endpoint::MessageGet, name, &request).await)?
+                    == Some(time))
         {
             return Ok(has_unproven.then_some(seq));
         }
@@ -221,17 +235,17 @@ fn time_of(response: Result<MessageFound, ApiError>) -> Result<Option<i64>, ApiE
 async fn has_reused_sequences(
     cx: &Context<'_>,
     local: &Replication,
-    (origin, site): (&Replication, &str),
+    origin: &Replication,
+    site: &str,
     common_seq: u64,
 ) -> Result<bool, ApiError> {
     let around = |seq| call::site_witnesses(&local.stream, seq);
     let own = cx.jetstream.local_api.call(cx.account, around(common_seq)).await?;
     let Some(newest) = own.at_or_before else { return Ok(false) };
-    let theirs = call_at(&cx.jetstream.server, (site, cx.account), around(newest.0)).await?;
-    // Below feature level 5, a promotion has the time of a clock that may be behind this site's.
-    let is_bound = cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V5);
+    let theirs =
+        call_at(&cx.jetstream.server, RemoteAccount { site, account: cx.account }, around(newest.0)).await?;
     let lineages = local.lineage.as_ref().zip(origin.lineage.as_ref());
-    let successor = lineages.filter(|(own, theirs)| is_bound && own.is_behind(theirs));
+    let successor = lineages.filter(|(own, theirs)| own.is_behind(theirs));
     let promoted_at = successor.and_then(|(_, theirs)| theirs.promotions.iter().map(|fork| fork.at).max());
     Ok(theirs.refute(newest, promoted_at))
 }
@@ -239,12 +253,20 @@ async fn has_reused_sequences(
 /// Whether the two sites differ at or shortly before `common_seq`. A recovery commits the whole log of its survivor, and that
 /// may be a deposed leader whose last entries the lost servers had replaced. The new epoch then begins too late.
 async fn differs_by(cx: &Context<'_>, name: &str, site: &str, common_seq: u64) -> Result<bool, ApiError> {
-    let get = (Endpoint::MessageGet, name);
     for seq in (1..=common_seq).rev().take(COMPARED_MAX) {
         let request = GetRequest { seq, ..GetRequest::default() };
-        if let Some(ours) = time_of(cx.jetstream.local_api.send(cx.account, get, &request).await)?
-            && let Some(theirs) =
-                time_of(request_at(&cx.jetstream.server, (site, cx.account), get, &request).await)?
+        if let Some(ours) =
+            time_of(cx.jetstream.local_api.send(cx.account, Endpoint::MessageGet, name, &request).await)?
+            && let Some(theirs) = time_of(
+                request_at(
+                    &cx.jetstream.server,
+                    RemoteAccount { site, account: cx.account },
+                    Endpoint::MessageGet,
+                    name,
+                    &request,
+                )
+                .await,
+            )?
         {
             return Ok(ours != theirs);
         }

@@ -1,7 +1,6 @@
 //! `LEVEE.SITE.RESOURCES`, from the meta leader.
 
 use levee_meta::resources::copier::{self, Report};
-use levee_meta::resources::export::Unfetched;
 use levee_protocol::api::site::resources::{RESOURCE_PAGE, ResourcePage, ResourcesRequest};
 
 use crate::api::context::{ApiResult, Context};
@@ -19,10 +18,7 @@ pub(super) async fn resources(cx: &Context<'_>) -> ApiResult {
     let warning = match &report.unfetched {
         None if is_copying => format!("site {from} is slow to respond, or has many changes to copy"),
         None => String::new(),
-        Some(Unfetched::Unsupported) => {
-            format!("site {from} runs an earlier release, which does not send them")
-        }
-        Some(Unfetched::Failed(error)) => error.description.clone(),
+        Some(error) => error.description.clone(),
     };
     let resources = report.statuses.iter().skip(offset).take(RESOURCE_PAGE).cloned().collect();
     let page = ResourcePage { total: report.statuses.len(), resources, warning, is_copying };

@@ -21,7 +21,7 @@ const TRIGGER_SUBJECTS_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset, triggers: wants_triggers } = body(cx)?;
-    let (status, page, left_zero_loss) = cx.jetstream.nodes.meta().read(|meta| {
+    let (status, page, left_zero_loss, suspended_zero_loss) = cx.jetstream.nodes.meta().read(|meta| {
         let rules = meta.protect_rules().filter(|(account, _)| account == cx.account);
         let status = SiteStatus {
             site: cx.jetstream.nodes.domain().to_owned(),
@@ -37,6 +37,11 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
             status,
             page().map(configured).collect::<Vec<_>>(),
             left_zero_loss.map(|config| config.name.clone()).collect::<Vec<_>>(),
+            page()
+                .filter_map(|one| {
+                    Some((one.config.name.clone(), one.config.suspended_sync_site()?.to_owned()))
+                })
+                .collect::<std::collections::BTreeMap<_, _>>(),
         )
     });
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
@@ -44,12 +49,19 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let unprotected =
         if offset == 0 { cx.jetstream.replicator.shared.unprotected.of(cx.account) } else { Vec::new() };
     let triggers = if wants_triggers { triggers(cx) } else { Vec::new() };
-    let status = SiteStatus { links, streams, unprotected, triggers, ..status };
+    let upgrade = crate::upgrade::automatic::site_upgrade(&cx.jetstream.nodes);
+    let status = SiteStatus { links, streams, unprotected, triggers, upgrade, ..status };
     let (protection, without_standby) =
         cx.jetstream.nodes.meta().read(|meta| {
             (protection::of_account(meta, cx.account), without_standby(meta, cx.account, &status))
         });
-    Ok(cx.request.endpoint.success(&StatusPage { status, protection, without_standby, left_zero_loss }))
+    Ok(cx.request.endpoint.success(&StatusPage {
+        status,
+        protection,
+        without_standby,
+        left_zero_loss,
+        suspended_zero_loss,
+    }))
 }
 
 fn triggers(cx: &Context<'_>) -> Vec<Trigger> {
@@ -85,7 +97,7 @@ fn configured(stream: &StreamAssignment) -> Replication {
 }
 
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
-    let info = cx.jetstream.local_api.send(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
+    let info = cx.jetstream.local_api.send(cx.account, Endpoint::SiteInfo, &configured.stream, &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
         Ok(Ok(replication)) => Replication {
             origin_loss: configured.origin_loss,

@@ -48,8 +48,10 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
         && led.replica.read(|machine, _| machine.site().fenced_by().is_some())
     {
         // The stream must not grow after the response, because a switchover relies on its count.
-        let endpoint = (Endpoint::SiteRefresh, cx.request.stream);
-        cx.jetstream.local_api.send::<IgnoredAny>(cx.account, endpoint, &()).await?;
+        cx.jetstream
+            .local_api
+            .send::<IgnoredAny>(cx.account, Endpoint::SiteRefresh, cx.request.stream, &())
+            .await?;
     }
     respond(cx, &led, &InfoRequest::default())
 }

@@ -1,26 +1,20 @@
-//! Brings zero-loss mode back after an unplanned promotion has ended it (broker/design/sites.md). Feature level 7.
+//! Brings zero-loss mode back after an unplanned promotion or a restore has ended it (broker/design/sites.md).
 
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::SYNC_SITE_KEY;
 use levee_protocol::api::site::rejoin::SyncRequest;
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
-use levee_protocol::feature_level::FeatureLevel;
 use serde_json::json;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::require_link;
 
 /// Has the standby that `former` becomes remember the mode, so that an interrupted command does not forget it.
-pub(super) fn remember(
-    cx: &Context<'_>,
-    standby: &mut StreamConfig,
-    former: &StreamConfig,
-    origin: &StreamConfig,
-) {
-    let has_ended = former.sync_site().is_some_and(|site| standby.standby_of() == Some(site))
-        && origin.sync_site().is_none();
-    // A stream leader of an earlier release would keep asking for the key's removal.
-    if has_ended && cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V7) {
+pub(super) fn remember(standby: &mut StreamConfig, former: &StreamConfig, origin: &StreamConfig) {
+    let site = former.sync_site().or_else(|| former.suspended_sync_site());
+    let has_ended =
+        site.is_some_and(|site| standby.standby_of() == Some(site)) && origin.sync_site().is_none();
+    if has_ended {
         standby.mark_left_zero_loss();
     }
 }
@@ -29,7 +23,6 @@ pub(super) fn remember(
 pub(super) async fn turn_on(cx: &Context<'_>) -> ApiResult {
     let SyncRequest { site } = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
     let (meta, name) = (cx.jetstream.nodes.meta(), cx.request.stream);
-    meta.read(|meta| meta.require_level("restoring zero-loss mode", FeatureLevel::V7))?;
     require_link(cx, &site)?;
     // The name of a partition is refused, because the permission for it does not cover the whole stream.
     let config = meta.read(|meta| meta.whole_config(cx.account, name).map(StreamConfig::shown));
@@ -37,7 +30,7 @@ pub(super) async fn turn_on(cx: &Context<'_>) -> ApiResult {
         config.filter(|config| config.partition().is_none()).ok_or_else(ApiError::stream_not_found)?;
     config.metadata.insert(SYNC_SITE_KEY.to_owned(), site.clone());
     let updated: StreamInfo =
-        cx.jetstream.local_api.send(cx.account, (Endpoint::StreamUpdate, name), &config).await?;
+        cx.jetstream.local_api.send(cx.account, Endpoint::StreamUpdate, name, &config).await?;
     if updated.config.sync_site() != Some(site.as_str()) {
         return Err(ApiError::replication_refused(format_args!("site {site} is not reachable")));
     }

@@ -51,7 +51,7 @@ pub(super) async fn propagate(
         let adopted = match copied {
             Ok(Copied { rejected, orphans }) => {
                 round.rejected.extend(rejected);
-                adopt(jetstream, led, (partition.group, &orphans), &mut round).await
+                adopt(jetstream, led, partition.group, &orphans, &mut round).await
             }
             Err(error) => Err(error),
         };
@@ -62,7 +62,7 @@ pub(super) async fn propagate(
         let mut completions = Vec::new();
         for (name, state, incarnation) in definitions {
             if !round.rejected.contains_key(&name) {
-                completions.push(complete(jetstream, led, name, (state, incarnation)));
+                completions.push(complete(jetstream, led, name, state, incarnation));
             }
         }
         round.failure = join_all(completions).await.into_iter().find_map(Result::err);
@@ -74,7 +74,8 @@ pub(super) async fn propagate(
 async fn adopt(
     jetstream: &JetStream,
     led: &LeaderHandle,
-    (group, orphans): (GroupId, &[ConsumerName]),
+    group: GroupId,
+    orphans: &[ConsumerName],
     round: &mut Round,
 ) -> Result<(), ApiError> {
     let is_missing = |name: &&ConsumerName| led.replica.read(|machine, _| machine.span(name).is_none());
@@ -101,7 +102,8 @@ async fn complete(
     jetstream: &JetStream,
     led: &LeaderHandle,
     name: ConsumerName,
-    (state, incarnation): (SpanState, u64),
+    state: SpanState,
+    incarnation: u64,
 ) -> Result<(), ApiError> {
     let now = jetstream.server.clock().now();
     // A reset has changed the incarnation, and the next round reads the new one.

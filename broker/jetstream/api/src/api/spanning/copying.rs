@@ -55,7 +55,7 @@ pub(super) async fn copy(
             parts::configs(led, names).into_iter().collect();
         let mut changes = Vec::new();
         for (name, definition) in &definitions {
-            changes.push(follow(jetstream, led, (name, definition), own.remove(name)));
+            changes.push(follow(jetstream, led, name, definition, own.remove(name)));
         }
         for ((name, _), outcome) in definitions.iter().zip(join_all(changes).await) {
             match outcome {
@@ -73,7 +73,8 @@ pub(super) async fn copy(
 async fn follow(
     jetstream: &JetStream,
     led: &LeaderHandle,
-    (name, definition): (&ConsumerName, &ConsumerConfig),
+    name: &ConsumerName,
+    definition: &ConsumerConfig,
     part: Option<ConsumerConfig>,
 ) -> Result<(), ApiError> {
     let now = jetstream.server.clock().now();

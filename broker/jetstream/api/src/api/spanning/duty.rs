@@ -12,18 +12,18 @@ use levee_protocol::api::{ApiError, RetentionPolicy, SpanState};
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_replica::stream::duty::Duty;
 use levee_replica::stream::{Leader, LeaderHandle, Replica, StreamHost, adoption};
+use levee_runtime::backoff::Backoff;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::coordinator::{self, Round};
+use super::copying;
 use super::parts::{self, Operation, Partitioned};
-use super::{copying, is_supported};
 use crate::JetStream;
 
 /// The pause after a failed round doubles between these.
-const RETRY_MIN: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(2));
 /// How long a request waits for its round.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(3500);
 
@@ -120,7 +120,7 @@ impl Duty for SpanningDuty {
 
     fn configure(&self, _: &Arc<StreamHost>, replica: &Arc<Replica>, leader: &Leader) {
         let own = replica.assignment();
-        let Some(partition) = own.partition().filter(|_| is_supported(own.level)) else {
+        let Some(partition) = own.partition() else {
             return leader.ingest.open();
         };
         match replica.read(|machine, _| machine.site().role()) {
@@ -154,20 +154,20 @@ impl Duty for SpanningDuty {
 }
 
 async fn run(jetstream: Weak<JetStream>, group: GroupId, work: Arc<Work>) {
-    let mut retry: Option<Duration> = None;
+    let mut retry: Option<Backoff> = None;
     loop {
-        match retry {
-            Some(pause) => drop(tokio::time::timeout(pause, work.added.notified()).await),
+        match &mut retry {
+            Some(backoff) => drop(tokio::time::timeout(backoff.next_delay(), work.added.notified()).await),
             None => work.added.notified().await,
         }
         let Some(jetstream) = jetstream.upgrade() else { return };
-        // The log may get its level and its configuration only after the leader has started.
+        // The log may get its configuration only after the leader has started.
         let is_done = match jetstream.host.local_leader(group).filter(parts::is_ready) {
             // Boxed, because every partition's leader has one of these tasks, mostly idle.
             Some(led) => Box::pin(round(&jetstream, &led, &work)).await,
             None => false,
         };
-        retry = (!is_done).then(|| retry.map_or(RETRY_MIN, |pause| (pause * 2).min(RETRY_MAX)));
+        retry = (!is_done).then(|| retry.unwrap_or(BACKOFF));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Consumers that span the partitions of a stream (broker/design/partitions.md). Feature level 4.
+//! Consumers that span the partitions of a stream (broker/design/partitions.md).
 //!
 //! Each partition has an ordinary consumer, its *part*, and the first partition's part is the definition. A request changes only
 //! the definition. The leaders then make the other parts match it, so a crash at any point leaves work that the next leader
@@ -34,7 +34,6 @@ use levee_protocol::api::{
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::topic::KeyRule;
 use levee_replica::stream::{LeaderHandle, members};
@@ -163,7 +162,7 @@ async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
         request.action = ConsumerCreateAction::CreateOrUpdate;
     }
     let led = definitions(cx, stream)?;
-    let created = consumer_create::create(cx, &led, request, (&name, given.as_ref())).await;
+    let created = consumer_create::create(cx, &led, request, &name, given.as_ref()).await;
     let copied = duty::propagate(&led, &name).await;
     created?;
     let info = match copied {
@@ -348,9 +347,4 @@ async fn configs_of(cx: &Context<'_>, group: GroupId, names: parts::Names) -> Re
         configs.extend(chunk);
     }
     Ok(configs)
-}
-
-/// Whether the cluster has spanning consumers.
-fn is_supported(level: FeatureLevel) -> bool {
-    level >= FeatureLevel::V4
 }

@@ -23,12 +23,13 @@ use levee_raft::ReadIndex;
 use levee_replica::log::unless_replaced;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
+use levee_runtime::backoff::Backoff;
 use levee_runtime::clock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{copying, duty, is_supported};
+use super::{copying, duty};
 use crate::JetStream;
 use crate::api::context::Context;
 use crate::api::option_change::OptionChange;
@@ -40,7 +41,7 @@ pub(super) const CALLS_MAX: usize = 64;
 pub(super) const NAMES_MAX: usize = 32;
 /// How long a partition without a leader is waited for. That covers most elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a call may spend counting pending messages. The count continues for the next one.
 const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,10 +62,10 @@ pub(super) struct Member {
 }
 
 impl Partitioned {
-    /// `None` if there is no such stream, or the cluster is not upgraded yet.
+    /// `None` if there is no such stream.
     pub(super) fn find(jetstream: &JetStream, account: &AccountName, stream: &str) -> Option<Self> {
         jetstream.nodes.meta().read(|meta| {
-            let stream = meta.partitioned(account, stream).filter(|_| is_supported(meta.level()))?;
+            let stream = meta.partitioned(account, stream)?;
             let partitions = (0..)
                 .zip(&stream.groups)
                 .filter_map(|(index, group)| Some(Member { index, group: (*group)? }));
@@ -168,8 +169,9 @@ async fn call_until<T: DeserializeOwned>(
     operation: &Operation,
     deadline: tokio::time::Instant,
 ) -> Result<T, ApiError> {
-    let mut pause = RETRY_INTERVAL;
+    let mut backoff = BACKOFF;
     loop {
+        let pause = backoff.next_delay();
         let (directory, is_in_time) = (jetstream.server.directory(), clock::monotonic() < deadline);
         let called = directory.leader(group);
         // A leader that hangs can use up the time, and its successor then gets one attempt.
@@ -180,7 +182,6 @@ async fn call_until<T: DeserializeOwned>(
             outcome => return outcome,
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LEADER_TIMEOUT / 10);
     }
 }
 
@@ -222,11 +223,11 @@ async fn answer(
     })
 }
 
-/// Whether a partition's log has the level and the configuration that parts need.
+/// Whether a partition's log has the configuration that parts need.
 pub(super) fn is_ready(led: &LeaderHandle) -> bool {
     let is_ready = led.replica.read(|machine, _| {
         let is_partition = machine.config().is_some_and(|config| config.partition().is_some());
-        is_partition && is_supported(machine.level()) && !machine.is_restoring()
+        is_partition && !machine.is_restoring()
     });
     is_ready && !led.replica.assignment().restoring
 }
@@ -360,9 +361,9 @@ fn check(
     // Whether the consumer exists is for its definition to say.
     let is_first = led.replica.assignment().partition().is_some_and(|partition| partition.index == 0);
     let action = if is_first && !is_local { request.action } else { ConsumerCreateAction::CreateOrUpdate };
-    OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
+    OptionChange::of_consumer(cx, led, name, &mut request.config);
     let (config, tier) = consumer_create::validated(cx, led, name, request)?;
-    let default_max = consumer_create::admitted(cx, led, (name, &config), tier)?;
+    let default_max = consumer_create::admitted(cx, led, name, &config, tier)?;
     let request =
         CreateRequest { name, config: &config, action, default_max, log_index: 0, now: Timestamp::ZERO };
     match (led.replica.read(|machine, _| machine.would_change_consumer(request)), state) {

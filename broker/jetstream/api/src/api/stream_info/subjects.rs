@@ -97,7 +97,7 @@ impl Listing<'_> {
         drop(candidates);
         let (total, limit) = (matching.len(), limit_for(longest, len));
         let mut subjects = BTreeMap::new();
-        self.list(matching, (from, from.saturating_add(limit)), &mut subjects);
+        self.list(matching, from, from.saturating_add(limit), &mut subjects);
         Page { total, limit, subjects }
     }
 
@@ -118,7 +118,7 @@ impl Listing<'_> {
 
     /// Adds the subjects of rank `from` up to `to` to the page. Large sets are partitioned around a pivot, as
     /// in quickselect, and only partitions that overlap the page are scanned again.
-    fn list(&self, positions: Vec<u32>, (from, to): (usize, usize), page: &mut BTreeMap<String, u64>) {
+    fn list(&self, positions: Vec<u32>, from: usize, to: usize, page: &mut BTreeMap<String, u64>) {
         if from >= positions.len() || to == 0 {
             return;
         }
@@ -138,8 +138,8 @@ impl Listing<'_> {
         });
         drop(positions);
         let count = before.len();
-        self.list(before, (from, to), page);
-        self.list(behind, (from.saturating_sub(count), to.saturating_sub(count)), page);
+        self.list(before, from, to, page);
+        self.list(behind, from.saturating_sub(count), to.saturating_sub(count), page);
     }
 
     /// A pivot near the median; `None` if hardly any subjects are left.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::route::{RouteCache, RouteScope};
 use levee_router::stage::Stage;
@@ -60,9 +59,9 @@ impl Sessions {
         self.peers.get_or_init(|| Arc::clone(peers));
     }
 
-    /// Adds the event of a peer, and requests its report if its build can send one.
-    pub(super) fn notify_peer(&self, (node, name): (NodeId, &str), mut notice: Notice, events: &mut Events) {
-        let Some(peers) = self.peers.get().filter(|peers| peers.supports(node, FeatureLevel::V2)) else {
+    /// Adds the event of a peer, and requests its report.
+    pub(super) fn notify_peer(&self, node: NodeId, name: &str, mut notice: Notice, events: &mut Events) {
+        let Some(peers) = self.peers.get() else {
             return events.add_untraced(ROUTER, name);
         };
         notice.hop = events.add_hop(name);

@@ -53,7 +53,7 @@ impl Announcer {
             let served: Vec<Served> = interest.served.values().flatten().cloned().collect();
             // Additions come first, so that a subject of both is never withdrawn.
             for (imports, is_added) in [(&wanted, true), (&before, false)] {
-                pass_served(&mut accounts, (&account, imports), &served, if is_added { 1 } else { -1 });
+                pass_served(&mut accounts, &account, imports, &served, if is_added { 1 } else { -1 });
                 for (key, weights) in &entries {
                     for &(source, weight) in weights {
                         let change = if is_added { (0, weight) } else { (weight, 0) };
@@ -97,7 +97,8 @@ pub(super) fn pass_weight(
 /// Passes the subjects of an importer's streams on to its exporters. Imported messages do not reach its API.
 pub(super) fn pass_served(
     accounts: &mut Accounts,
-    (importer, imports): (&AccountName, &[Import]),
+    importer: &AccountName,
+    imports: &[Import],
     served: &[Served],
     change: i32,
 ) {

@@ -58,7 +58,8 @@ impl AnnouncedLink {
         &self,
         key: Key<'_>,
         source: Source,
-        (before, weight): (u32, u32),
+        before: u32,
+        weight: u32,
         others: &Weights,
     ) {
         let is_weighted = self.is_weighted(key);

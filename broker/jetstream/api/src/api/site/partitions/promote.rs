@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use levee_meta::remote_request::request_at;
+use levee_meta::remote_request::{RemoteAccount, request_at};
 use levee_meta::resources::copier;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, PromoteRequest, Promoted, Replication, Role};
@@ -130,8 +130,9 @@ async fn check_drained(
     let body = json!({});
     let info = request_at::<StreamInfo>(
         &cx.jetstream.server,
-        (from, cx.account),
-        (Endpoint::StreamInfo, name),
+        RemoteAccount { site: from, account: cx.account },
+        Endpoint::StreamInfo,
+        name,
         &body,
     );
     let origin = tokio::time::timeout(REPORT_TIMEOUT, info).await.ok().and_then(Result::ok);

@@ -60,14 +60,14 @@ pub(in crate::api::site) async fn handle(
     let changed = partitions.values().any(|one| one.changed);
     let mut config = refreshed_config(&whole.config, &origin, from);
     config.set_origin_loss(None);
-    zero_loss::remember(cx, &mut config, &whole.config, &origin);
+    zero_loss::remember(&mut config, &whole.config, &origin);
     if changed && *dry_run {
         validate(cx, &mut config)?;
         let limits = tiers::meta_limits(cx, &config)?;
         cx.jetstream
             .nodes
             .meta()
-            .read(|meta| meta.check_partition_steps((cx.account, &limits), &config, &steps))?;
+            .read(|meta| meta.check_partition_steps(cx.account, &limits, &config, &steps))?;
     } else if changed {
         change_roles(cx, config, steps).await?;
         log(&whole.config.name, from, &Rejoined::default());
