@@ -106,8 +106,7 @@ impl Draft {
         }
     }
 
-    /// An empty name changes nothing: streams do not go to the temporary directory because a variable was not
-    /// set.
+    /// An empty name changes nothing: streams do not go to the working directory because a variable was not set.
     pub(crate) fn store_in(&mut self, dir: &str) {
         if !dir.is_empty() {
             self.store_dir = Some(dir.into());
@@ -127,7 +126,7 @@ impl Draft {
         let auth_timeout =
             config.tls.as_ref().map_or(config.auth_timeout, |tls| tls.timeout + Duration::from_secs(1));
         config.auth_timeout = self.auth_timeout.unwrap_or(auth_timeout);
-        // A name alone makes no cluster, but must not contradict the gateway's.
+        // A name alone makes no cluster, but must not contradict the cluster gateway's.
         if let Some(gateway) = &config.cluster_gateway {
             gateway
                 .check_cluster_name(self.cluster.name.get_or_insert_with(|| gateway.name.clone()))
@@ -135,12 +134,10 @@ impl Draft {
         }
         config.cluster = self.cluster.finish()?;
         config.expand_denied();
-        if self.has_default_jetstream {
-            config.settle_default_jetstream();
+        if self.has_default_jetstream && config.file.is_some() {
+            config.unmentioned_jetstream = config.jetstream.take().map(Box::new);
         }
         config.validate()?;
-        config.notes.extend(config.jetstream_by_default());
-        config.notes.extend(config.missing_domain());
         config.notes.extend(config.unexpanded_permissions());
         if self.has_sync_interval {
             config.notes.extend(config.fsync_advice());

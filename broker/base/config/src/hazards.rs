@@ -9,19 +9,6 @@ use crate::account_hash::AccountHashes;
 use crate::{Authorization, Config, ConfigError, Login};
 
 impl Config {
-    /// A warning if applications may take this cluster's JetStream for that of the whole super-cluster.
-    #[must_use]
-    pub fn missing_domain(&self) -> Option<String> {
-        let name = &self.cluster_gateway.as_ref()?.name;
-        self.jetstream.as_ref()?.domain.is_none().then(|| {
-            format!(
-                "cluster {name} has a gateway and no JetStream domain: unlike on nats-server, each cluster has its own streams \
-                 and buckets, so clients in two clusters can create the same bucket and take the same lock; set `domain` in \
-                 `jetstream {{}}`, and name it in the clients of other clusters"
-            )
-        })
-    }
-
     /// Replaces `{{account-hash()}}` in users' deny lists. In an allow list, that would grant what a release has refused.
     pub(crate) fn expand_denied(&mut self) {
         let global = AccountName::global();

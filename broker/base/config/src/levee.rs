@@ -30,9 +30,14 @@ use super::options::{
 };
 use super::{Config, Source};
 
+const AUTO_FINALIZE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
+
 /// Options that nats-server does not have.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Levee {
+    /// How long all servers and linked sites run a new version before the upgrade is finalized. `None` if only the command does
+    /// it. Default: 24 hours.
+    pub auto_finalize: Option<Duration>,
     /// Whether stream leaders spread evenly over the servers by themselves. Default: yes.
     pub balance_leaders: bool,
     /// How long a server may be silent before this one votes to replace it as a leader. Raise it for a cluster that spans
@@ -86,6 +91,7 @@ pub struct Levee {
 impl Default for Levee {
     fn default() -> Self {
         Self {
+            auto_finalize: Some(AUTO_FINALIZE_DEFAULT),
             balance_leaders: true,
             cache_bytes: Memory::of_process().caches(),
             // A test in `levee-node` keeps these equal to the defaults of Raft.
@@ -117,6 +123,12 @@ impl Levee {
     pub(super) fn validate(&self, config: &Config) -> Result<(), String> {
         if self.tiering.is_some() && config.jetstream.is_none() {
             return Err("levee.tiering needs JetStream on this server: add `jetstream {}`".to_owned());
+        }
+        if self.auto_finalize != Some(AUTO_FINALIZE_DEFAULT) && config.jetstream.is_none() {
+            return Err(
+                "levee.auto_finalize has no effect without JetStream: set it on a server that has it"
+                    .to_owned(),
+            );
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
         self.account_access.iter().try_for_each(|grant| grant.validate(config))?;
@@ -167,6 +179,7 @@ fn read_key(
         "account_access" => {
             return account_access::read(config, entry).map(|grants| levee.account_access = grants);
         }
+        "auto_finalize" => auto_finalize(config, entry).map(|delay| levee.auto_finalize = delay),
         "backup_max_age" => max_age(config, entry, key).map(|age| levee.backup_max_age = age),
         "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
         "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
@@ -202,6 +215,15 @@ fn read_key(
         },
     };
     done.map_err(|problem| vec![problem])
+}
+
+fn auto_finalize(config: &mut Config, entry: &Entry) -> Result<Option<Duration>, Problem> {
+    if boolean(entry).is_ok_and(|on| !on) || text(entry).is_ok_and(|word| word == "off") {
+        return Ok(None);
+    }
+    let refusal =
+        |_| entry.problem("levee.auto_finalize must be a time of at least 1s, such as \"24h\", or off");
+    max_age(config, entry, "auto_finalize").map(Some).map_err(refusal)
 }
 
 fn max_age(config: &mut Config, entry: &Entry, key: &str) -> Result<Duration, Problem> {

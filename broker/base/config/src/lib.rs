@@ -18,7 +18,6 @@ mod accounts;
 mod callout;
 mod cgroup;
 pub mod connection_limits;
-mod default_jetstream;
 mod digest;
 mod draft;
 mod duration;
@@ -59,7 +58,6 @@ use levee_protocol::ids::AccountName;
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;
-pub use self::default_jetstream::JetStreamChoice;
 use self::draft::{Draft, DraftCluster};
 pub use self::duration::format_duration;
 pub(crate) use self::duration::parse_duration;
@@ -86,7 +84,7 @@ pub const LEVEE_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// replication message of 160 MiB (`raft/src/transport/wire.rs`). A larger log entry would never leave the
 /// leader and would block all later commits.
 const PAYLOAD_BYTES_MAX: u32 = 128 << 20;
-/// A hint for cluster configurations that cannot run JetStream, which `levee` enables by default.
+/// A hint for cluster configurations that cannot run JetStream.
 const WITHOUT_STREAMS: &str = "; to run without streams, write `jetstream: disabled`";
 
 /// The configuration of a node.
@@ -165,13 +163,14 @@ pub struct Config {
     /// The cluster this node is part of. Default: none.
     pub cluster: Option<Cluster>,
     /// The cluster gateway, which joins this cluster to a super-cluster. Default: none.
-    pub cluster_gateway: Option<Box<super_cluster::GatewayConfig>>,
+    pub cluster_gateway: Option<Box<super_cluster::ClusterGatewayConfig>>,
     /// Leaf links, as a hub and as a leaf. Default: none.
     pub leafnodes: LeafNodes,
-    /// JetStream. Default: off when run as nats-server, on in `./levee-data` for `levee serve`.
+    /// JetStream. Default: off, except for `levee serve` without a file.
     pub jetstream: Option<JetStream>,
-    /// Why a server with peers or leaf links has JetStream, or lacks it. Loading sets it.
-    pub jetstream_choice: JetStreamChoice,
+    /// The settings, of which only `store_dir` counts, of a JetStream that is off only because the file of `levee serve` does not
+    /// mention it. Releases up to 0.7.0 ran it, so it may have a store. Loading sets it.
+    pub unmentioned_jetstream: Option<Box<JetStream>>,
     /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
     /// nodes, because the leader that handles a request decides.
     pub strictness: Strictness,
@@ -282,8 +281,7 @@ pub struct Cluster {
 /// JetStream settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct JetStream {
-    /// Where data goes, in a directory `jetstream` below. Default: none, a temporary directory with a
-    /// warning.
+    /// Where data goes, in a directory `jetstream` below. Default: none, `levee` in the user's state directory.
     pub store_dir: Option<PathBuf>,
     /// Bytes that streams in memory may use on this node. Default: none, 75 % of the machine's memory.
     pub max_memory: Option<u64>,
@@ -327,8 +325,7 @@ impl JetStream {
     /// The directory that data goes to.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
-        let base = self.store_dir.clone().unwrap_or_else(|| std::env::temp_dir().join("nats"));
-        base.join("jetstream")
+        self.store_dir.clone().unwrap_or_else(default_store_dir).join("jetstream")
     }
 
     /// The memory limit for streams in bytes, with the default applied.
@@ -343,6 +340,14 @@ impl JetStream {
     pub fn max_storage_bytes(&self) -> u64 {
         self.max_storage.unwrap_or_else(|| disk_free(&self.data_dir()) / 4 * 3)
     }
+}
+
+/// Outlasts a reboot, and depends on neither the working directory nor the program's name.
+fn default_store_dir() -> PathBuf {
+    let absolute = |dir: Option<PathBuf>| dir.filter(|dir| dir.is_absolute());
+    let state = absolute(std::env::var_os("XDG_STATE_HOME").map(PathBuf::from))
+        .or_else(|| absolute(std::env::home_dir()).map(|home| home.join(".local/state")));
+    state.unwrap_or_else(|| PathBuf::from("/var/lib")).join("levee")
 }
 
 /// Logging options.
@@ -461,7 +466,7 @@ impl Default for Config {
             cluster_gateway: None,
             leafnodes: LeafNodes::default(),
             jetstream: None,
-            jetstream_choice: JetStreamChoice::default(),
+            unmentioned_jetstream: None,
             strictness: Strictness::default(),
             levee: Levee::default(),
             frontends: FrontendBlocks::default(),
@@ -561,11 +566,10 @@ impl Config {
         Ok(config)
     }
 
-    /// `levee serve`'s defaults where they differ from nats-server's: streams, in `./levee-data`.
+    /// `levee serve`'s defaults where they differ from nats-server's: JetStream is on, unless a file is loaded that does not mention it.
     #[must_use]
     pub fn levee_defaults() -> Self {
-        let store_dir = Some(PathBuf::from("levee-data"));
-        Self { jetstream: Some(JetStream { store_dir, ..JetStream::default() }), ..Self::default() }
+        Self { jetstream: Some(JetStream::default()), ..Self::default() }
     }
 
     /// All users, each with its account.
@@ -587,7 +591,7 @@ impl Config {
         matches!(self.authorization, Authorization::Token(_)) || self.logins().next().is_some()
     }
 
-    /// The configured name of the cluster. A single server with a gateway is a cluster of that name.
+    /// The configured name of the cluster. A single server with a cluster gateway is a cluster of that name.
     #[must_use]
     pub fn cluster_name(&self) -> Option<&str> {
         let named = self.cluster.as_ref().and_then(|cluster| cluster.name.as_deref());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use levee_protocol::time::Timestamp;
 
 use super::levee::Links;
-use super::super_cluster::GatewayConfig;
+use super::super_cluster::ClusterGatewayConfig;
 use super::tls::Tls;
 use super::{
     Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
@@ -66,7 +66,7 @@ impl Config {
             cluster_gateway,
             leafnodes,
             jetstream,
-            jetstream_choice: _,
+            unmentioned_jetstream: _,
             strictness: _,
             levee,
             frontends: _,
@@ -139,6 +139,10 @@ impl Config {
                 ("write_deadline", format_duration(config.write_deadline)),
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
+                (
+                    "levee.auto_finalize",
+                    config.levee.auto_finalize.map_or_else(|| "off".to_owned(), format_duration),
+                ),
                 ("levee.backup_max_age", format_duration(config.levee.backup_max_age)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
                 ("levee.catch_up_snapshot_rate", config.levee.catch_up_snapshot_rate.to_string()),
@@ -206,7 +210,10 @@ fn check_cluster_reload(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<
     require_same_text("cluster advertise", text(advertise), text(&new.advertise))
 }
 
-fn check_gateway_reload(old: Option<&GatewayConfig>, new: Option<&GatewayConfig>) -> Result<(), ConfigError> {
+fn check_gateway_reload(
+    old: Option<&ClusterGatewayConfig>,
+    new: Option<&ClusterGatewayConfig>,
+) -> Result<(), ConfigError> {
     require_same_text("Gateway", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     require_same_text("Gateway name", &old.name, &new.name)?;
@@ -252,7 +259,7 @@ fn check_encryption_reload(old: Option<&Encryption>, new: Option<&Encryption>) -
 fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
     require_same_text("levee.links", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    let Links { listen, tls, remotes: _, promote_by_update: _ } = old;
+    let Links { listen, tls, remotes: _ } = old;
     require_same_text("levee.links.listen", text(listen), text(&new.listen))?;
     check_tls_reload("levee.links.tls", Some(tls), Some(&new.tls))
 }

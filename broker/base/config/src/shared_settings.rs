@@ -93,13 +93,12 @@ impl Fingerprints {
         self.add("jetstream.strict", [&config.strictness]);
         self.add("levee.default_fsync or levee.require_fsync", [&config.levee.fsync]);
         // Each leader sends its own streams, so every server needs the links. Their addresses may differ.
-        let links = config.levee.links.iter().map(|links| {
-            (
-                links.promote_by_update,
-                sorted(links.remotes.iter().map(|remote| (&remote.site, &remote.accounts))),
-            )
-        });
-        self.add("levee.links", links);
+        let links = config
+            .levee
+            .links
+            .iter()
+            .map(|links| sorted(links.remotes.iter().map(|remote| (&remote.site, &remote.accounts))));
+        self.add("levee.links.remotes", links);
     }
 
     fn add_ports(&mut self, config: &Config) {

@@ -17,7 +17,7 @@ pub const CLUSTERS_MAX: usize = 256;
 
 /// The settings of the cluster gateway.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct GatewayConfig {
+pub struct ClusterGatewayConfig {
     /// The name of this cluster.
     pub name: String,
     /// The address for other clusters. Default host: `0.0.0.0`.
@@ -70,7 +70,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
         return other(config, entry, "gateway", &[], &["gateway"], "")
             .map_err(|_| vec![mismatch(entry, "a block")]);
     };
-    let mut gateway = GatewayConfig {
+    let mut gateway = ClusterGatewayConfig {
         name: String::new(),
         listen: Listen { host: "0.0.0.0".to_owned(), port: 0 },
         advertise: None,
@@ -209,7 +209,7 @@ fn url(text: &str) -> Result<Route, String> {
     })
 }
 
-impl GatewayConfig {
+impl ClusterGatewayConfig {
     /// The entry of another cluster in `gateways`.
     #[must_use]
     pub fn remote(&self, name: &str) -> Option<&RemoteCluster> {
@@ -241,6 +241,15 @@ impl GatewayConfig {
         ];
         if self.listen.port != 0 && others.contains(&Some(&self.listen)) {
             return Err(format!("the gateway needs a port of its own, but {} has another use", self.listen));
+        }
+        if config.jetstream.as_ref().is_some_and(|jetstream| jetstream.domain.is_none()) {
+            return Err(format!(
+                "cluster {} has a gateway and no JetStream domain: unlike on nats-server, each cluster has its own streams and \
+                 buckets, so clients in two clusters could take the same lock; add `domain: {:?}` to the `jetstream` block, and \
+                 name that domain in the clients of other clusters that use its streams",
+                self.name,
+                self.name.replace(['.', '*', '>'], "_")
+            ));
         }
         Ok(())
     }

@@ -258,11 +258,11 @@ fn an_empty_flag_clears_the_setting_of_the_file() {
 }
 
 #[test]
-fn streams_do_not_move_to_the_temporary_directory_for_an_empty_text() {
+fn streams_do_not_move_to_the_working_directory_for_an_empty_text() {
     for (text, flags) in [("store_dir: \"\"", &["-js"][..]), ("jetstream { store_dir: \"\" }", &["-sd="][..])]
     {
         let config = load_over(Config::levee_defaults(), text, flags).unwrap();
-        assert_eq!(config.jetstream.unwrap().store_dir, Some("levee-data".into()));
+        assert_eq!(config.jetstream.unwrap().store_dir, None);
     }
 }
 
@@ -582,14 +582,16 @@ fn a_store_directory_in_the_file_is_used_when_a_flag_turns_streams_on() {
 }
 
 #[test]
-fn levee_serve_enables_jetstream_in_its_own_directory_by_default() {
+fn levee_serve_enables_jetstream_by_default_only_without_a_file() {
     let store_dir = |text: &str, arguments: &[&str]| {
         let config = load_over(Config::levee_defaults(), text, arguments).unwrap();
         config.jetstream.map(|jetstream| jetstream.store_dir)
     };
 
-    assert_eq!(store_dir("", &[]), Some(Some("levee-data".into())));
-    assert_eq!(store_dir("jetstream { max_mem: 1G }", &[]), Some(Some("levee-data".into())));
+    assert_eq!(store_dir("", &[]), Some(None));
+    assert_eq!(store_dir("port: 4000", &[]), None);
+    assert_eq!(store_dir("port: 4000", &["-js"]), Some(None));
+    assert_eq!(store_dir("jetstream { max_mem: 1G }", &[]), Some(None));
     assert_eq!(store_dir("jetstream { store_dir: /x }", &[]), Some(Some("/x".into())));
     assert_eq!(store_dir("jetstream { store_dir: /x }", &["-sd", "/y"]), Some(Some("/y".into())));
     assert_eq!(store_dir("jetstream: disabled", &[]), None);

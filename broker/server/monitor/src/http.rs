@@ -18,7 +18,6 @@ mod report;
 mod routez;
 mod sharing;
 mod statsz;
-mod streams;
 mod subsz;
 mod varz;
 mod writablez;
@@ -62,7 +61,6 @@ use self::parameters::InvalidParameter;
 pub(crate) use self::parameters::Parameters;
 pub use self::process::{processor_seconds, resident_bytes};
 pub(crate) use self::report::{Document, Report, ReportError};
-pub use self::streams::{ReplicaFacts, Streams};
 pub(crate) use self::writablez::write_refusal;
 use super::http_port::ConnectionSlot;
 use crate::groups::{GroupFacts, QueueFacts};
@@ -115,10 +113,6 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn subscriptions(&self) -> Vec<SubscriptionView>;
     /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
-    /// The data of [`Self::jetstream`] with typed documents. The reports are built from this.
-    fn streams(&self, detail: StreamDetail) -> Option<Streams> {
-        self.jetstream(detail).map(Streams::from)
-    }
     /// The usage of the accounts in the whole cluster. Without it, reports show that of the replicas here.
     fn account_usage(&self) -> Option<BTreeMap<AccountName, AccountUsage>> {
         None
@@ -366,13 +360,11 @@ pub struct MetaFacts {
     pub since_checkpoint: u64,
 }
 
-/// A stream with a local replica. The API documents are empty unless requested.
+/// A stream with a local replica.
 #[derive(Clone, Debug, Default)]
 pub struct StreamFacts {
     /// Account it is in.
     pub account: String,
-    /// Its name.
-    pub name: String,
     /// Where its messages are kept.
     pub storage: StorageType,
     /// Configured number of replicas.
@@ -385,20 +377,8 @@ pub struct StreamFacts {
     pub consumer_count: usize,
     /// Whether this node leads it, and its consumers with it.
     pub leading: bool,
-    /// When it was created, as the API writes it.
-    pub created: String,
-    /// Its configuration, as the API writes it.
-    pub config: Value,
-    /// Its state, as the API writes it.
-    pub state: Value,
-    /// Mirror status in API format. Null if it is not a mirror or another node leads it.
-    pub mirror: Value,
-    /// Status of its sources in API format.
-    pub sources: Vec<Value>,
-    /// Where its replicas are, as the API writes it.
-    pub cluster: Value,
-    /// Its consumers, as the API describes them (`ConsumerInfo`).
-    pub consumers: Vec<Value>,
+    /// Its report with its configuration, and with its consumers if they were requested. `None` for [`StreamDetail::Sums`].
+    pub detail: Option<levee_reports::jsz::Stream>,
 }
 
 /// The state from which reports are built, shared by the monitoring port and the system account.

@@ -45,8 +45,8 @@ use tokio::time::Instant;
 
 use crate::groups::{GroupFacts, QueueFacts, entries_between};
 use crate::http::{
-    ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, ReplicaFacts, RouteFacts,
-    ServerFacts, StreamDetail, StreamFacts, Streams, TrafficFacts,
+    ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts,
+    StreamDetail, StreamFacts, TrafficFacts,
 };
 
 /// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
@@ -263,10 +263,6 @@ impl MonitoringSource for Monitor {
     }
 
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts> {
-        self.streams(detail).map(JetStreamFacts::from)
-    }
-
-    fn streams(&self, detail: StreamDetail) -> Option<Streams> {
         let jetstream = self.jetstream.as_ref()?;
         let config = Arc::clone(&self.active_config.load().config);
         let limits = config.jetstream.as_ref()?;
@@ -284,11 +280,11 @@ impl MonitoringSource for Monitor {
         if detail != StreamDetail::Sums {
             facts.offline_streams = offline_streams::find(jetstream);
         }
-        let (started, mut replicas) = (clock::monotonic(), Vec::new());
+        let started = clock::monotonic();
         for replica in jetstream.host.replicas().all() {
-            let (stream, state) = stream_sums(&replica);
+            let (mut stream, state) = stream_sums(&replica);
             if detail != StreamDetail::Sums {
-                replicas.push(replica_facts(jetstream, &replica, state, detail, started));
+                stream.detail = Some(stream_report(jetstream, &replica, state, detail, started));
             }
             let assignment = replica.assignment();
             let reserved = assignment.config.reserved_local_bytes();
@@ -306,7 +302,7 @@ impl MonitoringSource for Monitor {
             facts.ha_assets += usize::from(assignment.replicas.len() > 1);
             facts.streams.push(stream);
         }
-        Some(Streams { totals: facts, replicas })
+        Some(facts)
     }
 
     fn account_usage(&self) -> Option<BTreeMap<AccountName, AccountUsage>> {
@@ -429,32 +425,31 @@ fn stream_sums(replica: &Replica) -> (StreamFacts, StreamState) {
     let (state, consumer_count) = replica.read(|machine, _| (machine.state(), machine.consumers().count()));
     let sums = StreamFacts {
         account: assignment.account.to_string(),
-        name: assignment.config.name.clone(),
         storage: assignment.config.storage,
         num_replicas: assignment.config.num_replicas,
         messages: state.messages,
         bytes: state.bytes,
         consumer_count,
         leading: replica.leader().is_some(),
-        ..StreamFacts::default()
+        detail: None,
     };
     (sums, state)
 }
 
-fn replica_facts(
+fn stream_report(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     state: StreamState,
     detail: StreamDetail,
     started: Instant,
-) -> ReplicaFacts {
+) -> jsz::Stream {
     let (assignment, leader) = (replica.assignment(), replica.leader());
     let mut info = StreamInfo { config: assignment.config.clone(), ..StreamInfo::default() };
     if let Some(leader) = &leader {
         leader.describe_origins(&jetstream.server, &mut info);
     }
     let cluster = members::cluster_or_leader(&jetstream.server, replica);
-    let stream = jsz::Stream {
+    jsz::Stream {
         name: assignment.config.name.clone(),
         created: assignment.created,
         consumer_detail: (detail == StreamDetail::Consumers)
@@ -465,8 +460,7 @@ fn replica_facts(
         mirror: info.mirror,
         sources: info.sources,
         ..jsz::Stream::default()
-    };
-    ReplicaFacts { account: assignment.account.to_string(), is_leader: leader.is_some(), stream }
+    }
 }
 
 /// The consumers of a stream. A follower shows their replicated state, and omits a pending count that takes too
@@ -636,6 +630,6 @@ mod tests {
 
         assert_eq!(shown(), []);
         let (sums, _) = stream_sums(&replica);
-        assert_eq!((sums.consumer_count, sums.consumers.len()), (1, 0));
+        assert_eq!(sums.consumer_count, 1);
     }
 }

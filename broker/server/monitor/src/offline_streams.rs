@@ -3,13 +3,11 @@
 
 use levee_jetstream::JetStream;
 use levee_replica::stream::members::holders;
-use serde::Serialize;
 
 /// A stream whose servers are all offline.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct OfflineStream {
     /// Its account.
-    #[serde(skip)]
     pub account: String,
     /// Its name.
     pub name: String,

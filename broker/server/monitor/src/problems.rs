@@ -139,9 +139,6 @@ impl Monitor {
             }
             found.append(&mut of_jetstream);
         }
-        found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));
-        let by_default = active.config.jetstream_by_default();
-        found.extend(by_default.map(|cause| kinds::JETSTREAM_BY_DEFAULT.of(server(), cause)));
         found.append(&mut self.configuration.list(&self.name, &active.config));
         let permission = active.config.unexpanded_permissions().pop_first();
         found.extend(permission.map(|cause| kinds::SETTING_INEFFECTIVE.of(server(), cause)));

@@ -28,6 +28,9 @@ pub enum StartError {
     /// The store directory can't be used.
     #[error(transparent)]
     Storage(#[from] levee_storage::Error),
+    /// The server would run without data that is on its disk.
+    #[error("{0}")]
+    PassedOverStore(String),
     /// The meta group can't be opened.
     #[error("JetStream can not start: {0}")]
     Raft(#[from] levee_raft::Error),

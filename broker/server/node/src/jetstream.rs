@@ -11,13 +11,13 @@ use levee_config::{Addresses, Config};
 use levee_copies::mirror::orphans;
 use levee_copies::replication;
 use levee_copies::tiering::{self, directories};
+use levee_jetstream::api::default_replicas;
 use levee_jetstream::services::StreamServices;
 use levee_jetstream::{JetStream, rpcs, upgrade};
 use levee_meta::Meta;
 use levee_meta::bootstrap::{Bootstrap, Membership, Origin};
 use levee_meta::quota::Quota;
 use levee_meta::{Identity, resources};
-use levee_protocol::command::meta::LAST_RESORT_TAG;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode, Transport};
 use levee_replica::stream::{memory, usage};
@@ -52,15 +52,9 @@ pub(super) fn identity(
         domain: jetstream.and_then(|js| js.domain.clone()).unwrap_or_default(),
         cluster_address: advertised(config, addresses),
         limits: jetstream.map(|js| js.limits).unwrap_or_default(),
-        tags: placement_tags(config),
+        tags: config.server_tags.clone(),
         unique_tag: jetstream.and_then(|js| js.unique_tag.clone()).unwrap_or_default(),
     }
-}
-
-/// The tags with which this node registers.
-pub(super) fn placement_tags(config: &Config) -> Vec<String> {
-    let last_resort = config.jetstream_by_default().map(|_| LAST_RESORT_TAG.to_owned());
-    config.server_tags.iter().cloned().chain(last_resort).collect()
 }
 
 /// The parts of a node that JetStream is built on.
@@ -136,12 +130,13 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
     tasks.spawn("memory of the streams", memory::watch(Arc::clone(&jetstream.host)));
     tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream.resources)));
     membership::register_leave_rpc(&jetstream.host, leaving, stop);
-    membership::log_join_refusals(peers, jetstream.nodes.identity().name.clone());
     recovery::resume_fence(&jetstream.recovery, &raft.connections);
     jetstream.nodes.advertise_membership();
     jetstream.scrubber.configure(config);
     jetstream.server.set_snapshot_rate(config.levee.catch_up_snapshot_rate);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
+    jetstream.finalizer.configure(config);
+    tasks.spawn("finalize an upgrade", upgrade::automatic::run(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
         jetstream.balancer.configure(config);
@@ -206,6 +201,7 @@ async fn join(
     }
     rebuild::meta::open(&jetstream.rebuilds, join_mode).await?;
     tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream.host)));
+    tasks::spawn("grow streams", default_replicas::grow_streams(Arc::downgrade(&jetstream)));
     tasks::spawn("limits of the streams", usage::watch(Arc::clone(&jetstream.host)));
     tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream.host)));
     if let Some(tier) = jetstream.server.tier() {

@@ -17,6 +17,7 @@ mod error;
 pub mod jetstream;
 mod links;
 mod listeners;
+mod passed_over;
 mod protocols;
 mod reload;
 mod start;
@@ -48,10 +49,10 @@ use levee_upkeep::membership::Leaving;
 use self::accounts::AccountUpdates;
 use self::certificates::Certificates;
 pub use self::error::StartError;
+pub use self::passed_over::passed_over_store;
 pub use self::protocols::Protocols;
 use self::protocols::{BoundProtocols, Frontends};
 pub use self::reload::Reload;
-pub use self::store::unmigrated_streams;
 
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
 /// and messages to slow clients.

@@ -11,7 +11,6 @@ use levee_jetstream::health;
 use levee_monitor::configuration::ConfigurationProblems;
 use levee_monitor::system::ReloadRequest;
 
-use super::jetstream::placement_tags;
 use super::{Node, routes};
 
 /// A validated configuration that the running node can apply.
@@ -23,22 +22,16 @@ pub struct Reload<'a> {
 
 impl Node {
     /// Checks whether this configuration can be applied. The error names changed settings that are not
-    /// reloadable, or certificates that can't be used.
-    pub fn reload(&self, mut config: Config) -> Result<Reload<'_>, ConfigError> {
-        if self.jetstream.is_some() {
-            config.wake_jetstream()?;
-        } else if self.active_config.load().config.dormant_jetstream().is_some() {
-            config.postpone_default_jetstream()?;
-        } else if config.jetstream_by_default().is_some() {
-            return Err(ConfigError::Invalid(
-                "this server runs no JetStream, and the file would now turn it on by default: write `jetstream: disabled`, or \
-                 restart the server"
-                    .to_owned(),
-            ));
-        }
+    /// reloadable, accounts that would lose their streams, or certificates that can't be used.
+    pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.active_config.load().config.may_become(&config)?;
         if let Some(jetstream) = &self.jetstream {
             jetstream.check_fsync_policy(&config.levee.fsync).map_err(ConfigError::Invalid)?;
+            // In operator mode the accounts come from the resolver, and a name is a key that no other tenant can get.
+            if config.operator.is_none() {
+                health::check_account_change(jetstream, &Accounts::of(&config))
+                    .map_err(ConfigError::Invalid)?;
+            }
         }
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })
@@ -97,7 +90,7 @@ impl Reload<'_> {
             jetstream.server.set_strictness(&config);
             jetstream.server.set_fsync_policy(&config);
             jetstream.host.memory.configure(&config);
-            jetstream.nodes.set_tags(&placement_tags(&config));
+            jetstream.nodes.set_tags(&config.server_tags);
             if let Some(links) = &config.levee.links {
                 jetstream.server.links().reload(links);
                 // Sessions cache whether a subject names a remote site.
@@ -105,6 +98,7 @@ impl Reload<'_> {
             }
             jetstream.balancer.configure(&config);
             jetstream.scrubber.configure(&config);
+            jetstream.finalizer.configure(&config);
             jetstream.server.set_snapshot_rate(config.levee.catch_up_snapshot_rate);
         }
         node.frontends.reload(&config);

@@ -15,7 +15,7 @@ use levee_frontend::leaf::{LeafFrontend, LeafLinks};
 use levee_frontend::listener::{AcceptGate, Port};
 use levee_frontend::nats::Sessions;
 use levee_frontend::nats_ports::NatsPorts;
-use levee_frontend::super_cluster::{ClusterGateway, GatewayParts, SuperClusterFrontend};
+use levee_frontend::super_cluster::{ClusterGateway, ClusterGatewayParts, SuperClusterFrontend};
 use levee_frontend::{Frontend, settings};
 use levee_jetstream::proxy::Proxy;
 use levee_jetstream::{JetStream, homes, readiness};
@@ -78,8 +78,8 @@ impl Node {
         prometheus::install();
         let clock = Clock::system();
         let (started, since) = (clock.reading(), clock.now());
-        if cancel.unless_stopped(store::keep_streams(&mut config)).await.transpose()?.is_none() {
-            return Ok(None);
+        if let Some(reason) = crate::passed_over_store(&config) {
+            return Err(StartError::PassedOverStore(reason));
         }
         let resolver = accounts::open_resolver(&mut config, since)?;
         let config = Arc::new(config);
@@ -376,7 +376,7 @@ impl Base {
         );
         let gateway = self.config.cluster_gateway.as_deref().zip(ports.cluster_gateway.as_ref());
         let cluster_gateway = gateway.map(|(gateway, port)| {
-            let parts = GatewayParts {
+            let parts = ClusterGatewayParts {
                 listen: listeners::bound(&gateway.listen, &port.listener),
                 keyring: port.keyring.clone(),
                 subjects: self.protocols.protocols.leaf_subjects(),
@@ -442,7 +442,6 @@ impl Base {
             () = readiness::wait(jetstream) => homes::catch_up(&jetstream.server).await,
             () = self.stop.stopped() => {}
         }
-        store::report_unmigrated_streams(&self.config, jetstream);
     }
 
     fn accept_clients(

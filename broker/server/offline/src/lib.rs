@@ -206,7 +206,7 @@ fn file_problem(file: &DamagedFile) -> Problem {
 fn reason(error: &levee_storage::Error) -> String {
     match error {
         levee_storage::Error::Corruption { what, reason, .. } => format!("{what} is corrupt: {reason}"),
-        levee_storage::Error::LogGap { index, .. } => format!("log entry {index} is missing"),
+        levee_storage::Error::MissingEntry { index, .. } => format!("log entry {index} is missing"),
         other => other.to_string(),
     }
 }

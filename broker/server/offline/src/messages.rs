@@ -98,7 +98,7 @@ impl Walk<'_, '_> {
                     }
                 }
                 Err(error) => {
-                    for (first, last) in machine.live_runs(object.first.0, object.last.0) {
+                    for (first, last) in machine.stored().runs(object.first.0, object.last.0) {
                         self.report(first, last, Some(PathBuf::from(&name)), error.to_string());
                     }
                     self.next = object.last.0 + 1;
@@ -166,7 +166,7 @@ impl Walk<'_, '_> {
     /// The first sequence from `next` on that should have a message.
     fn next_expected(&self) -> Option<u64> {
         if self.stream.has_state {
-            self.stream.machine.live_runs(self.next, u64::MAX).next().map(|(first, _)| first)
+            self.stream.machine.stored().runs(self.next, u64::MAX).next().map(|(first, _)| first)
         } else {
             (self.next <= self.stream.last_seq().0).then_some(self.next)
         }
@@ -175,7 +175,7 @@ impl Walk<'_, '_> {
     fn found(&mut self, seq: Seq, record: RecordRef<'_>) -> Result<(), Error> {
         self.next = seq.0 + 1;
         if (self.is_left_out)(seq, record.subject)
-            || (self.stream.has_state && !self.stream.machine.is_live(seq))
+            || (self.stream.has_state && !self.stream.machine.stored().contains(seq))
         {
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl Walk<'_, '_> {
     fn report_absent_before(&mut self, end: u64) {
         let stream = self.stream;
         if stream.has_state && self.next < end {
-            for (first, last) in stream.machine.live_runs(self.next, end - 1) {
+            for (first, last) in stream.machine.stored().runs(self.next, end - 1) {
                 self.report(first, last, None, ABSENT.to_owned());
             }
         }

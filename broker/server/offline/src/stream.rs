@@ -8,6 +8,7 @@ use levee_broker_core::consumer::Ledger;
 use levee_broker_core::stream::{Change, EntryId, StreamMachine};
 use levee_protocol::api::{StorageType, StreamConfig};
 use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_replica::stream::{StoredMessages, machine};
 use levee_storage::{MessageStore, ReadOnlyStore};
@@ -43,6 +44,14 @@ impl<'a> StoredStream<'a> {
         let mut stream = loaded.map_err(|problem| report.problems.push(problem)).ok()?;
         if stream.has_state && store.last_indexed(&stream.messages) > stream.machine.last_seq() {
             report.problems.push(stream.lose_state("the checkpoint is older than the index of messages"));
+        }
+        if stream.has_state && stream.machine.level() < FeatureLevel::FLOOR {
+            // As a server would, because only the apply path knows older rules.
+            let index = report.log.as_ref().and_then(|log| log.last).map_or(0, |last| last + 1);
+            let raise = StreamCommand::RaiseLevel { level: FeatureLevel::FLOOR };
+            if let Err(cause) = stream.apply(EntryId { index, raft_term: 0 }, &raise) {
+                report.problems.push(stream.lose_state(&cause.reason));
+            }
         }
         let machine = &stream.machine;
         report.storage = machine.config().map(|config| config.storage).or(report.storage);
@@ -238,7 +247,7 @@ pub(super) fn stored_name(store: &ReadOnlyStore, group: GroupId) -> Option<Strin
 
 /// The live messages from a sequence on. `None` if there are none.
 fn live_from(machine: &StreamMachine, from: Seq) -> Option<Sequences> {
-    let (first, _) = machine.live_runs(from.0, u64::MAX).next()?;
+    let (first, _) = machine.stored().runs(from.0, u64::MAX).next()?;
     Some(Sequences {
         first: Seq(first),
         last: machine.last_seq(),

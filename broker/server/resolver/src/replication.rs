@@ -11,7 +11,6 @@ use levee_cluster::rpc::{Proto, Rpc};
 use levee_cluster::{PeerEvent, Peers};
 use levee_config::operator::Resolver;
 use levee_frontend::nats::Sessions;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_reports::encode;
 use levee_reports::system::Server;
@@ -79,7 +78,7 @@ impl Replication {
     pub(super) async fn push(&self, entries: &[Entry]) -> Vec<Outcome> {
         let accounts = Accounts { accounts: entries.iter().map(AccountState::of).collect(), has_more: false };
         let calls = self
-            .capable_peers()
+            .connected_peers()
             .into_iter()
             .map(|node| self.peers.call(node, PushAccounts, Proto(accounts.clone()), PUSH_TIMEOUT));
         let outcome = |Proto(Pushed { server, error })| {
@@ -119,7 +118,7 @@ impl Replication {
 
     /// Returns whether every connected server responded.
     pub(super) async fn pull_from_all(&self) -> bool {
-        !join_all(self.capable_peers().into_iter().map(|node| self.pull(node))).await.contains(&false)
+        !join_all(self.connected_peers().into_iter().map(|node| self.pull(node))).await.contains(&false)
     }
 
     async fn pull(&self, node: NodeId) -> bool {
@@ -184,9 +183,8 @@ impl Replication {
         self.store.change(merge_all).await
     }
 
-    fn capable_peers(&self) -> Vec<NodeId> {
-        let nodes = self.peers.peers().into_iter().map(|peer| peer.node);
-        nodes.filter(|node| self.peers.supports(*node, FeatureLevel::V2)).collect()
+    fn connected_peers(&self) -> Vec<NodeId> {
+        self.peers.peers().into_iter().map(|peer| peer.node).collect()
     }
 }
 

@@ -31,9 +31,6 @@ pub struct Links {
     pub tls: Tls,
     /// The sites that this one exchanges data with. Default: none.
     pub remotes: Vec<Remote>,
-    /// Whether a stream update may promote a standby or make it an ordinary mirror. Default: true. Turn it off if
-    /// applications create or update their streams when they start.
-    pub promote_by_update: bool,
 }
 
 /// Another site.
@@ -92,13 +89,15 @@ impl Links {
 
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Links, Vec<Problem>> {
     let (mut address, mut tls, mut remotes) = (None, None, Vec::new());
-    let mut promote_by_update = true;
     all_or_problems(each(block_of(entry, "levee.links")?, |entry, key| {
         let done = match key {
             "listen" => listen(entry, "0.0.0.0").map(|(host, port)| {
                 address = Some(Listen { host, port: port.unwrap_or(DEFAULT_PORT) });
             }),
-            "promote_by_update" => boolean(entry).map(|read| promote_by_update = read),
+            "promote_by_update" => boolean(entry).and_then(|promotes| {
+                let message = "no stream update promotes a standby; remove `promote_by_update`, and use `levee site promote`";
+                if promotes { Err(entry.problem(message)) } else { Ok(()) }
+            }),
             "tls" => return read_tls(config, entry).map(|read| tls = Some(read)),
             "remotes" => return read_remotes(config, entry).map(|read| remotes = read),
             _ => other(config, entry, key, &[], &[], "levee.links."),
@@ -110,7 +109,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Links, Vec<Prob
             "levee.links needs `tls { cert_file, key_file, ca_file }`; `levee certs` writes these files";
         return Err(vec![entry.problem(message)]);
     };
-    Ok(Links { listen: address, tls, remotes, promote_by_update })
+    Ok(Links { listen: address, tls, remotes })
 }
 
 fn read_tls(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {

@@ -215,3 +215,15 @@ fn the_cache_size_is_bounded_and_needs_a_restart() {
         check_refused(with(size), "levee.cache_size must be between 16MB and 1TB");
     }
 }
+
+#[test]
+fn finalizing_is_postponed_by_a_time_or_turned_off() {
+    let with =
+        |value: &str| load(&format!("jetstream {{ store_dir: /d }}, levee {{ auto_finalize: {value} }}"));
+
+    assert_eq!(with("\"24h\"").unwrap().levee.auto_finalize, load("").unwrap().levee.auto_finalize);
+    assert_eq!(with("\"off\"").unwrap().levee.auto_finalize, None);
+    assert_eq!(with("\"72h\"").unwrap().changes(&with("off").unwrap()), ["levee.auto_finalize = off"]);
+    check_refused(with("0s"), "levee.auto_finalize must be a time of at least 1s, such as \"24h\", or off");
+    check_refused(load("jetstream: off, levee { auto_finalize: off }"), "has no effect without JetStream");
+}

@@ -10,7 +10,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_cluster::{PeerView, RouteTls};
 use levee_config::{Config, LEVEE_VERSION};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_reports::problemz::{Affected, Problem, kinds};
 use levee_runtime::{clock, tasks};
@@ -99,8 +98,7 @@ impl Comparison {
     /// A connected peer that does not respond keeps its last summary, so that a problem does not flap.
     async fn request_summaries(&mut self) {
         let peers = Arc::clone(&self.monitor.peers);
-        let mut connected = peers.peers();
-        connected.retain(|peer| peers.supports(peer.node, FeatureLevel::V6));
+        let connected = peers.peers();
         let responses =
             join_all(connected.iter().map(|peer| peers.call(peer.node, ConfigurationRpc, (), TIMEOUT))).await;
         let mut before = std::mem::take(&mut self.peers);

@@ -1,7 +1,7 @@
 //! `/gatewayz`, and the cluster gateway in other reports.
 
 use levee_config::format_duration;
-use levee_config::super_cluster::GatewayConfig;
+use levee_config::super_cluster::ClusterGatewayConfig;
 use levee_frontend::super_cluster::{ClusterGateway, ClusterView, ConnectionView};
 use levee_protocol::time::Timestamp;
 use levee_reports::connz::Connection;
@@ -104,7 +104,7 @@ fn interest(view: &InterestView, cid: u64, is_detailed: bool) -> AccountInterest
 }
 
 /// The `gateway` object of `/varz`.
-pub(super) fn settings(gateway: &ClusterGateway, config: &GatewayConfig) -> Gateway {
+pub(super) fn settings(gateway: &ClusterGateway, config: &ClusterGatewayConfig) -> Gateway {
     let remote = |cluster: ClusterView| GatewayRemote {
         name: cluster.name,
         urls: cluster.addresses.iter().map(ToString::to_string).collect(),

@@ -15,8 +15,8 @@ use levee_reports::jsz::{
 };
 
 use super::{
-    JetStreamFacts, MetaFacts, MonitoringSource, Parameters, ReplicaFacts, ReportError, ServerFacts,
-    StreamDetail, Streams, nanos, signed,
+    JetStreamFacts, MetaFacts, MonitoringSource, Parameters, ReportError, ServerFacts, StreamDetail,
+    StreamFacts, nanos, signed,
 };
 
 /// Accounts in one page unless the request says otherwise.
@@ -41,15 +41,15 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         // Only on this endpoint, a negative limit means unlimited.
         limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
-    let streams = source.streams(match detail {
+    let facts = source.jetstream(match detail {
         Detail { consumers: true, .. } => StreamDetail::Consumers,
         Detail { streams: true, .. } => StreamDetail::Stream,
         _ => StreamDetail::Sums,
     });
-    if only_meta_leader && !streams.as_ref().is_some_and(|streams| leads(&server, &streams.totals)) {
+    if only_meta_leader && !facts.as_ref().is_some_and(|facts| leads(&server, facts)) {
         return Err(ReportError::NotLeader);
     }
-    let Some(Streams { totals, replicas }) = streams else {
+    let Some(mut totals) = facts else {
         let stats = stats(&server, &JetStreamFacts::default());
         return Ok(Jsz { stats, server_id: server.id, now: server.now, disabled: true, ..Jsz::default() });
     };
@@ -59,7 +59,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         add_missing_accounts(&totals, &mut known);
     }
     let account_details = lists_accounts.then(|| {
-        let mut streams = by_account(replicas, detail);
+        let mut streams = take_by_account(&mut totals.streams, detail);
         let usage = source.account_usage();
         let wanted = known.iter().filter(|(name, _)| one_account.is_none_or(|one| one == name.as_str()));
         let page = wanted.skip(offset).take(limit).map(|(name, limits)| {
@@ -233,10 +233,11 @@ fn account(
     }
 }
 
-fn by_account(replicas: Vec<ReplicaFacts>, detail: Detail) -> HashMap<String, Vec<Stream>> {
+fn take_by_account(replicas: &mut [StreamFacts], detail: Detail) -> HashMap<String, Vec<Stream>> {
     let mut streams = HashMap::<String, Vec<Stream>>::new();
-    for replica in replicas.into_iter().filter(|replica| replica.is_leader || !detail.leader_only) {
-        streams.entry(replica.account).or_default().push(with_detail(replica.stream, detail));
+    for replica in replicas.iter_mut().filter(|replica| replica.leading || !detail.leader_only) {
+        let stream = replica.detail.take().map(|stream| with_detail(stream, detail));
+        streams.entry(replica.account.clone()).or_default().extend(stream);
     }
     streams
 }

@@ -30,8 +30,8 @@ pub(crate) enum Report {
     Accstatz,
     Connz,
     Gatewayz,
-    /// With `status_code`, in place of the status of an HTTP response. It includes `Problemz` on request: earlier releases
-    /// ignore an option, while a subject of its own would need a new permission.
+    /// With `status_code`, in place of the status of an HTTP response. It includes `Problemz` on request, because
+    /// a subject of its own would need a new permission.
     Healthz,
     Ipqueuesz,
     Jsz,

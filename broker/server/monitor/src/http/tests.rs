@@ -117,18 +117,21 @@ impl MonitoringSource for Fixed {
 
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts> {
         self.has_listed.fetch_or(detail > StreamDetail::Sums, Ordering::Relaxed);
+        let report = json!({
+            "name": "ORDERS",
+            "config": { "storage": "file" },
+            "mirror": { "name": "ORIGIN", "lag": 5 },
+            "sources": [{ "name": "OTHER" }],
+            "cluster": { "leader": "n1", "raft_group": "S-R3-16" },
+            "consumer_detail": [{ "name": "c", "config": {}, "num_pending": 0 }],
+        });
         let stream = StreamFacts {
             account: "$G".to_owned(),
-            name: "ORDERS".to_owned(),
             messages: 3,
             bytes: 90,
             consumer_count: 1,
             leading: true,
-            config: json!({ "storage": "file" }),
-            mirror: json!({ "name": "ORIGIN", "lag": 5 }),
-            sources: vec![json!({ "name": "OTHER" })],
-            cluster: json!({ "leader": "n1", "raft_group": "S-R3-16" }),
-            consumers: vec![json!({ "name": "c", "config": {}, "num_pending": 0 })],
+            detail: Some(levee_reports::decode(report).unwrap()),
             ..StreamFacts::default()
         };
         let meta = MetaFacts { leader: Some("other".to_owned()), size: 3, ..MetaFacts::default() };
@@ -224,7 +227,10 @@ async fn varz_has_the_field_names_of_nats_server_and_says_what_we_are() {
     assert_eq!(varz["connections"], 2);
     assert_eq!(varz["ping_interval"], 120_000_000_000_u64);
     assert_eq!(varz["jetstream"]["stats"]["storage"], 90);
-    assert_eq!(varz["jetstream"]["config"]["store_dir"], "levee-data/jetstream");
+    assert_eq!(
+        varz["jetstream"]["config"]["store_dir"],
+        levee_config::JetStream::default().data_dir().to_str().unwrap()
+    );
     assert_eq!(varz["http_req_stats"]["/varz"], 1);
     assert!(varz["mem"].as_u64().unwrap() > 0 && varz["cpu"].is_number());
     assert!(varz.get("go").is_none(), "no Go here");
@@ -381,16 +387,6 @@ async fn jsz_counts_and_details_on_request() {
 
     let grouped = document("/jsz?streams=true&raft=true").await;
     assert_eq!(grouped["account_details"][0]["stream_detail"][0]["stream_raft_group"], "S-R3-16");
-}
-
-#[test]
-fn the_json_values_of_stream_facts_have_what_the_typed_streams_have() {
-    let streams = Fixed::default().streams(StreamDetail::Consumers).unwrap();
-
-    let facts = JetStreamFacts::from(streams.clone());
-
-    assert_eq!(facts.streams[0].config["max_msgs"], 0, "it is the typed configuration");
-    assert_eq!(Streams::from(facts).replicas[0].stream, streams.replicas[0].stream);
 }
 
 #[tokio::test]

@@ -144,7 +144,7 @@ fn websocket(server: &ServerFacts) -> Option<WebSocket> {
 
 /// `None` if JetStream is disabled.
 pub(super) fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Option<JetStream> {
-    let facts = source.streams(StreamDetail::Sums)?.totals;
+    let facts = source.jetstream(StreamDetail::Sums)?;
     Some(JetStream {
         config: Some(jsz::config(server, &facts)),
         stats: Some(jsz::stats(server, &facts)),

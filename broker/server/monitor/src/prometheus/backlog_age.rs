@@ -50,9 +50,10 @@ impl BacklogAges {
             let applies =
                 |known: &Search| *known.filters == *filters && (known.from..=known.next).contains(&from);
             Some(match previous.filter(applies) {
-                Some(known) => {
-                    Search { stored_at: known.stored_at.filter(|_| machine.is_live(known.next)), ..known }
-                }
+                Some(known) => Search {
+                    stored_at: known.stored_at.filter(|_| machine.stored().contains(known.next)),
+                    ..known
+                },
                 None => {
                     Search { filters: filters.iter().cloned().collect(), from, next: from, stored_at: None }
                 }
@@ -75,7 +76,7 @@ impl Search {
     fn advance(&mut self, replica: &Replica) -> bool {
         let searched = replica.read_messages(|machine, view| {
             let view = view.budgeted(0);
-            (machine.next_match(&self.filters, self.next, &view), view.resume_at())
+            (machine.visible_with_expired().next_match(&self.filters, self.next, &view), view.resume_at())
         });
         match searched {
             (Ok(Some(record)), _) => (self.next, self.stored_at) = (record.seq, Some(record.timestamp)),

@@ -10,6 +10,7 @@ use levee_reports::encode;
 use levee_reports::events::{Client, ClosedClient, Connect, Disconnect, Event, EventBody};
 use levee_reports::system::Heartbeat;
 use levee_router::{ConnectionKind, MessageRef};
+use levee_runtime::backoff::Backoff;
 use levee_runtime::{nuid, tasks};
 use serde::Serialize;
 
@@ -18,8 +19,7 @@ use crate::http::nanos;
 use crate::traffic;
 
 /// The interval of heartbeats doubles from the first value to the second, so that a new server is noticed soon.
-const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVALS: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Changed connection counts are published this often, because counting visits every connection.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Unchanged counts above zero are repeated after this many intervals.
@@ -28,10 +28,9 @@ const ID_CHARS: usize = 22;
 
 /// Publishes `STATSZ` until dropped.
 pub(super) async fn send_heartbeats(system: Arc<System>) {
-    let mut interval = HEARTBEAT_FIRST;
+    let mut intervals = HEARTBEAT_INTERVALS;
     loop {
-        tokio::time::sleep(interval).await;
-        interval = (interval * 2).min(HEARTBEAT_INTERVAL);
+        tokio::time::sleep(intervals.next_delay()).await;
         if system.is_wanted(&system.server_subject("STATSZ")) {
             in_background(&system, System::send_heartbeat).await;
         }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use levee_cluster::kinds::Forward;
 use levee_config::account::Accounts;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::{ClientInfo, ConnectionKind, Inbound, Resolved, Services, Sink};
 use levee_runtime::tasks;
@@ -116,7 +115,7 @@ impl System {
         }
         let permit = self.lane(&request).admit().await;
         let peers = &self.monitor.peers;
-        for peer in peers.peers().iter().filter(|peer| peers.supports(peer.node, FeatureLevel::V2)) {
+        for peer in peers.peers() {
             // A peer that is gone does not respond.
             let _ = peers.forward(peer.node, Forward::SystemRequest, frame.clone());
         }
