@@ -8,7 +8,7 @@
 //! | `input` | queries and bodies, with their limits |
 //! | `reports` | servers, streams, consumers and their workers, settings, clients, leaf links, other clusters, accounts and users, from monitoring data, and their last hour |
 //! | `content` | messages, keys and objects, read and written as the user; searches, and watches of core subjects |
-//! | `bridge` | requests to the JetStream API, the gateway and the system account, sent as the user |
+//! | `bridge` | requests to the JetStream API, the event gateway and the system account, sent as the user |
 //! | `slots` | each account's share of searches and watches |
 //! | `filter` | the tester of trigger filters |
 #![cfg_attr(test, allow(clippy::unwrap_used))]

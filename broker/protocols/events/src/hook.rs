@@ -4,7 +4,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Timestamp;
 use percent_encoding::percent_decode;
 use serde::{Deserialize, Serialize};
@@ -52,15 +51,6 @@ pub struct Delivery<'a, 'header> {
 }
 
 impl Dialect {
-    /// The feature level at which every server knows this dialect.
-    #[must_use]
-    pub fn level(self) -> FeatureLevel {
-        match self {
-            Self::Github | Self::Standard | Self::Hmac | Self::Bearer => FeatureLevel::V2,
-            Self::Gitlab | Self::Shopify | Self::Stripe | Self::Svix => FeatureLevel::V3,
-        }
-    }
-
     /// Checks that a secret suits this dialect.
     pub(crate) fn check_secret(self, secret: &str) -> Result<(), Invalid> {
         match self {

@@ -238,11 +238,6 @@ impl Client {
             .is_none_or(|permissions| permissions.may_publish(subject.as_bytes()))
     }
 
-    /// Like [`Self::may_publish`], for two subjects that stand for the same thing.
-    pub fn may_publish_either(&self, subjects: [&str; 2]) -> bool {
-        self.identity.permissions.as_ref().is_none_or(|permissions| permissions.may_publish_either(subjects))
-    }
-
     /// Whether the user's subscribe permissions deny messages of this subject.
     pub fn is_denied(&self, subject: &[u8]) -> bool {
         self.identity

@@ -168,17 +168,7 @@ mod tests {
     fn load(text: &str) -> Result<Config, ConfigError> {
         let flags = Flags::parse(["--config=c.conf".to_owned()]).unwrap();
         let readers = vec![BlockReader::new(GatewayBlock::KEY, read)];
-        Config::load_with(Config::levee_defaults(), &flags, &File(text.to_owned()), readers)
-    }
-
-    #[test]
-    fn a_leaf_with_the_block_runs_jetstream_although_it_has_a_default_domain() {
-        let leaf = "leafnodes { remotes: [{ url: 'nats://hub' }] }, default_js_domain { '$G': '' }";
-
-        let config =
-            load(&format!("{leaf}, levee {{ event_gateway {{ listen: '127.0.0.1:8080' }} }}")).unwrap();
-
-        assert!(config.jetstream.is_some() && config.frontend::<GatewayBlock>().is_some());
+        Config::load_with(Config::default(), &flags, &File(format!("jetstream {{}}\n{text}")), readers)
     }
 
     #[test]

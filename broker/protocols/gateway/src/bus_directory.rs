@@ -40,7 +40,6 @@ fn by_stream(documents: Vec<(AccountName, String, String)>) -> BusesByStream {
         let Ok(document) = serde_json::from_str::<Document>(&body) else { continue };
         let Ok(bus) = Bus::from_json(&name, &document.spec) else { continue };
         let buses = all.entry(account).or_default().entry(bus.stream.clone()).or_default();
-        buses.subjects.extend(crate::bus_events::subjects(&bus));
         buses.has_bindings |= bus.spec.bindings;
     }
     all

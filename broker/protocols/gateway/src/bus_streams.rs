@@ -12,12 +12,6 @@ use serde_json::json;
 /// The key in a stream's metadata whose value is the bus that created the stream. It is stored.
 pub const MARK: &str = levee_protocol::api::confirmation::BUS_MARK;
 
-/// The replicas of a new stream whose bus sets none.
-#[must_use]
-pub const fn default_replicas(servers: usize) -> i32 {
-    if servers >= 3 { 3 } else { 1 }
-}
-
 /// The bus's own stream when it is created, before [`adjust`].
 #[must_use]
 pub fn events(name: &str, bus: &Bus, num_replicas: i32) -> StreamConfig {

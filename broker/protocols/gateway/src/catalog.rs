@@ -40,7 +40,7 @@ pub(crate) struct Document {
     pub(crate) spec: Value,
     /// That user. Triggers, hooks and schedules work with its permissions.
     pub(crate) user: String,
-    /// How the user of a trigger, hook or schedule logged in. Release 0.2 ignores this field and the next.
+    /// How the user of a trigger, hook or schedule logged in. Release 0.2 stored neither this field nor the next.
     #[serde(default, skip_serializing_if = "LoginRecord::is_unrecorded")]
     pub(crate) login: LoginRecord,
     /// It is a bus that has marked all streams that it created.
@@ -330,16 +330,11 @@ pub(crate) async fn refreshed(gateway: &Arc<Gateway>) -> Arc<Snapshot> {
 
 /// The resources with every change that was acknowledged before the call, on any server.
 pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Problem> {
-    // A new cluster raises its feature level a moment after it has a leader, and before it registers a server.
-    let meta = gateway.jetstream.nodes.meta();
-    let mut changes = meta.changes();
-    while meta.read(|meta| meta.is_new()) {
-        let changed = tokio::time::timeout(TIMEOUT, changes.changed()).await;
-        changed
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(|| Problem::unavailable("the cluster has not formed yet"))?;
-    }
+    // A meta leader first raises a feature level that is pending. That of a new cluster then registers the servers.
+    let formed = gateway.jetstream.nodes.meta().wait_until(|meta| !meta.is_new() && !meta.is_level_pending());
+    tokio::time::timeout(TIMEOUT, formed)
+        .await
+        .map_err(|_| Problem::unavailable("the cluster has not formed yet"))?;
     resources::catch_up(&gateway.jetstream.nodes).await?;
     Ok(refreshed(gateway).await)
 }

@@ -99,11 +99,11 @@ impl Frontend for GatewayFrontend {
         over_nats::register(&self.gateway, self.server.router());
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
         tasks.spawn("schedules", schedule::supervise(Arc::clone(&self.gateway)));
-        tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).sweep());
+        tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).prune());
         tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
         tasks.spawn("returned events", trigger::returns::watch(Arc::clone(&self.gateway)));
         tasks.spawn("trigger leaders", trigger::problems::watch_leaders(Arc::clone(&self.gateway)));
-        tasks.spawn("idle sink connections", trigger::pool::sweep(Arc::clone(&self.gateway)));
+        tasks.spawn("idle sink connections", trigger::pool::prune(Arc::clone(&self.gateway)));
         tasks.spawn("gateway port", Arc::clone(&self.server).accept(port));
     }
 

@@ -1,7 +1,8 @@
 //! Which streams belong to a bus. A stream of the right name may be another user's, so a bus marks those that it creates.
 
-use levee_protocol::api::StreamConfig;
+use levee_events::resource::Bus;
 use levee_protocol::api::endpoints::Endpoint;
+use levee_protocol::api::{StreamConfig, call};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 
@@ -18,6 +19,35 @@ pub(crate) fn is_marked(config: &StreamConfig, bus: &str) -> bool {
 /// Whether the stream of a bus's attempts exists, and is the bus's own.
 pub(crate) fn has_attempts(gateway: &Gateway, account: &AccountName, bus: &str) -> bool {
     find(gateway, account, &attempts_name(bus)).is_some_and(|(config, _)| is_marked(&config, bus))
+}
+
+/// The `num_replicas` with which a new stream follows the stream `events` of its bus, also when that one grows.
+pub(crate) async fn replicas_like(gateway: &Gateway, client: &Client, events: &str) -> Result<i32, Problem> {
+    let count = client.streams.call(&call::stream_info(events)).await?.config.num_replicas;
+    let is_default =
+        gateway.jetstream.nodes.meta().read(|meta| meta.has_default_replicas(client.account(), events));
+    Ok(if is_default { 0 } else { count })
+}
+
+/// Gives the dead letters and the attempts the count that the stream `events` is about to get, if they have its present one.
+pub(crate) async fn follow_replicas(
+    gateway: &Gateway,
+    client: &Client,
+    name: &str,
+    bus: &Bus,
+    events: &StreamConfig,
+    num_replicas: i32,
+) -> Result<(), Problem> {
+    for stream in [bus.dead_letter_stream.clone(), attempts_name(name)] {
+        if let Some((config, _)) = find(gateway, client.account(), &stream)
+            && is_marked(&config, name)
+            && config.num_replicas == events.num_replicas
+            && config.num_replicas != num_replicas
+        {
+            client.streams.call(&call::stream_update(&StreamConfig { num_replicas, ..config })).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The streams that a bus created, for `user` to delete.

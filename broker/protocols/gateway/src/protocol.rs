@@ -33,7 +33,7 @@ impl Protocol for EventGateway {
     /// Schemas also hold on a server without the gateway's port. One that has it replaces this catalog with its own.
     fn attach(&self, jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
         let catalog = Arc::new(Catalog::new(Config::default().max_payload as usize));
-        tasks.spawn("idle schema workers", Arc::clone(&catalog.workers).sweep());
+        tasks.spawn("idle schema workers", Arc::clone(&catalog.workers).prune());
         BusSchemas::install(jetstream, &catalog);
         crate::trigger::devices::register_rpc(jetstream);
         tasks.spawn("directory of buses", crate::bus_directory::follow(Arc::clone(jetstream)));

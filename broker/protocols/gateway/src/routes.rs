@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::access::token;
 use crate::gateway::Gateway;
-use crate::manage::{buses, hooks, schedules, tokens, triggers, types};
+use crate::manage::{self, tokens};
 use crate::problem::{self, Problem};
 use crate::{ingest, read, trace};
 
@@ -32,25 +32,11 @@ static DESCRIPTION: OnceLock<Bytes> = OnceLock::new();
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let (router, mut document) = OpenApiRouter::with_openapi(Document::openapi())
-        .routes(routes!(ingest::to_bus, ingest::handshake::of_bus, buses::get, buses::put, buses::delete))
+        .routes(routes!(ingest::to_bus, ingest::handshake::of_bus))
         .routes(routes!(ingest::to_subject))
-        .routes(routes!(
-            ingest::hook::receive,
-            ingest::handshake::of_hook,
-            hooks::get,
-            hooks::put,
-            hooks::delete
-        ))
-        .routes(routes!(triggers::get, triggers::put, triggers::delete))
-        .routes(routes!(types::get, types::put, types::delete))
-        .routes(routes!(schedules::get, schedules::put, schedules::delete))
-        .routes(routes!(schedules::list))
-        .routes(routes!(buses::list))
-        .routes(routes!(triggers::list))
+        .routes(routes!(ingest::hook::receive, ingest::handshake::of_hook))
         .routes(routes!(trace::report::get))
         .routes(routes!(trace::resend::post))
-        .routes(routes!(types::list))
-        .routes(routes!(hooks::list))
         .routes(routes!(tokens::issue))
         .routes(routes!(read::stream_events))
         .routes(routes!(read::bus_events))
@@ -63,7 +49,9 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let components = document.components.get_or_insert_default();
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));
     components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    DESCRIPTION.get_or_init(|| serde_json::to_vec(&document).expect("the document is plain data").into());
+    let mut document = serde_json::json!(document);
+    let router = router.merge(manage::routes(&mut document));
+    DESCRIPTION.get_or_init(|| document.to_string().into());
     router
         .layer(middleware::from_fn_with_state(Arc::clone(gateway), surround))
         .with_state(Arc::clone(gateway))

@@ -5,12 +5,9 @@ use levee_protocol::transaction;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-use crate::limits::{
-    ADMISSION_BYTES_MAX, CLIENT_BYTES_MAX, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX, MEMORY_BYTES_MAX,
-    NAME_BYTES_MAX,
-};
+use crate::limits::{ADMISSION_BYTES_MAX, CLIENT_BYTES_MAX, MEMBERS_MAX, MEMORY_BYTES_MAX, NAME_BYTES_MAX};
 use crate::messages::require;
-use crate::{Epoch, Format, PartitionLog, ReadIn, Response, Write};
+use crate::{Epoch, PartitionLog, ReadIn, Response, Write};
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -31,15 +28,19 @@ impl Caller<'_> {
         require(self.access.may_use_group(id), ResponseError::GroupAuthorizationFailed)
     }
 
-    pub(crate) fn check_transaction(&self, cx: &Context, name: &str) -> Result<(), ResponseError> {
+    pub(crate) fn check_transaction(&self, name: &str) -> Result<(), ResponseError> {
         require((1..=transaction::NAME_BYTES_MAX).contains(&name.len()), ResponseError::InvalidRequest)?;
-        // Clients fail at once on this code, and retry most others.
-        let is_allowed = cx.format != Format::V3 && self.access.may_use_transaction(name);
-        require(is_allowed, ResponseError::TransactionalIdAuthorizationFailed)
+        require(self.access.may_use_transaction(name), ResponseError::TransactionalIdAuthorizationFailed)
     }
 
     pub(crate) fn check_topic(&self, name: &str) -> Result<(), ResponseError> {
         require(self.access.may_read_topic(name), ResponseError::TopicAuthorizationFailed)
+    }
+
+    /// Like [`Self::check_topic`], for a group that is to read the topic.
+    pub(crate) fn check_consuming(&self, name: &str) -> Result<(), ResponseError> {
+        self.check_topic(name)?;
+        require(self.access.allows_groups(name), ResponseError::PolicyViolation)
     }
 }
 
@@ -49,6 +50,10 @@ pub trait Access {
     fn may_use_group(&self, group: &str) -> bool;
     /// Whether the user may subscribe to the topic and use its offsets.
     fn may_read_topic(&self, topic: &str) -> bool;
+    /// False if the topic removes records regardless of groups, which would then miss them.
+    fn allows_groups(&self, _topic: &str) -> bool {
+        true
+    }
     /// Whether the user may use and describe the transactional id.
     fn may_use_transaction(&self, _name: &str) -> bool {
         true
@@ -108,7 +113,6 @@ pub(crate) struct Context {
     /// The current request.
     pub(crate) ticket: Ticket,
     pub(crate) seed: u64,
-    pub(crate) format: Format,
     /// The last loss of the stream that holds the coordinator's state.
     pub(crate) last_loss: i64,
     pub(crate) transaction_timeout_ms_max: i32,
@@ -153,7 +157,6 @@ impl Context {
 
     /// The size up to which a membership that now has `bytes` may grow, under the `limit` of its protocol.
     pub(crate) fn membership_bytes_max(&self, bytes: usize, limit: usize) -> usize {
-        let limit = if self.format == Format::V3 { MEMBERSHIP_BYTES_MAX } else { limit };
         limit.min(bytes + MEMORY_BYTES_MAX.saturating_sub(self.memory_bytes))
     }
 }

@@ -12,8 +12,8 @@ use crate::records::TRANSACTIONS_PREFIX;
 use crate::registry::Registry;
 use crate::transactions::{self, Transactions};
 use crate::{
-    Caller, Decision, Format, GroupSummary, LoadError, MemberSummary, Request, Response, Topics, Write,
-    admin, offsets,
+    Caller, Decision, GroupSummary, LoadError, MemberSummary, Request, Response, Topics, Write, admin,
+    offsets,
 };
 
 /// The group and transaction coordinator of one account. Each request comes with a token `T`, which returns with its response.
@@ -55,11 +55,6 @@ impl<T> Coordinator<T> {
         self.registry.start();
         self.transactions.start(&self.registry.cx);
         debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
-    }
-
-    /// Sets what may be stored from now on. Every format is loaded.
-    pub fn set_format(&mut self, format: Format) {
-        self.registry.cx.format = format;
     }
 
     /// Sets the longest timeout that a producer may ask for from now on.
@@ -244,9 +239,9 @@ fn dispatch(
             transactions.commit_offsets(registry, caller, request, topics)?
         }
         Request::ListTransactions(request) => transactions.list(&registry.cx, caller, request),
-        Request::DescribeTransactions(request) => transactions::admin::describe_response(request, |name| {
-            transactions.describe(&registry.cx, caller, name)
-        }),
+        Request::DescribeTransactions(request) => {
+            transactions::admin::describe_response(request, |name| transactions.describe(caller, name))
+        }
         Request::Enlist(request) => {
             Response::Enlist(transactions.enlist(&registry.cx, caller, request, topics))
         }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::classic::{Classic, payload};
 use crate::consumer::{Consumer, JOIN, Rejection};
 use crate::context::Context;
-use crate::limits::{OFFSET_RETENTION_MS, SWEEP_INTERVAL_MS};
+use crate::limits::{OFFSET_RETENTION_MS, PRUNE_INTERVAL_MS};
 use crate::messages::require;
 use crate::records::{GroupRecord, Offset, OffsetRecord, Phase, offset_subject};
 use crate::{Caller, Epoch, ReadIn, Response, Topics, Write};
@@ -26,12 +26,12 @@ pub(crate) struct Group {
     /// False for a group that only holds offsets.
     had_members: bool,
     empty_since_ms: i64,
-    sweep_at_ms: i64,
+    prune_at_ms: i64,
 }
 
 impl Group {
     pub(crate) fn new(id: &str, cx: &Context) -> Self {
-        Self { id: id.to_owned(), sweep_at_ms: cx.after(SWEEP_INTERVAL_MS), ..Self::default() }
+        Self { id: id.to_owned(), prune_at_ms: cx.after(PRUNE_INTERVAL_MS), ..Self::default() }
     }
 
     pub(crate) fn restore(&mut self, record: GroupRecord) {
@@ -55,7 +55,7 @@ impl Group {
 
     pub(crate) fn start(&mut self, cx: &mut Context) {
         cx.must_reindex = true;
-        self.sweep_at_ms = cx.after(SWEEP_INTERVAL_MS);
+        self.prune_at_ms = cx.after(PRUNE_INTERVAL_MS);
         self.classic.start(cx);
         self.consumer.start(cx);
     }
@@ -67,7 +67,7 @@ impl Group {
         }
         if self.member_count() == 0 {
             self.empty_since_ms = cx.now_ms;
-            self.sweep_at_ms = cx.after(SWEEP_INTERVAL_MS);
+            self.prune_at_ms = cx.after(PRUNE_INTERVAL_MS);
         } else {
             self.had_members = true;
             self.is_consumer = self.classic.record.members.is_empty();
@@ -103,9 +103,9 @@ impl Group {
 
     pub(crate) fn expire(&mut self, cx: &mut Context, topics: &dyn Topics) {
         cx.must_reindex = true;
-        // Sweep first: `empty_since_ms` does not yet reflect the members that this call removes.
-        if self.sweep_at_ms <= cx.now_ms {
-            self.sweep_at_ms = cx.after(SWEEP_INTERVAL_MS);
+        // Prune first: `empty_since_ms` does not yet reflect the members that this call removes.
+        if self.prune_at_ms <= cx.now_ms {
+            self.prune_at_ms = cx.after(PRUNE_INTERVAL_MS);
             if self.member_count() == 0 && self.classic.issued_ids.is_empty() {
                 let cutoff_ms = cx.after(-OFFSET_RETENTION_MS);
                 if self.offsets.is_empty() || !self.had_members || self.empty_since_ms <= cutoff_ms {
@@ -185,7 +185,7 @@ impl Group {
     }
 
     pub(crate) fn due_ms(&self) -> i64 {
-        self.classic.deadlines().chain(self.consumer.deadlines()).fold(self.sweep_at_ms, i64::min)
+        self.classic.deadlines().chain(self.consumer.deadlines()).fold(self.prune_at_ms, i64::min)
     }
 
     /// Estimates the memory of everything but the offsets. A slot takes twice its stored size.

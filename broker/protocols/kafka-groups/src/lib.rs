@@ -23,7 +23,7 @@ pub use group::{CommittedOffset, GroupProtocol, GroupState, GroupSummary};
 pub use history::{PartitionLog, ReadIn, end_of_epoch, leader_epoch};
 pub use members::MemberSummary;
 pub use messages::{Request, Response};
-pub use records::{Epoch, Format, LoadError, Write, group_subject, transaction_subject};
+pub use records::{Epoch, LoadError, Write, group_subject};
 pub use transactions::Decision;
 pub use transactions::contents::Enlist;
 pub use transactions::lifecycle::Resolve;

@@ -20,8 +20,6 @@ pub const MEMBERS_MAX: usize = 1000;
 pub const CLASSIC_BYTES_MAX: usize = 48 << 20;
 /// The same in the consumer protocol, which stores a topic's name only once.
 pub(crate) const CONSUMER_BYTES_MAX: usize = 8 << 20;
-/// Both limits in [`Format::V3`](crate::Format::V3), which stores a membership uncompressed.
-pub const MEMBERSHIP_BYTES_MAX: usize = 890 << 10;
 /// Partitions that the coordinator assigns in one group: GROUP_MAX_SIZE_REACHED.
 pub const PARTITIONS_MAX: usize = 100_000;
 
@@ -79,4 +77,4 @@ pub(crate) const RECONCILING_INTERVAL_MS: i32 = 500;
 /// An offset expires when it is this old and its group has been empty this long.
 pub const OFFSET_RETENTION_MS: i64 = 7 * 86_400_000;
 /// The interval at which a group is checked for expired offsets, and deleted if it is empty and has none left.
-pub const SWEEP_INTERVAL_MS: i64 = 600_000;
+pub const PRUNE_INTERVAL_MS: i64 = 600_000;

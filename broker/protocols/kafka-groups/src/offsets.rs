@@ -150,7 +150,9 @@ pub(crate) fn fetch(
     let takes_partition_errors = unstable.is_some() || request.topics.is_none();
 
     let fetched = wanted.into_iter().map(|(name, partitions)| {
-        let (access, topic, is_known) = (caller.check_topic(name), topics.get(name), topics.is_known(name));
+        // Admin clients list all offsets, and consumers name their topics.
+        let access = if request.topics.is_some() { caller.check_consuming(name) } else { Ok(()) };
+        let (topic, is_known) = (topics.get(name), topics.is_known(name));
         let partitions = partitions.into_iter().map(|partition| {
             let withheld = || no_offset(partition, ResponseError::UnstableOffsetCommit.code());
             if access.is_ok() && unstable.is_some_and(|unstable| unstable.contains(&(name, partition))) {
@@ -293,7 +295,7 @@ fn find_partition(
     partition: i32,
 ) -> Result<Topic, ResponseError> {
     require(name.len() <= NAME_BYTES_MAX, ResponseError::InvalidRequest)?;
-    caller.check_topic(name)?;
+    caller.check_consuming(name)?;
     let topic = topics.get(name).filter(|topic| (0..topic.partitions).contains(&partition));
     topic.ok_or(ResponseError::UnknownTopicOrPartition)
 }

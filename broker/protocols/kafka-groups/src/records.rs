@@ -19,17 +19,6 @@ const COMPRESSED_FROM_BYTES: usize = 64 << 10;
 const DECOMPRESSED_BYTES_MAX: usize = CLASSIC_BYTES_MAX + (1 << 20);
 const ZSTD_LEVEL: i32 = 1;
 
-/// What the coordinator may store. Each is named after the feature level at which all servers can load it.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum Format {
-    /// A membership is uncompressed, and its members have one protocol.
-    #[default]
-    V3,
-    /// A large membership is compressed, and one of the consumer protocol may have classic members. Transactions
-    /// are stored.
-    V4,
-}
-
 /// A change to the stream of groups.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Write {
@@ -69,15 +58,9 @@ pub struct LoadError {
     pub subject: String,
 }
 
-/// The subject of a group's membership, with a long name as its hash. A permission for it also counts for the use of the group.
+/// The subject of a group's membership, with a long name as its hash.
 pub fn group_subject(group: &str) -> String {
     format!("{GROUP_PREFIX}{}", token(group))
-}
-
-/// The subject of the permission to use a transactional id. Applications generate ids from a prefix and a dash, so each dash ends a
-/// token, and a wildcard can stand for the rest. A long token is given as its hash, which a permission may name instead.
-pub fn transaction_subject(name: &str) -> String {
-    name.split('-').fold("$KAFKA.transaction".to_owned(), |subject, part| subject + "." + &token(part))
 }
 
 pub(crate) fn stored_transaction_subject(name: &str) -> String {
@@ -160,7 +143,7 @@ pub(crate) struct Offset {
     pub(crate) committed_at_ms: i64,
     #[prost(message, required, tag = "7")]
     pub(crate) last_fork: Epoch,
-    /// This and `born` are as in [`ReadIn`]. The third release ignores them, and drops them with its next commit.
+    /// This and `born` are as in [`ReadIn`]. An offset that the third release stored has neither.
     #[prost(message, optional, tag = "8")]
     pub(crate) history: Option<History>,
     #[prost(sint64, tag = "9")]
@@ -220,9 +203,9 @@ pub(crate) struct GroupRecord {
 }
 
 impl GroupRecord {
-    pub(crate) fn to_value(&self, format: Format) -> Bytes {
+    pub(crate) fn to_value(&self) -> Bytes {
         let plain = self.encode_to_vec();
-        if format == Format::V3 || plain.len() < COMPRESSED_FROM_BYTES {
+        if plain.len() < COMPRESSED_FROM_BYTES {
             return plain.into();
         }
         let mut compressed = vec![0; zstd_safe::compress_bound(plain.len())];

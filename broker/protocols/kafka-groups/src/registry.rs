@@ -122,7 +122,7 @@ impl Registry {
     pub(crate) fn take_writes(&mut self) -> Vec<Write> {
         let mut writes = take(&mut self.cx.writes);
         for id in take(&mut self.dirty) {
-            let value = self.get(&id).and_then(Group::record).map(|record| record.to_value(self.cx.format));
+            let value = self.get(&id).and_then(Group::record).map(|record| record.to_value());
             writes.push(Write { subject: group_subject(&id), value });
         }
         writes.extend(self.epochs.take_writes());

@@ -11,7 +11,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_cluster::{Connection, Peers};
 use levee_jetstream::{JetStream, health};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -58,13 +57,12 @@ impl BrokerStates {
         self.read(jetstream, node, |state| state.is_leaving).unwrap_or(false)
     }
 
-    /// Whether a live server's replica is in sync, and will stay so. Earlier releases do not report that, and count as in sync.
+    /// Whether a live server's replica is in sync, and will stay so.
     pub(crate) fn is_in_sync(&self, jetstream: &JetStream, node: NodeId, group: GroupId) -> bool {
         let has_it = |state: &State| {
             !state.is_leaving && state.out_of_sync.as_ref().is_some_and(|all| !all.contains(&group))
         };
-        self.read(jetstream, node, has_it)
-            .unwrap_or_else(|| !jetstream.nodes.peers().supports(node, FeatureLevel::V7))
+        self.read(jetstream, node, has_it).unwrap_or(false)
     }
 
     fn read<T>(&self, jetstream: &JetStream, node: NodeId, read: impl FnOnce(&State) -> T) -> Option<T> {
@@ -76,7 +74,7 @@ impl BrokerStates {
     }
 
     async fn exchange_with(&self, peers: &Peers, node: NodeId) {
-        let Some(connection) = peers.connection(node).filter(|one| one.level >= FeatureLevel::V7) else {
+        let Some(connection) = peers.connection(node) else {
             return;
         };
         let own = Json(self.own.lock().clone());

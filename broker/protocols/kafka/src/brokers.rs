@@ -11,7 +11,6 @@ use levee_cluster::Connection;
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_jetstream::JetStream;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 use parking_lot::Mutex;
@@ -51,15 +50,6 @@ struct Peer {
     addresses: Option<Addresses>,
 }
 
-/// For the third release, which has one listener.
-struct AddressRpc;
-
-impl Rpc for AddressRpc {
-    const CALL: Call = Call::LogAddress;
-    type Request = ();
-    type Response = Json<Address>;
-}
-
 struct AddressesRpc;
 
 impl Rpc for AddressesRpc {
@@ -70,9 +60,8 @@ impl Rpc for AddressesRpc {
 
 impl Brokers {
     pub(crate) fn new(jetstream: &JetStream, own: Addresses) -> Self {
-        let (peers, first, all) = (jetstream.nodes.peers(), own[""].clone(), own.clone());
-        peers.on_call(AddressRpc, move |_, ()| std::future::ready(Json(first.clone())));
-        peers.on_call(AddressesRpc, move |_, ()| std::future::ready(Json(all.clone())));
+        let all = own.clone();
+        jetstream.nodes.peers().on_call(AddressesRpc, move |_, ()| std::future::ready(Json(all.clone())));
         Self { own, others: Mutex::default() }
     }
 
@@ -98,12 +87,8 @@ impl Brokers {
             known => known.map_or_else(clock::monotonic, |known| known.since),
         };
         let timeout = peers.timeout_for(node, CALL_TIMEOUT);
-        let addresses = if peers.supports(node, FeatureLevel::V4) {
-            peers.call(node, AddressesRpc, (), timeout).await.ok().map(|Json(addresses)| addresses)
-        } else {
-            let first = peers.call(node, AddressRpc, (), timeout).await.ok();
-            first.map(|Json(address)| Addresses::from([(String::new(), address)]))
-        };
+        let addresses =
+            peers.call(node, AddressesRpc, (), timeout).await.ok().map(|Json(addresses)| addresses);
         let address = addresses.as_ref().and_then(|addresses| addresses.get(listener)).cloned();
         self.others.lock().insert(node, Peer { connection, since, addresses });
         address
@@ -142,21 +127,15 @@ impl Brokers {
     }
 }
 
-/// Waits until this server has an id, and returns whether it has. Some clients never ask again if the first Metadata response lists
-/// no broker.
+/// Waits until the cluster has its feature level and this server has an id, and returns whether they have. Some clients never ask
+/// again if the first Metadata response lists no broker.
 pub(crate) async fn registered(jetstream: &JetStream) -> bool {
-    let (meta, deadline) = (jetstream.nodes.meta(), clock::monotonic() + REGISTRATION_TIMEOUT);
-    let mut changes = meta.changes();
-    while id_of(jetstream, jetstream.nodes.node()).is_none() {
-        let gives_ids = meta.read(|meta| meta.level() >= FeatureLevel::V3 || meta.is_level_pending());
-        if !gives_ids || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-            return false;
-        }
-    }
-    true
+    let (meta, node) = (jetstream.nodes.meta(), jetstream.nodes.node());
+    let registered = meta.wait_until(|meta| !meta.is_level_pending() && meta.node_number(node).is_some());
+    tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await.is_ok()
 }
 
-/// `None` below feature level 3.
+/// `None` until meta has registered the server.
 pub(crate) fn id_of(jetstream: &JetStream, node: NodeId) -> Option<BrokerId> {
     jetstream.nodes.meta().read(|meta| meta.node_number(node)).map(|number| BrokerId(number.cast_signed()))
 }

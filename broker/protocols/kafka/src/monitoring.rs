@@ -1,10 +1,8 @@
 //! Kafka's metrics, and its part of the server's list of problems.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 use levee_runtime::clock;
@@ -64,26 +62,13 @@ impl LastFailure {
     }
 }
 
-/// Why this server takes no Kafka clients.
-pub(crate) fn missing_level(server: &Server) -> Option<String> {
-    server
-        .jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("Kafka", FeatureLevel::V3))
-        .err()
-        .map(|error| error.description)
-}
-
 pub(crate) fn problems(server: &Server) -> Vec<Problem> {
     let of_accounts = server.accounts().into_iter().filter_map(|account| {
         let (cause, _) = account.failure.0.lock().clone().filter(|(_, at)| at.elapsed() < FAILURE_AGE_MAX)?;
         let affected = Affected { account: Some(account.name.to_string()), ..Affected::default() };
         Some(FAILING.of(affected, format!("Kafka groups fail: {cause}")))
     });
-    let of_server = missing_level(server)
-        .filter(|_| server.is_used.load(Ordering::Relaxed))
-        .or_else(|| server.brokers.misconfiguration(&server.jetstream));
+    let of_server = server.brokers.misconfiguration(&server.jetstream);
     let of_groups = server.accounts().into_iter().flat_map(|account| account.groups.problems());
     of_accounts
         .chain(of_groups)

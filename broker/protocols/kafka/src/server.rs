@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use levee_jetstream::JetStream;
+use levee_protocol::api::replicas;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -31,8 +31,6 @@ pub(crate) struct Server {
     pub(crate) brokers: Brokers,
     pub(crate) broker_states: BrokerStates,
     pub(crate) positions: KnownPositions,
-    /// Whether any client has connected.
-    pub(crate) is_used: AtomicBool,
     accounts: Mutex<BTreeMap<AccountName, Arc<Account>>>,
 }
 
@@ -62,7 +60,6 @@ impl Server {
             brokers,
             broker_states: BrokerStates::default(),
             positions: KnownPositions::default(),
-            is_used: AtomicBool::new(false),
             accounts: Mutex::default(),
         })
     }
@@ -92,17 +89,9 @@ impl Server {
         self.settings.load().cluster_id.as_ref().or(cluster).map_or("levee", String::as_str).to_owned()
     }
 
-    /// The servers that can hold replicas. One that is down or still joining counts, because a stream keeps its replicas.
-    pub(crate) fn cluster_size(&self) -> i64 {
-        self.jetstream
-            .nodes
-            .meta()
-            .read(|meta| meta.nodes().count())
-            .max(self.jetstream.nodes.reachable().len()) as i64
-    }
-
     pub(crate) fn default_replicas(&self) -> i64 {
-        self.settings.load().default_replicas.unwrap_or_else(|| if self.cluster_size() < 3 { 1 } else { 3 })
+        let of_cluster = || replicas::default_count(self.jetstream.nodes.cluster_size()).into();
+        self.settings.load().default_replicas.unwrap_or_else(of_cluster)
     }
 
     /// The site for which this one only stands by. A stream that a client created here unasked would keep its namesake there

@@ -139,7 +139,7 @@ impl FrontendBlock for Settings {
     fn validate(&self, config: &Config) -> Result<(), ConfigError> {
         let refuse = |why: &str| Err(ConfigError::Invalid(format!("{}{why}", Self::KEY)));
         if config.jetstream.is_none() {
-            return refuse(" needs JetStream on this server");
+            return refuse(" needs JetStream on this server: add `jetstream {}`");
         }
         if !(1..=PARTITIONS_MAX.into()).contains(&self.default_partitions) {
             return refuse(&format!(".default_partitions must be from 1 to {PARTITIONS_MAX}"));

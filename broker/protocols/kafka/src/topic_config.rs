@@ -84,11 +84,12 @@ fn apply(stream: &mut StreamConfig, configs: &Configs) -> Result<(), String> {
     Ok(())
 }
 
-/// The request that gives a stream this configuration, and keeps later requests of NATS clients from dropping its configs.
+/// The request that gives a stream this configuration.
 pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLevel) -> StreamConfig {
-    let (mut metadata, can_keep) = (stream.metadata.clone(), level >= FeatureLevel::V5);
-    if can_keep {
-        metadata.insert(KEEP_KEY.to_owned(), "true".to_owned());
+    let mut metadata = stream.metadata.clone();
+    if level < FeatureLevel::V8 {
+        // A server of 0.7.0 may still lead, and without this key it drops the configs at a NATS client's update.
+        metadata.entry(KEEP_KEY.to_owned()).or_insert_with(|| "true".to_owned());
     }
     for (key, value) in &mut metadata {
         // An empty list is a valid config, but an empty value would remove its key. Readers trim the space.
@@ -97,9 +98,10 @@ pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLe
         }
     }
     kept_options::name_removals(&mut metadata, stored);
-    if can_keep {
+    if kept_options::keeps(&metadata) {
         // This server's copy of the other options may be stale, so the meta leader adds them.
         metadata.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || topic::is_key(key));
+        kept_options::ask_to_merge(&mut metadata);
     }
     StreamConfig { metadata, ..stream.clone() }
 }
@@ -128,6 +130,15 @@ mod tests {
 
             assert_eq!((stream.max_age, stream.max_bytes), expected, "{set:?}");
             assert_eq!(of_stream(&stream), set);
+        }
+    }
+
+    #[test]
+    fn a_topic_asks_to_keep_its_options_while_the_cluster_can_roll_back() {
+        let topic = new_stream("t", 1, 1, &configs(&[])).unwrap();
+
+        for (level, expected) in [(FeatureLevel(7), "true"), (FeatureLevel::V8, "")] {
+            assert_eq!(request(&topic, &Metadata::new(), level).metadata[KEEP_KEY], expected);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Has meta keep the id of every partitioned topic, so that the id is known while the first partition is offline. Feature level 5.
+//! Has meta keep the id of every partitioned topic, so that the id is known while the first partition is offline.
 //!
 //! Meta records the id of a topic that it creates. This task adds those that are older, grew from one partition, or were imported.
 
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use levee_protocol::api::site::Role;
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_replica::log;
 
@@ -39,8 +38,7 @@ pub(crate) async fn pin(server: Arc<Server>) {
 fn unpinned(server: &Server) -> Vec<(AccountName, StreamName, GroupId)> {
     server.jetstream.nodes.meta().read(|meta| {
         let found = meta.all_partitioned().filter(|whole| {
-            meta.level() >= FeatureLevel::V5
-                && whole.config.topic_born().is_none()
+            whole.config.topic_born().is_none()
                 && whole.config.mirror.is_none()
                 && whole.differing.is_empty()
                 && meta.partitions(&whole.account, whole.name()).filter(|one| !one.restoring).count()

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_kafka_groups::{Access, group_subject, transaction_subject};
+use levee_kafka_groups::Access;
 use levee_kafka_wire::names::stream_of_topic;
 use levee_kafka_wire::permission;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::api::{Call, StreamConfig};
+use levee_protocol::api::{Call, RetentionPolicy, StreamConfig};
 use levee_protocol::ids::NodeId;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_protocol::transaction;
@@ -148,19 +148,33 @@ impl User {
 
 impl Access for User {
     fn may_use_group(&self, group: &str) -> bool {
-        self.client.permissions.as_ref().is_none_or(|permissions| {
-            permissions.may_publish_either([&permission::of_group(group), &group_subject(group)])
-        })
+        self.client
+            .permissions
+            .as_ref()
+            .is_none_or(|permissions| permissions.may_publish(permission::of_group(group).as_bytes()))
     }
 
     fn may_read_topic(&self, topic: &str) -> bool {
         stream_of_topic(topic).is_none_or(|stream| self.require_fetch(&stream).is_ok())
     }
 
+    fn allows_groups(&self, topic: &str) -> bool {
+        let group =
+            stream_of_topic(topic).and_then(|stream| self.server.group(&self.account.name, &stream, 0));
+        let retention = self
+            .server
+            .jetstream
+            .nodes
+            .meta()
+            .read(|meta| Some(meta.stream_of_group(group?)?.config.retention));
+        retention.is_none_or(|retention| retention == RetentionPolicy::Limits)
+    }
+
     fn may_use_transaction(&self, name: &str) -> bool {
-        self.client.permissions.as_ref().is_none_or(|permissions| {
-            permissions.may_publish_either([&permission::of_transaction(name), &transaction_subject(name)])
-        })
+        self.client
+            .permissions
+            .as_ref()
+            .is_none_or(|permissions| permissions.may_publish(permission::of_transaction(name).as_bytes()))
     }
 
     fn may_write_topic(&self, topic: &str) -> bool {

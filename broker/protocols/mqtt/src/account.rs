@@ -17,7 +17,7 @@ use crate::ending::Ending;
 use crate::frontend::MqttParts;
 use crate::monitoring::{LastFailure, LastRefusal, Metrics};
 use crate::store::{Store, StoreError};
-use crate::{site, sweep};
+use crate::{reaper, site};
 
 /// How long a new connection waits for its predecessor to save the session, before it fences it.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,8 +48,8 @@ impl Accounts {
         let account =
             Arc::clone(self.accounts.lock().entry(name.clone()).or_insert_with(|| self.start(name)));
         account.store.create_streams().await.inspect_err(|error| account.connect_failure.record(error))?;
-        if !account.is_swept.swap(true, Ordering::Relaxed) {
-            self.tasks.spawn("MQTT session sweep", sweep::run(Arc::clone(&account)));
+        if !account.has_reaper.swap(true, Ordering::Relaxed) {
+            self.tasks.spawn("MQTT session reaper", reaper::run(Arc::clone(&account)));
             self.tasks.spawn("MQTT site watch", site::watch(Arc::clone(&account)));
         }
         let (evict, evicted) = watch::channel(None);
@@ -65,8 +65,8 @@ impl Accounts {
             server: self.server.clone(),
             connections: Mutex::default(),
             displaced: Mutex::default(),
-            is_swept: AtomicBool::new(false),
-            timers: Arc::new(Semaphore::new(sweep::TIMERS_MAX)),
+            has_reaper: AtomicBool::new(false),
+            timers: Arc::new(Semaphore::new(reaper::TIMERS_MAX)),
             metrics: Metrics::new(name),
             connect_failure: LastFailure::default(),
             request_failure: LastFailure::default(),
@@ -112,7 +112,7 @@ pub(crate) struct Account {
     connections: Mutex<HashMap<u64, Member>>,
     /// Connections that a fence ended, and whose records still have their wills. They matter if the fence is lifted.
     pub(crate) displaced: Mutex<HashSet<u64>>,
-    is_swept: AtomicBool,
+    has_reaper: AtomicBool,
     /// One permit for each disconnected session that has a timer.
     pub(crate) timers: Arc<Semaphore>,
     pub(crate) metrics: Metrics,
@@ -230,7 +230,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// From now on, a sweep closes the connection if no record names it.
+    /// From now on, the reaper closes the connection if no record names it.
     pub(crate) fn set_owner(&self) {
         if let Some(member) = self.account.connections.lock().get_mut(&self.connection) {
             member.owns_session = true;

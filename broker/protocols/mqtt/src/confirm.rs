@@ -1,4 +1,4 @@
-//! The write to a bus, or to another stream of the user's, that a publish waits for.
+//! The write to a stream of the user's that a publish waits for.
 
 use bytes::Bytes;
 use levee_protocol::api::{ApiError, PubAck};
@@ -15,8 +15,6 @@ use crate::store::{MSG_ID, Store, StoreError};
 pub(crate) struct Confirmation {
     /// That of the stream.
     pub(crate) account: AccountName,
-    /// Whether that account only imports the message, and so has no say in whether others get it.
-    pub(crate) is_importer: bool,
     subject: Bytes,
     /// The response topic, which gets the PubAck as it does from any stream. May be empty.
     reply: Vec<u8>,
@@ -36,8 +34,7 @@ impl Confirmation {
         let (subject, payload) =
             (Bytes::copy_from_slice(&stream.subject), Bytes::copy_from_slice(&message.payload));
         let write = Request { subject: subject.clone(), header: header.finish().into(), payload };
-        let reply = if stream.is_importer { Vec::new() } else { message.reply.clone() };
-        (write, Self { account: stream.account.clone(), is_importer: stream.is_importer, subject, reply })
+        (write, Self { account: stream.account.clone(), subject, reply: message.reply.clone() })
     }
 
     /// A conflict or a fence in the user's stream says nothing about the session, so it is a refusal like any other.

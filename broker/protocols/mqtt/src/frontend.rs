@@ -73,6 +73,7 @@ impl Protocol for Mqtt {
             "$MQTT.inbox.",
             "$MQTT.deliver.",
             "$MQTT.evict.",
+            "$MQTT.refused.",
             "$JS.ACK.$MQTT_messages.",
         ]);
         subjects.stored.extend(["$MQTT.message.", "$MQTT.retained."]);
@@ -131,7 +132,7 @@ impl MqttParts {
         // A server without JetStream does not know the links of its site.
         let links = jetstream.as_ref().map(|own| Arc::clone(own.server.links()));
         let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
-        // A server that is down counts, and so does one that is still joining: the streams keep their replicas for good.
+        // A server that is down counts, and so does one that is still joining.
         let counted = Arc::clone(&peers);
         let jetstream_servers = Box::new(move || {
             let registered =

@@ -13,7 +13,7 @@ pub(crate) const ALL: u64 = u64::MAX;
 pub(crate) struct Provenance {
     /// The creation time of the session's consumer; 0 if it has none.
     pub(crate) consumer_created: i64,
-    /// All that the third release reads and stores of the history. The releases before it store nothing.
+    /// All that the third release stored of the history. The releases before it stored nothing.
     pub(crate) last_fork: Option<Fork>,
     /// `None` if the session has had no consumer, or an earlier release stored it last.
     pub(crate) history: Option<History>,

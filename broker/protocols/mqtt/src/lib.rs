@@ -9,12 +9,12 @@
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
 //! | `subscriptions`, `window` | a session's filters; its unacknowledged deliveries |
 //! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
-//! | `confirm`, `refusal` | the write to a bus that a publish waits for; the failures that end only one message |
+//! | `confirm`, `refusal` | the write to a stream that a publish waits for; the failures that end only one message |
 //! | `consumer`, `cover` | the consumers that queue QoS 1 and 2 messages; their filters |
 //! | `group`, `pull` | the consumer of a shared subscription; a member's requests to it |
 //! | `handover` | a shared subscription's message for a member that may not receive it |
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
-//! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
+//! | `account`, `reaper` | this server's connections of an account; sessions that have lost their server |
 //! | `site`, `history` | which of two linked sites serves an account; what a new history does to a session's sequences |
 //! | `monitoring` | metrics, and the failures that the server lists as problems |
 //! | `unused_streams` | making room for the standbys of another site's streams |
@@ -35,13 +35,13 @@ mod message;
 mod monitoring;
 mod packet;
 mod pull;
+mod reaper;
 mod refusal;
 mod session;
 mod settings;
 mod site;
 mod store;
 mod subscriptions;
-mod sweep;
 mod topic;
 mod unused_streams;
 mod window;

@@ -57,7 +57,7 @@ pub(crate) fn is_stored(subject: &[u8], flags: &Flags<'_>) -> bool {
 
 /// The write of a message with the retain flag, which precedes its delivery.
 pub(crate) fn retained_write(message: MessageRef<'_>, id: &str, now: Timestamp) -> Request {
-    write(message, (&RETAINED, ""), id, now)
+    write(message, &RETAINED, "", id, now)
 }
 
 /// The other writes that a publish needs: to the queue of QoS 1 and 2 messages, and of a Sparkplug certificate.
@@ -66,16 +66,16 @@ pub(crate) fn writes(
     id: &str,
     now: Timestamp,
 ) -> impl Iterator<Item = Request> + use<> {
-    let certificate = || write(message, (&RETAINED, "$sparkplug.certificates."), &format!("{id}.birth"), now);
+    let certificate = || write(message, &RETAINED, "$sparkplug.certificates.", &format!("{id}.birth"), now);
     [
-        (Flags::parse(message.header).qos > 0).then(|| write(message, (&MESSAGES, ""), id, now)),
+        (Flags::parse(message.header).qos > 0).then(|| write(message, &MESSAGES, "", id, now)),
         is_sparkplug_birth(message.subject).then(certificate),
     ]
     .into_iter()
     .flatten()
 }
 
-fn write(message: MessageRef<'_>, (stream, prefix): (&Stream, &str), id: &str, now: Timestamp) -> Request {
+fn write(message: MessageRef<'_>, stream: &Stream, prefix: &str, id: &str, now: Timestamp) -> Request {
     let mut header = headers::for_storage(message.header, message.reply);
     header.push(MSG_ID, id);
     // An empty retained message only replaces its predecessor.

@@ -27,7 +27,7 @@ const RECEIVED: Family = ("levee_mqtt_received_msgs_total", "Messages that MQTT 
 const SENT: Family = ("levee_mqtt_sent_msgs_total", "Messages delivered to MQTT clients");
 const REFUSED: Family = (
     "levee_mqtt_refused_msgs_total",
-    "Messages of MQTT clients that were dropped, because a retry would fail too",
+    "Messages of MQTT clients that were refused, because a retry would fail too",
 );
 const DISCONNECTS: &str = "levee_mqtt_disconnects_total";
 
@@ -111,7 +111,7 @@ struct RefusedMessage {
 impl LastRefusal {
     pub(crate) fn record(&self, account: &AccountName, client_id: &str, cause: &str) {
         let client_id: String = client_id.chars().take(100).collect();
-        let text = format!("a message of the MQTT client {client_id:?} was dropped: {cause}");
+        let text = format!("a message of the MQTT client {client_id:?} was refused: {cause}");
         let (mut last, at) = (self.0.lock(), clock::ticks());
         let logged_at = last.as_ref().map(|last| last.logged_at);
         let logged_at =

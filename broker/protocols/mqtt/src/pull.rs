@@ -58,7 +58,7 @@ enum State {
 pub(crate) enum Verdict {
     Usable,
     /// It was deleted or changed.
-    Suspect,
+    Stale,
 }
 
 impl Puller {
@@ -147,7 +147,7 @@ impl Puller {
                 self.enter(State::Paused, RETRY_PAUSE);
                 // Only a request that was accepted has a remainder, as when its stream has no leader.
                 let was_accepted = header.get("Nats-Pending-Messages").is_some();
-                return if was_accepted { Verdict::Usable } else { Verdict::Suspect };
+                return if was_accepted { Verdict::Usable } else { Verdict::Stale };
             }
         }
         self.enter(State::Ready, KEEP_ALIVE);

@@ -5,7 +5,7 @@ use levee_protocol::api::{ApiError, code};
 use crate::packet::reason;
 use crate::store::StoreError;
 
-/// Why a message is dropped.
+/// Why a message is refused.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Refusal {
     /// The reason code of its PUBACK or PUBREC. MQTT 3.1.1 has none.

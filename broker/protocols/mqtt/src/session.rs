@@ -298,7 +298,7 @@ impl Session {
             shared.extend(
                 next.subscriptions.iter().filter(|one| one.is_shared()).map(|one| one.filter.clone()),
             );
-            // The record stays until its state is deleted, so that a sweep can complete an interrupted deletion.
+            // The record stays until its state is deleted, so that the reaper can complete an interrupted deletion.
             next = if next.has_state { Record { expiry_secs: 0, ..next } } else { Record::default() };
         }
         self.replace(store, next).await?;

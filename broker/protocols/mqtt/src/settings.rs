@@ -167,7 +167,10 @@ fn up_to(entry: &Entry, max: usize) -> Read<Option<usize>> {
 /// Checks the block against the rest of the configuration.
 fn validate(mqtt: &Settings, config: &Config) -> Result<(), String> {
     if config.cluster.is_none() && config.jetstream.is_none() {
-        return Err("mqtt requires JetStream to be enabled if running in standalone mode".to_owned());
+        return Err(
+            "mqtt requires JetStream to be enabled if running in standalone mode: add `jetstream {}`"
+                .to_owned(),
+        );
     }
     if config.cluster.is_none() && mqtt.stream_replicas.is_some_and(|replicas| replicas > 1) {
         return Err("mqtt.stream_replicas above 1 requires a cluster".to_owned());
@@ -218,15 +221,6 @@ mod tests {
         let flags = Flags::parse(["--config=c.conf".to_owned()]).unwrap();
         let readers = vec![BlockReader::new(Settings::KEY, read)];
         Config::load_with(Config::levee_defaults(), &flags, &File(text.to_owned()), readers)
-    }
-
-    #[test]
-    fn a_leaf_with_the_block_runs_jetstream_although_it_has_a_default_domain() {
-        let leaf = "leafnodes { remotes: [{ url: 'nats://hub' }] }, default_js_domain { '$G': '' }";
-
-        let config = load(&format!("{leaf}, server_name: a, mqtt {{ port: 1883 }}")).unwrap();
-
-        assert!(config.jetstream.is_some() && config.frontend::<Settings>().is_some());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The three streams that hold an account's MQTT state, and requests to them. The broker makes these in its own name, so
+//! The streams that hold an account's MQTT state, and requests to them. The broker makes these in its own name, so
 //! users need no permissions for them.
 
 use std::collections::HashMap;
@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use levee_protocol::api::site::StatusRequest;
-use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
+use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
     ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig, call, code,
+    replicas,
 };
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
@@ -44,7 +45,6 @@ const LATEST_BYTES_MAX: u32 = 256 << 10;
 const TOO_MANY_RESULTS: u16 = 413;
 /// The status of a get from a fenced stream.
 const FENCED: u16 = 409;
-const REPLICAS_DEFAULT: usize = 3;
 /// The `max_consumers` of the stream of messages, unless the account has a limit.
 pub const CONSUMERS_DEFAULT: i64 = 1_000_000;
 
@@ -65,6 +65,12 @@ pub(crate) const RETAINED: Stream =
     Stream { name: MQTT_RETAINED, prefix: "$MQTT.retained.", description: "Retained MQTT messages" };
 pub(crate) const SESSIONS: Stream =
     Stream { name: MQTT_SESSIONS, prefix: "$MQTT.session.", description: "MQTT sessions" };
+/// It is created for its first message.
+pub(crate) const REFUSED: Stream = Stream {
+    name: MQTT_REFUSED,
+    prefix: "$MQTT.refused.",
+    description: "Messages of MQTT 3.1.1 clients that were refused, and acknowledged",
+};
 
 /// Why a request failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -170,8 +176,7 @@ impl Store {
         if let Some(level) = (self.parts.level)() {
             return Ok(level);
         }
-        // The offset skips all streams.
-        let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
+        let request = StatusRequest::without_streams();
         Ok(self.call(call::site_status(&request)).await?.feature_level.unwrap_or_default())
     }
 
@@ -215,18 +220,18 @@ impl Store {
     }
 
     /// Returns when the stream was created.
-    async fn create(&self, stream: &Stream) -> Result<Timestamp, StoreError> {
+    pub(crate) async fn create(&self, stream: &Stream) -> Result<Timestamp, StoreError> {
         if let Some(info) = self.call_if_exists(call::stream_info(stream.name)).await? {
             return Ok(info.created);
         }
-        let replicas = self.parts.settings.load().stream_replicas;
-        let replicas =
-            replicas.unwrap_or_else(|| (self.parts.jetstream_servers)().clamp(1, REPLICAS_DEFAULT));
+        let chosen = self.parts.settings.load().stream_replicas;
+        let level = (self.parts.level)().unwrap_or(FeatureLevel::FLOOR);
+        let default = || replicas::count_to_request(level, (self.parts.jetstream_servers)());
         let mut config = StreamConfig {
             name: stream.name.to_owned(),
             description: stream.description.to_owned(),
             subjects: vec![format!("{}>", stream.prefix)],
-            num_replicas: i32::try_from(replicas).unwrap_or(i32::MAX),
+            num_replicas: chosen.map_or_else(default, |count| i32::try_from(count).unwrap_or(i32::MAX)),
             allow_msg_ttl: true,
             ..StreamConfig::default()
         };
@@ -235,6 +240,8 @@ impl Store {
             // A full stream refuses publishes, and does not drop acknowledged ones.
             config.discard = DiscardPolicy::New;
             config.max_consumers = self.consumers_max().await?;
+        } else if stream.name == REFUSED.name {
+            config.discard = DiscardPolicy::New;
         } else {
             config.max_msgs_per_subject = 1;
             config.allow_direct = true;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use levee_jetstream::JetStream;
 use levee_jetstream::api::context::{ApiResult, Context};
-use levee_jetstream::api::frontends::{request_at, require_link};
+use levee_jetstream::api::frontends::{RemoteAccount, request_at, require_link};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::MessageFound;
@@ -118,7 +118,7 @@ async fn replace(
         }
         let stream = replaced.kept.remove(0);
         if mode == Mode::Delete {
-            jetstream.local_api.send::<IgnoredAny>(account, (Endpoint::StreamDelete, &stream), &()).await?;
+            jetstream.local_api.send::<IgnoredAny>(account, Endpoint::StreamDelete, &stream, &()).await?;
             tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
         }
         replaced.deleted.push(stream);
@@ -133,8 +133,14 @@ async fn is_in_the_way(
     site: &str,
     stream: &str,
 ) -> Result<bool, ApiError> {
-    let endpoint = (Endpoint::SiteInfo, stream);
-    let other: Replication = match request_at(&jetstream.server, (site, account), endpoint, &json!({})).await
+    let other: Replication = match request_at(
+        &jetstream.server,
+        RemoteAccount { site, account },
+        Endpoint::SiteInfo,
+        stream,
+        &json!({}),
+    )
+    .await
     {
         Err(error) if error.err_code == ApiError::stream_not_found().err_code => return Ok(false),
         other => other?,
@@ -142,7 +148,7 @@ async fn is_in_the_way(
     if other.role != Role::Origin {
         return Ok(false);
     }
-    let own: Replication = jetstream.local_api.send(account, endpoint, &()).await?;
+    let own: Replication = jetstream.local_api.send(account, Endpoint::SiteInfo, stream, &()).await?;
     let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
     Ok(identity(own) != identity(other))
 }
@@ -153,8 +159,8 @@ async fn contents(
     account: &AccountName,
     stream: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let own: Replication = jetstream.local_api.send(account, (Endpoint::SiteInfo, stream), &()).await?;
-    let info: StreamInfo = jetstream.local_api.send(account, (Endpoint::StreamInfo, stream), &()).await?;
+    let own: Replication = jetstream.local_api.send(account, Endpoint::SiteInfo, stream, &()).await?;
+    let info: StreamInfo = jetstream.local_api.send(account, Endpoint::StreamInfo, stream, &()).await?;
     let what = match stream {
         _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
         _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
@@ -166,7 +172,7 @@ async fn contents(
     let mut seq = Seq(1);
     for _ in 0..=MARKERS_MAX {
         let next = GetRequest::from(MessageSelector::NextFrom(seq, ">"));
-        match jetstream.local_api.send::<MessageFound>(account, (Endpoint::MessageGet, stream), &next).await {
+        match jetstream.local_api.send::<MessageFound>(account, Endpoint::MessageGet, stream, &next).await {
             Err(error) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
             Err(error) => return Err(error),
             Ok(MessageFound { message }) if message.payload.is_empty() => seq = message.seq.next(),

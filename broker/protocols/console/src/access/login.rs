@@ -8,7 +8,6 @@ use http::{HeaderMap, StatusCode};
 use levee_config::LEVEE_VERSION;
 use levee_gateway::Problem;
 use levee_protocol::api::options::{Definition, Scope, Values};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,11 +15,10 @@ use serde_json::{Value, json};
 use super::policy::Login;
 use super::{SESSION_HEADER, Viewer, peer, unauthorized};
 use crate::console::Console;
-use crate::{input, reports};
+use crate::input;
 
 /// Enough for a JWT with long permission lists.
 const BODY_BYTES_MAX: usize = 64 << 10;
-const REPLICAS_DEFAULT: usize = 3;
 const LOGGED_NAME_CHARS_MAX: usize = 128;
 
 #[derive(Default, Deserialize)]
@@ -32,10 +30,7 @@ struct Form {
 }
 
 pub(crate) async fn show(State(console): State<Arc<Console>>, viewer: Viewer) -> Json<Value> {
-    // An anonymous viewer has no forms, and must not cause requests to other servers.
-    let is_anonymous = viewer.client().is_none();
-    let level = if is_anonymous { FeatureLevel::LATEST } else { reports::feature_level(&console).await };
-    Json(document(&console, &viewer, level))
+    Json(document(&console, &viewer))
 }
 
 pub(crate) async fn begin(
@@ -67,9 +62,8 @@ pub(crate) async fn begin(
     })?;
     console.attempts.refund(address);
     let client = policy.connect(identity);
-    let level = reports::feature_level(&console).await;
     let token = console.sessions.begin(login, address, &policy, Arc::clone(&client));
-    let mut session = document(&console, &Viewer::LoggedIn(client), level);
+    let mut session = document(&console, &Viewer::LoggedIn(client));
     session["token"] = token.into();
     Ok(Json(session))
 }
@@ -81,7 +75,7 @@ pub(crate) async fn end(State(console): State<Arc<Console>>, headers: HeaderMap)
     StatusCode::NO_CONTENT
 }
 
-fn document(console: &Console, viewer: &Viewer, level: FeatureLevel) -> Value {
+fn document(console: &Console, viewer: &Viewer) -> Value {
     let (policy, monitor, client) = (console.policy(), &console.monitor, viewer.client());
     let (access, notice) = match viewer {
         Viewer::Anonymous(not_local) => ("anonymous", policy.notice(*not_local)),
@@ -104,14 +98,14 @@ fn document(console: &Console, viewer: &Viewer, level: FeatureLevel) -> Value {
         "cluster": console.cluster_name(),
         "version": LEVEE_VERSION,
         "default_replicas": default_replicas(console),
-        "options": { "stream": options(level, Scope::Stream), "consumer": options(level, Scope::Consumer) },
+        "options": { "stream": options(Scope::Stream), "consumer": options(Scope::Consumer) },
         "client_port": monitor.addresses.client.port,
         "gateway": gateway.map(|gateway| json!({ "port": gateway.listen.port, "tls": gateway.tls.is_some() })),
     })
 }
 
-/// The options that the forms offer: those of the cluster's feature level.
-fn options(level: FeatureLevel, scope: Scope) -> Vec<Value> {
+/// The options that the forms offer.
+fn options(scope: Scope) -> Vec<Value> {
     let describe = |option: &Definition| {
         let choices = if let Values::OneOf(words) = option.values { Some(words) } else { None };
         json!({
@@ -123,15 +117,15 @@ fn options(level: FeatureLevel, scope: Scope) -> Vec<Value> {
             "protects_data": option.protects_data,
         })
     };
-    scope.options().iter().filter(|option| option.level <= level).map(describe).collect()
+    scope.options().iter().map(describe).collect()
 }
 
-/// The replicas that the pages propose for a new stream: three, if the cluster has as many servers. Two would stop with either.
-fn default_replicas(console: &Console) -> usize {
+/// The replicas that the pages propose for a new stream.
+fn default_replicas(console: &Console) -> i32 {
     let monitor = &console.monitor;
     let servers = match &monitor.jetstream {
         Some(jetstream) => jetstream.nodes.meta().read(|meta| meta.nodes().count()),
         None => monitor.peers.peers().len(),
     };
-    if servers >= REPLICAS_DEFAULT { REPLICAS_DEFAULT } else { 1 }
+    levee_protocol::api::replicas::default_count(servers)
 }

@@ -8,10 +8,11 @@ use axum::extract::State;
 use levee_gateway::Problem;
 use levee_monitor::Monitor;
 use levee_protocol::api::{AccountLimits, StorageType};
+use levee_reports::view::Stream;
 use serde::{Deserialize, Serialize};
 
-use super::inventory::{self, Detail, Stream};
-use super::{Query, Report, Scope, ask_all};
+use super::inventory::{self, Detail};
+use super::{Incomplete, Query, Report, Scope, ask_all};
 use crate::console::Console;
 use crate::input::{Paging, Params};
 
@@ -55,7 +56,7 @@ pub(crate) async fn list(
     State(console): State<Arc<Console>>,
     scope: Scope,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Account>>, Problem> {
+) -> Result<Json<Incomplete<Account>>, Problem> {
     let only = scope.only_account("$SYS.REQ.ACCOUNT.PING.STATZ")?;
     let (parts, inventory) = tokio::join!(
         ask_all::<BTreeMap<String, Traffic>>(&console, scope.reach(), Query::Accounts { only: only.clone() }),
@@ -64,8 +65,7 @@ pub(crate) async fn list(
     let (parts, inventory) = (parts?, inventory?);
     let mut usages = BTreeMap::<&str, Usage>::new();
     // Each partition counts toward the limits.
-    let groups = inventory.values().filter(|stream| stream.partitions.is_empty());
-    for stream in groups.filter(|stream| scope.shows_stream(&stream.account, &stream.name)) {
+    for stream in inventory.view.groups().filter(|stream| scope.shows_stream(&stream.account, &stream.name)) {
         usages.entry(&stream.account).or_default().add(stream);
     }
 
@@ -90,7 +90,9 @@ pub(crate) async fn list(
             tiers: policy.accounts.tiers(name).cloned().unwrap_or_default(),
         })
     });
-    Ok(Json(Report { scope: scope.reach(), listing: paging.page(accounts.collect()) }))
+    let report = Report { scope: scope.reach(), listing: paging.page(accounts.collect()) };
+    let unavailable = scope.first_names(inventory.view.groups().filter(|stream| stream.state.is_none()));
+    Ok(Json(Incomplete { report, unavailable }))
 }
 
 pub(super) fn local_traffic(monitor: &Monitor, only: Option<&str>) -> BTreeMap<String, Traffic> {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Timestamp;
 use serde::Serialize;
 
@@ -15,8 +14,6 @@ use crate::console::{Console, no_jetstream};
 #[derive(Serialize)]
 pub(crate) struct Backup {
     now: Timestamp,
-    /// Whether the cluster's feature level lets it record backups.
-    recorded: bool,
     /// When the last complete backup ended or, before there was one, when the first began.
     last: Option<Timestamp>,
 }
@@ -24,6 +21,6 @@ pub(crate) struct Backup {
 /// Every viewer may see it, because `/metrics` shows it.
 pub(crate) async fn get(State(console): State<Arc<Console>>, _: Scope) -> Result<Json<Backup>, Problem> {
     let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
-    let (level, last) = jetstream.nodes.meta().read(|meta| (meta.level(), meta.last_backup()));
-    Ok(Json(Backup { now: console.monitor.clock.now(), recorded: level >= FeatureLevel::V3, last }))
+    let last = jetstream.nodes.meta().read(|meta| meta.last_backup());
+    Ok(Json(Backup { now: console.monitor.clock.now(), last }))
 }

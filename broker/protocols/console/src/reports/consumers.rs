@@ -13,11 +13,12 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
+use levee_reports::jsz;
+use levee_reports::view::{Losses, Stream, View, is_part};
 use serde::{Deserialize, Serialize};
 
-use super::extras::Losses;
-use super::inventory::{self, Detail, Inventory, Stream, partitioned};
-use super::{Report, Scope, streams, workers};
+use super::inventory::{self, Detail};
+use super::{Incomplete, Report, Scope, streams, workers};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
 
@@ -45,12 +46,12 @@ pub(crate) struct Name {
 #[derive(Serialize)]
 pub(crate) struct Consumer {
     #[serde(flatten)]
-    info: ConsumerInfo,
+    info: jsz::Consumer,
     account: String,
     /// Whether it is the sum of its parts in all partitions, so that its sequences are sums too.
     spanning: bool,
-    /// Messages that are undelivered or unacknowledged.
-    lag: u64,
+    /// Messages that are undelivered or unacknowledged. `None` if that is not known.
+    lag: Option<u64>,
     /// The age of the oldest of them, if it was found.
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
@@ -74,23 +75,25 @@ pub(crate) async fn list(
     scope: Scope,
     Params(options): Params<Options>,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Consumer>>, Problem> {
+) -> Result<Json<Incomplete<Consumer>>, Problem> {
     let sort = if options.sort.is_empty() { "-lag" } else { &options.sort };
     let key: fn(&ConsumerInfo) -> u64 = match sort.trim_start_matches('-') {
-        "lag" => lag,
+        "lag" => |consumer| consumer.num_pending + consumer.num_ack_pending,
         "name" => |_| 0,
         "redelivered" => |consumer| consumer.num_redelivered,
         _ => return Err(Problem::bad_request("sort: expected lag, name or redelivered")),
     };
     let (inventory, search) =
         (inventory::get(&console, scope.reach(), Detail::Consumers).await?, paging.search());
+    let view = &inventory.view;
+    let selected = || view.streams.values().filter(|stream| options.includes(stream));
     let mut consumers: Vec<(&Stream, &ConsumerInfo)> = Vec::new();
-    for stream in inventory.values().filter(|stream| options.includes(stream)) {
+    for stream in selected() {
         let is_wanted = |consumer: &&ConsumerInfo| {
             // Direct consumers serve mirrors and sources, and the API does not list them.
             !consumer.config.as_ref().is_some_and(|config| config.direct)
                 // The whole stream has the sum of such parts.
-                && (!partitioned::is_part(consumer) || options.stream == stream.name)
+                && (!is_part(consumer) || options.stream == stream.name)
                 && scope.shows_consumer(&stream.account, &stream.name, &consumer.name)
                 && (search.matches(&consumer.name)
                     || (options.stream.is_empty() && search.matches(&stream.name)))
@@ -106,58 +109,64 @@ pub(crate) async fn list(
     let Listing { total, items } = paging.page(consumers);
     let mut documents = Vec::new();
     for (stream, consumer) in &items {
-        documents.push(document(&console, &scope, &inventory, stream, consumer));
+        documents.push(document(&console, &scope, view, stream, consumer));
     }
-    let (documents, presences) =
-        tokio::join!(join_all(documents), workers::presences(&console, &inventory, &items));
+    let (documents, presences) = tokio::join!(join_all(documents), workers::presences(&console, &items));
     let items = documents
         .into_iter()
         .zip(presences?)
         .map(|(one, has_worker)| Consumer { has_worker, ..one })
         .collect();
-    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
+    let is_unknown = |stream: &&Stream| {
+        !stream.is_current && (stream.partition_of.is_none() || options.stream == stream.name)
+    };
+    let report = Report { scope: scope.reach(), listing: Listing { total, items } };
+    Ok(Json(Incomplete { report, unavailable: scope.first_names(selected().filter(is_unknown)) }))
 }
 
 /// One consumer that the viewer sees, with its stream.
 pub(super) fn find<'a>(
     scope: &Scope,
-    inventory: &'a Inventory,
+    view: &'a View,
     Name { stream, consumer: name, account }: Name,
 ) -> Result<(&'a Stream, &'a ConsumerInfo), Problem> {
-    inventory
-        .get(&(scope.account_or_own(account), stream))
-        .filter(|stream| scope.shows_consumer(&stream.account, &stream.name, &name))
-        .and_then(|stream| Some((stream, stream.consumers.iter().find(|consumer| consumer.name == name)?)))
-        .ok_or_else(|| Problem::not_found("consumer", &name))
+    let stream = view.stream(&scope.account_or_own(account), &stream);
+    let stream = stream.filter(|stream| scope.shows_consumer(&stream.account, &stream.name, &name));
+    let stream = stream.ok_or_else(|| Problem::not_found("consumer", &name))?;
+    match stream.consumers.iter().find(|consumer| consumer.name == name) {
+        Some(consumer) => Ok((stream, consumer)),
+        None if stream.is_current => Err(Problem::not_found("consumer", &name)),
+        None => Err(Problem::unavailable("the stream is unavailable, so its consumers are unknown")),
+    }
 }
 
 impl Options {
     fn includes(&self, stream: &Stream) -> bool {
-        (self.stream.is_empty() || self.stream == stream.name || Some(&*self.stream) == stream.partition_of())
+        (self.stream.is_empty()
+            || self.stream == stream.name
+            || Some(&self.stream) == stream.partition_of.as_ref())
             && (self.account.is_empty() || self.account == stream.account)
     }
-}
-
-fn lag(consumer: &ConsumerInfo) -> u64 {
-    consumer.num_pending + consumer.num_ack_pending
 }
 
 async fn document(
     console: &Console,
     scope: &Scope,
-    inventory: &Inventory,
+    view: &View,
     stream: &Stream,
     consumer: &ConsumerInfo,
 ) -> Consumer {
-    let mut behind = vec![(stream, consumer)];
+    let (lag, mut behind) = (stream.lag(consumer), vec![(stream, consumer)]);
     if !stream.partitions.is_empty() {
-        let parts = stream.parts(inventory).filter_map(|(_, partition)| {
+        let parts = view.partitions(stream).filter_map(|(_, partition)| {
             Some((partition, partition.consumers.iter().find(|part| part.name == consumer.name)?))
         });
         behind = parts.collect();
     }
     // `/metrics` shows the age only for the streams that this server leads.
-    behind.retain(|(stream, part)| lag(part) > 0 && (stream.is_leader || !matches!(scope, Scope::Server)));
+    behind.retain(|(stream, part)| {
+        lag.is_some() && stream.lag(part) > Some(0) && (stream.is_leader || !matches!(scope, Scope::Server))
+    });
     let search = async {
         let mut found = Vec::new();
         for (stream, part) in behind {
@@ -173,14 +182,14 @@ async fn document(
     let age = oldest.map(|oldest| consumer.ts.since(oldest.time).to_std().as_secs_f64());
     let losses = stream.extras.losses.get(&consumer.name).copied();
     let dead_letter_stream = losses
-        .and_then(|_| dead_letter_stream(inventory, stream, consumer))
+        .and_then(|_| dead_letter_stream(view, stream, consumer))
         .filter(|name| scope.shows_stream(&stream.account, name));
     Consumer {
-        info: consumer.clone(),
+        info: jsz::Consumer { info: consumer.clone(), is_counted: lag.is_some() },
         account: stream.account.clone(),
         spanning: !stream.partitions.is_empty(),
-        lag: lag(consumer),
-        lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
+        lag,
+        lag_seconds: if lag == Some(0) { Some(0.0) } else { age },
         losses,
         dead_letter_stream,
         has_worker: None,
@@ -188,10 +197,10 @@ async fn document(
     }
 }
 
-fn dead_letter_stream(inventory: &Inventory, stream: &Stream, consumer: &ConsumerInfo) -> Option<String> {
+fn dead_letter_stream(view: &View, stream: &Stream, consumer: &ConsumerInfo) -> Option<String> {
     let defaults = stream.config.as_ref().and_then(ConsumerDefaults::of);
     let config = consumer.config.as_ref()?.in_effect(defaults.as_ref());
-    let found = streams::capturing(inventory, &stream.account, config.metadata.get(DEAD_LETTER)?)?;
+    let found = streams::capturing(view, &stream.account, config.metadata.get(DEAD_LETTER)?)?;
     Some(found.name.clone())
 }
 
@@ -210,8 +219,11 @@ async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerI
             FetchRequest { from, filters: filters.clone(), bytes_max: 1, ..FetchRequest::default() };
         let page = source.fetch_patiently(request).await.ok()?;
         if let Some(entry) = page.entries.first() {
-            let partition =
-                stream.partition_of().and_then(|_| PartitionName::parse(&stream.name)).map(|name| name.index);
+            let partition = stream
+                .partition_of
+                .as_ref()
+                .and_then(|_| PartitionName::parse(&stream.name))
+                .map(|name| name.index);
             return Some(Position { seq: entry.record.seq.0, time: entry.record.timestamp, partition });
         }
         if page.through >= page.last_seq {

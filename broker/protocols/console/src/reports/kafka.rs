@@ -10,10 +10,11 @@ use levee_gateway::Problem;
 use levee_kafka_wire::report::{self, Group, Partition, Topic};
 use levee_kafka_wire::{configs, permission};
 use levee_protocol::api::StreamConfig;
+use levee_protocol::topic::GROUPS_STREAM;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{self, Detail};
-use super::{Query, Reach, Report, Scope, ask_all};
+use super::{Incomplete, Query, Reach, Report, Scope, ask_all};
 use crate::console::Console;
 use crate::input::{Paging, Params};
 
@@ -66,7 +67,7 @@ pub(crate) async fn topic(
 ) -> Result<Json<TopicDocument>, Problem> {
     let topic = find(&console, &scope, name).await?;
     let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
-    let stream = inventory.get(&(topic.account.clone(), topic.stream.clone()));
+    let stream = inventory.view.stream(&topic.account, &topic.stream);
     let configs = stream.and_then(|stream| stream.config.as_ref()).map(configs_of).unwrap_or_default();
     Ok(Json(TopicDocument { scope: scope.reach(), topic, configs }))
 }
@@ -86,10 +87,14 @@ pub(crate) async fn groups(
     scope: Scope,
     Params(OfTopic { topic, account }): Params<OfTopic>,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Group>>, Problem> {
-    let (mut groups, search) = (visible(&console, &scope).await?.groups, paging.search());
+) -> Result<Json<Incomplete<Group>>, Problem> {
+    let (report, inventory) =
+        tokio::join!(visible(&console, &scope), inventory::get(&console, scope.reach(), Detail::Streams));
+    let (report::Report { mut topics, mut groups }, inventory, search) =
+        (report?, inventory?, paging.search());
     if !topic.is_empty() {
         let account = scope.account_or_own(account);
+        topics.retain(|one| one.account == account && one.name == topic);
         groups.retain_mut(|group| {
             group.lag.retain(|name, _| *name == topic);
             group.account == account && !group.lag.is_empty()
@@ -97,7 +102,17 @@ pub(crate) async fn groups(
         groups.sort_by_key(|group| Reverse(group.total_lag()));
     }
     groups.retain(|group| group.lag.keys().chain([&group.name]).any(|name| search.matches(name)));
-    Ok(Json(Report { scope: scope.reach(), listing: paging.page(groups) }))
+    // The groups come from the leader of their own stream, and their lag from the leaders of the topics.
+    let needed =
+        topics.iter().flat_map(|topic| [(&topic.account, &*topic.stream), (&topic.account, GROUPS_STREAM)]);
+    let needed = BTreeSet::from_iter(needed)
+        .into_iter()
+        .filter_map(|(account, name)| inventory.view.stream(account, name));
+    let unavailable = scope.first_names(needed.filter(|stream| !stream.is_current));
+    Ok(Json(Incomplete {
+        report: Report { scope: scope.reach(), listing: paging.page(groups) },
+        unavailable,
+    }))
 }
 
 async fn find(console: &Console, scope: &Scope, Name { topic, account }: Name) -> Result<Topic, Problem> {
@@ -121,7 +136,7 @@ async fn visible(console: &Console, scope: &Scope) -> Result<report::Report, Pro
         report.groups.retain_mut(|group| {
             group.lag.retain(|topic, _| topics.contains(topic));
             group.account == client.account().as_str()
-                && client.may_publish_either([&permission::of_group(&group.name), &group.subject])
+                && client.may_publish(&permission::of_group(&group.name))
         });
     }
     Ok(report)

@@ -16,7 +16,6 @@ use levee_kafka_wire::names::stream_of_topic;
 use levee_kafka_wire::permission;
 use levee_kafka_wire::report::{GroupDetail, GroupPosition, GroupRequest, GroupResponse};
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::{GROUPS_STREAM, partition_name};
 use serde::Deserialize;
@@ -65,7 +64,7 @@ pub(crate) async fn get(
     let request = GroupRequest { account: account.clone(), name: name.clone(), reset: None };
     let mut detail = ask(&console, request, matches!(scope, Scope::Server)).await?;
     if let Scope::Account(client) = &scope {
-        if !client.may_publish_either([&permission::of_group(&name), &detail.group.subject]) {
+        if !client.may_publish(&permission::of_group(&name)) {
             return Err(not_found());
         }
         let shows =
@@ -92,10 +91,7 @@ pub(crate) async fn reset(
     client.require_api(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
     let request = GroupRequest { account: client.account().to_string(), name: group, reset: None };
     let detail = ask(&console, request.clone(), false).await?;
-    let subjects: [&str; 2] = [&permission::of_group(&request.name), &detail.group.subject];
-    if !client.may_publish_either(subjects) {
-        subjects.into_iter().try_for_each(|subject| client.require(subject))?;
-    }
+    client.require(&permission::of_group(&request.name))?;
     if !detail.members.is_empty() {
         return Err(Problem::new(StatusCode::CONFLICT, "the group has members; stop them first"));
     }
@@ -144,12 +140,8 @@ async fn ask(console: &Console, request: GroupRequest, only_here: bool) -> Resul
     let node = directory
         .ready_leader(groups)
         .ok_or_else(|| Problem::unavailable("the groups have no coordinator"))?;
-    let is_here = jetstream.host.local_leader(groups).is_some();
-    if only_here && !is_here {
+    if only_here && jetstream.host.local_leader(groups).is_none() {
         return Err(not_found());
-    }
-    if !is_here && !peers.supports(node, FeatureLevel::V4) {
-        return Err(Problem::unavailable("the server that coordinates the group has to be upgraded first"));
     }
     let response = peers.call(node, GroupRpc, rpc::Json(request), TIMEOUT).await;
     let rpc::Json(response) = response

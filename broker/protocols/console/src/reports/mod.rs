@@ -17,6 +17,7 @@ pub(crate) mod overview;
 mod problems;
 mod server;
 pub(crate) mod settings;
+mod stream_document;
 pub(crate) mod streams;
 pub(crate) mod subscriptions;
 pub(crate) mod transactions;
@@ -37,8 +38,8 @@ use levee_gateway::{Client, Problem};
 use levee_monitor::Monitor;
 use levee_monitor::http::MonitoringSource as _;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
+use levee_reports::view::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,7 @@ use crate::input::Listing;
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// A peer that has been silent this long is not asked, so that a hung server does not delay every page.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
+const UNAVAILABLE_MAX: usize = 20;
 
 /// What a viewer's reports cover.
 pub(crate) enum Scope {
@@ -114,6 +116,12 @@ impl Scope {
         self.shows(account, &[(Endpoint::StreamList, &[]), (Endpoint::StreamInfo, &[stream])])
     }
 
+    /// The names of the first of these streams that the viewer sees.
+    fn first_names<'a>(&self, streams: impl Iterator<Item = &'a Stream>) -> Vec<String> {
+        let shown = streams.filter(|stream| self.shows_stream(&stream.account, &stream.name));
+        shown.map(|stream| stream.name.clone()).take(UNAVAILABLE_MAX).collect()
+    }
+
     fn shows_consumer(&self, account: &str, stream: &str, consumer: &str) -> bool {
         self.shows(
             account,
@@ -138,6 +146,15 @@ pub(crate) struct Report<T> {
     listing: Listing<T>,
 }
 
+/// A page of a report that depends on the leaders of streams.
+#[derive(Serialize)]
+pub(crate) struct Incomplete<T> {
+    #[serde(flatten)]
+    report: Report<T>,
+    /// The first streams or partitions that are down or out of reach, whose part may be missing.
+    unavailable: Vec<String>,
+}
+
 /// What a server is asked for. These names, and the fields of the responses, are part of the protocol between servers.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -149,28 +166,18 @@ enum Query {
     Leaves(merged::Selection),
     Clusters(merged::Selection),
     Subscriptions(subscriptions::Connection, merged::Selection),
-    Accounts { only: Option<String> },
+    Accounts {
+        only: Option<String>,
+    },
     Kafka,
     ServerHistory,
     StreamHistory(history::Target),
     PartitionHistory(history::Target),
+    /// The cluster's feature level, which a server of 0.7.0 asks for if it has no JetStream.
     Level,
     Transactions(transactions::Selection),
     Workers(workers::Target, merged::Selection),
     Presences(Vec<workers::Target>),
-}
-
-impl Query {
-    /// The feature level that a server must support to understand it.
-    fn level(&self) -> FeatureLevel {
-        match self {
-            Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
-            Self::PartitionHistory(_) => FeatureLevel::V4,
-            Self::Level | Self::Transactions(_) => FeatureLevel::V5,
-            Self::Workers(..) | Self::Presences(_) => FeatureLevel::V7,
-            _ => FeatureLevel::V3,
-        }
-    }
 }
 
 /// The response is the JSON of the query's part, or empty if the server failed.
@@ -197,7 +204,10 @@ pub(crate) fn register_rpc(console: &Arc<Console>) {
 fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
     let json = match query {
         Query::Server => serde_json::to_vec(&server::ServerReport::of(monitor)),
-        Query::Level => serde_json::to_vec(&local_level(monitor)),
+        Query::Level => {
+            let jetstream = monitor.jetstream.as_ref();
+            serde_json::to_vec(&jetstream.map(|jetstream| jetstream.nodes.meta().read(|meta| meta.level())))
+        }
         Query::Problems => serde_json::to_vec(&monitor.problemz()),
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
         Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
@@ -220,22 +230,6 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         }
     };
     json.unwrap_or_default().into()
-}
-
-/// The cluster's feature level. A server without JetStream asks its peers.
-pub(crate) async fn feature_level(console: &Console) -> FeatureLevel {
-    if let Some(level) = local_level(&console.monitor) {
-        return level;
-    }
-    let levels = ask_peers::<Option<FeatureLevel>>(console, Reach::Cluster, Query::Level).await;
-    // Only releases with level 5 respond. Nothing is known of JetStream behind a leaf link.
-    let has_jetstream = console.monitor.peers.peers().iter().any(|peer| peer.jetstream);
-    let assumed = if has_jetstream { FeatureLevel::V4 } else { FeatureLevel::LATEST };
-    levels.into_iter().flatten().max().unwrap_or(assumed)
-}
-
-fn local_level(monitor: &Monitor) -> Option<FeatureLevel> {
-    monitor.jetstream.as_ref().map(|jetstream| jetstream.nodes.meta().read(|meta| meta.level()))
 }
 
 /// The part of this server, and those of [`ask_peers`].
@@ -261,11 +255,7 @@ async fn ask_peers<T: DeserializeOwned + Send + 'static>(
     query: Query,
 ) -> Vec<T> {
     let peers = &console.monitor.peers;
-    let can_respond = |node: &NodeId| {
-        reach == Reach::Cluster
-            && peers.supports(*node, query.level())
-            && peers.silent_for(*node) < SILENCE_MAX
-    };
+    let can_respond = |node: &NodeId| reach == Reach::Cluster && peers.silent_for(*node) < SILENCE_MAX;
     let nodes = peers.peers().into_iter().map(|peer| peer.node).filter(can_respond);
     let calls = nodes.map(|node| {
         let query = Json(query.clone());

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_monitor::Monitor;
 use levee_protocol::time::Timestamp;
 use levee_reports::problemz::condition::Conditions;
-use levee_reports::problemz::{self, Affected, Severity, kinds};
+use levee_reports::problemz::{self, Affected, Severity};
 use serde::Serialize;
 
-use super::inventory::{self, Detail, Inventory};
-use super::problems::{self, Lists};
+use super::inventory::{self, Detail};
 use super::server::ServerReport;
 use super::{Query, Reach, Scope, ask_peers};
 use crate::console::{Console, blocking};
@@ -60,74 +58,41 @@ pub(crate) async fn get(
 ) -> Result<Json<Overview>, Problem> {
     let reach = scope.reach_of_servers();
     let monitor = Arc::clone(&console.monitor);
-    let (own, mut reports, lists, inventory) = tokio::join!(
+    let (own, mut reports, inventory) = tokio::join!(
         blocking(move || ServerReport::of(&monitor)),
         ask_peers::<ServerReport>(&console, reach, Query::Server),
-        problems::collect(&console, scope.reach()),
         inventory::get(&console, scope.reach(), Detail::Streams),
     );
-    let (mut own, lists, inventory) = (own?, lists?, inventory?);
-    // A health check may name the streams of other accounts.
-    if matches!(scope, Scope::Account(_)) && !own.problems.is_empty() {
-        own.problems = vec!["its health check fails".to_owned()];
-    }
+    let (own, inventory) = (own?, inventory?);
     reports.push(own);
 
-    let servers = servers(&console.monitor, reports, &lists);
-    let jetstream = console.monitor.jetstream.as_ref();
-    let meta_leader = jetstream
-        .and_then(|jetstream| Some(jetstream.nodes.name(jetstream.nodes.meta().group()?.leader_seen()?)));
-    let found = with_inferred(lists, &servers, &inventory);
-    let mut found: Vec<_> = found.into_iter().filter_map(|problem| scope.view_of(problem)).collect();
-    problemz::normalize(&mut found);
-    let streams = inventory.values().filter(|stream| {
-        stream.partition_of().is_none() && scope.shows_stream(&stream.account, &stream.name)
+    let view = &inventory.view;
+    let known = view.servers.iter().map(|(name, online)| Server {
+        name: name.clone(),
+        online: *online,
+        report: None,
     });
-    Ok(Json(Overview {
-        now: console.monitor.clock.now(),
-        scope: reach,
-        cluster: console.cluster_name(),
-        meta_leader,
-        problems: problemz::first_of_each_kind(&found, FINDINGS_PER_KIND_MAX).map(Finding::of).collect(),
-        problems_total: found.len(),
-        stream_conditions: streams.map(|stream| stream.condition(&inventory)).collect(),
-        servers,
-    }))
-}
-
-/// The members of the cluster and the connected servers, sorted by name.
-fn servers(monitor: &Monitor, reports: Vec<ServerReport>, lists: &Lists) -> Vec<Server> {
-    let members = monitor.jetstream.iter().flat_map(|jetstream| {
-        jetstream.nodes.meta().read(|meta| meta.nodes().map(|node| node.name.clone()).collect::<Vec<_>>())
-    });
-    let cut_off = problemz::behind_broken_links(&lists.problems);
-    let members = members.map(|name| Server { online: cut_off.contains(&name), name, report: None });
-    let connected =
-        monitor.peers.peers().into_iter().map(|peer| Server { name: peer.name, online: true, report: None });
     let reported = reports.into_iter().map(|report| Server {
         name: report.name.clone(),
         online: true,
         report: Some(report),
     });
-    // Later entries know more, and replace earlier ones.
-    let mut by_name = BTreeMap::new();
-    by_name.extend(members.chain(connected).chain(reported).map(|server| (server.name.clone(), server)));
-    by_name.into_values().collect()
-}
-
-/// The listed problems, and those of servers that gave no list.
-fn with_inferred(lists: Lists, servers: &[Server], inventory: &Inventory) -> Vec<problemz::Problem> {
-    let mut found = lists.problems;
-    let reports = servers.iter().filter_map(|server| server.report.as_ref());
-    for report in reports.filter(|report| !lists.servers.contains(&report.name)) {
-        let failures = report.problems.iter();
-        found.extend(
-            failures.map(|failure| kinds::SERVER_UNHEALTHY.of(Affected::server(&report.name), failure)),
-        );
-    }
-    let of_streams = inventory.values().flat_map(|stream| &stream.problems);
-    found.extend(of_streams.filter(|problem| problem.since.is_none()).cloned());
-    found
+    let mut servers = BTreeMap::new();
+    servers.extend(known.chain(reported).map(|server| (server.name.clone(), server)));
+    let mut found: Vec<_> =
+        view.problems.iter().filter_map(|problem| scope.view_of(problem.clone())).collect();
+    problemz::normalize(&mut found);
+    let streams = view.whole_streams().filter(|stream| scope.shows_stream(&stream.account, &stream.name));
+    Ok(Json(Overview {
+        now: console.monitor.clock.now(),
+        scope: reach,
+        cluster: console.cluster_name(),
+        meta_leader: view.meta_leader.clone(),
+        problems: problemz::first_of_each_kind(&found, FINDINGS_PER_KIND_MAX).map(Finding::of).collect(),
+        problems_total: found.len(),
+        stream_conditions: streams.map(|stream| stream.condition).collect(),
+        servers: servers.into_values().collect(),
+    }))
 }
 
 impl Finding {

@@ -1,14 +1,11 @@
-//! The servers' lists of problems, merged, and the part of them that a viewer may see.
+//! The problems of servers that give no list, and the part of all problems that a viewer may see.
 
 use std::collections::BTreeSet;
 
-use levee_gateway::Problem as Refusal;
 use levee_protocol::api::endpoints::Endpoint;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_reports::problemz::{self, Affected, Kind, Problem, Problemz, kinds};
 
-use super::{Query, Reach, Scope, ask_all};
-use crate::console::Console;
+use super::Scope;
 
 /// The kinds whose causes name only servers, which every user sees.
 const PUBLIC_KINDS: [Kind; 6] = [
@@ -20,32 +17,14 @@ const PUBLIC_KINDS: [Kind; 6] = [
     kinds::DISK_OUTLIER,
 ];
 
-/// The problems of the servers within reach.
-pub(super) struct Lists {
-    pub(super) problems: Vec<Problem>,
-    /// The servers that gave their lists.
-    pub(super) servers: BTreeSet<String>,
-}
-
-pub(super) async fn collect(console: &Console, reach: Reach) -> Result<Lists, Refusal> {
-    let mut reports: Vec<Problemz> = ask_all(console, reach, Query::Problems).await?;
-    let servers: BTreeSet<String> = reports.iter().map(|report| report.server_name.clone()).collect();
-    let cut_off: BTreeSet<String> =
-        reports.iter().flat_map(|report| problemz::behind_broken_links(&report.problems)).collect();
-    let mut silent = Problemz::default();
-    // Otherwise the problems that only a silent server knows of would seem to have ended.
-    let peers = &console.monitor.peers;
-    for peer in peers.peers().into_iter().filter(|peer| !servers.contains(&peer.name)) {
-        if reach == Reach::Cluster
-            && peers.supports(peer.node, FeatureLevel::V3)
-            && !cut_off.contains(&peer.name)
-        {
-            let cause = "it is connected, but did not report its problems";
-            silent.problems.push(kinds::SERVER_UNHEALTHY.of(Affected::server(&peer.name), cause));
-        }
-    }
-    reports.push(silent);
-    Ok(Lists { problems: problemz::merge(reports), servers })
+/// Names the `reached` servers that gave none of the `lists`. Otherwise the problems that only they know of would seem to have ended.
+pub(super) fn of_silent(reached: &BTreeSet<String>, lists: &[Problemz]) -> Problemz {
+    let mut explained: BTreeSet<String> = lists.iter().map(|list| list.server_name.clone()).collect();
+    explained.extend(lists.iter().flat_map(|list| problemz::behind_broken_links(&list.problems)));
+    let cause = "it is connected, but did not report its problems";
+    let silent = reached.difference(&explained);
+    let problems = silent.map(|name| kinds::SERVER_UNHEALTHY.of(Affected::server(name), cause)).collect();
+    Problemz { problems, ..Problemz::default() }
 }
 
 impl Scope {

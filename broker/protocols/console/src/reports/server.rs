@@ -1,7 +1,6 @@
-//! One server's row in the overview: what its `/varz`, `/healthz` and `/metrics` show.
+//! One server's row in the overview: what its `/varz` and `/metrics` show.
 
 use levee_config::{Config, LEVEE_VERSION};
-use levee_monitor::http::MonitoringSource as _;
 use levee_monitor::{Monitor, prometheus};
 use levee_protocol::time::Timestamp;
 use levee_reports::histogram::Histogram;
@@ -33,8 +32,6 @@ pub(super) struct ServerReport {
     commits: Histogram,
     #[serde(flatten)]
     vitals: Vitals,
-    /// The failures of its health check that are not about one stream, which is all that earlier releases report.
-    pub(super) problems: Vec<String>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -52,11 +49,6 @@ impl ServerReport {
             monitor.jetstream.as_ref().map(|jetstream| jetstream.host.replicas().all()).unwrap_or_default();
         let disk =
             monitor.jetstream.as_ref().and_then(|jetstream| jetstream.server.storage().disk_usage().ok());
-        let failures = monitor.problems().into_iter().filter(|failure| failure.stream.is_none());
-        let mut problems: Vec<String> = failures.map(|failure| failure.error).collect();
-        if !monitor.accepts_clients() {
-            problems.push("it is starting or stopping, and accepts no clients".to_owned());
-        }
         Self {
             name: monitor.name.clone(),
             id: monitor.id.clone(),
@@ -75,7 +67,6 @@ impl ServerReport {
             out_bytes: totals.sent.bytes,
             commits: prometheus::commit_latencies(),
             vitals: Vitals::read(),
-            problems,
         }
     }
 }

@@ -8,12 +8,11 @@ use axum::extract::State;
 use levee_gateway::Problem;
 use levee_protocol::api::ConsumerLimits;
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
-use levee_protocol::feature_level::FeatureLevel;
 use serde::Serialize;
 
+use super::Scope;
 use super::consumers::{self, Name};
 use super::inventory::{self, Detail};
-use super::{Scope, feature_level};
 use crate::console::Console;
 use crate::input::Params;
 
@@ -38,13 +37,9 @@ pub(crate) async fn get(
     Params(name): Params<Name>,
 ) -> Result<Json<Settings>, Problem> {
     let inventory = inventory::get(&console, scope.reach(), Detail::Consumers).await?;
-    let (stream, consumer) = consumers::find(&scope, &inventory, name)?;
+    let (stream, consumer) = consumers::find(&scope, &inventory.view, name)?;
     let of_stream = stream.config.as_ref().filter(|_| scope.shows_stream(&stream.account, &stream.name));
-    let mut defaults = of_stream.and_then(ConsumerDefaults::of);
-    // A restore or a promotion can bring defaults to a cluster whose feature level ignores them.
-    if defaults.is_some() && feature_level(&console).await < FeatureLevel::V6 {
-        defaults = None;
-    }
+    let defaults = of_stream.and_then(ConsumerDefaults::of);
     let options = consumer.config.iter().flat_map(|config| config.options_in_effect(defaults.as_ref()));
     Ok(Json(Settings {
         options: options.map(|(key, (value, source))| (key, Setting { value, source })).collect(),

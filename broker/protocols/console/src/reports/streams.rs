@@ -7,13 +7,15 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_protocol::api::StreamState;
 use levee_protocol::api::consumer_policy::{DEAD_LETTER, DEFAULT_DEAD_LETTER};
+use levee_protocol::api::{BucketKind, StreamState};
 use levee_protocol::subject;
 use levee_reports::problemz::condition::Condition;
+use levee_reports::view::{Stream, View};
 use serde::Deserialize;
 
-use super::inventory::{self, Detail, Inventory, Stream, StreamDocument};
+use super::inventory::{self, Detail, Inventory};
+use super::stream_document::StreamDocument;
 use super::{Report, Scope};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
@@ -55,8 +57,8 @@ pub(crate) async fn list(
     let key: fn(&Stream, &Inventory) -> f64 = match sort.trim_start_matches('-') {
         // The worst come first. Of the working streams, those with a warning do.
         "" => |stream, inventory| {
-            let mut with_partitions = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
-            match stream.condition(inventory) {
+            let mut with_partitions = inventory.view.partitions(stream).map(|(_, part)| part).chain([stream]);
+            match stream.condition {
                 Condition::Down => 0.0,
                 Condition::AtRisk => 1.0,
                 Condition::Working if with_partitions.any(|one| !one.problems.is_empty()) => 2.0,
@@ -67,21 +69,24 @@ pub(crate) async fn list(
         "messages" => |stream, _| of_state(stream, |state| state.messages),
         "bytes" => |stream, _| of_state(stream, |state| state.bytes),
         "consumers" => |stream, _| of_state(stream, |state| state.consumer_count),
-        "rate" => |stream, _| stream.rate.unwrap_or(0.0),
+        "rate" => |stream, inventory| inventory.rate(stream).unwrap_or(0.0),
         _ => return Err(Problem::bad_request("sort: expected name, messages, bytes, consumers or rate")),
     };
     let detail = if kind == Kind::Dead { Detail::Consumers } else { Detail::Streams };
     let inventory = inventory::get(&console, scope.reach(), detail).await?;
-    let (search, dead_letters) = (paging.search(), dead_letter_subjects(&inventory));
+    let (search, dead_letters) = (paging.search(), dead_letter_subjects(&inventory.view));
     let is_wanted = |stream: &&Stream| {
-        stream.partition_of().is_none()
-            && scope.shows_stream(&stream.account, &stream.name)
+        scope.shows_stream(&stream.account, &stream.name)
             && kind.includes(stream, &dead_letters)
-            && (server.is_empty() || has_replica_on(stream, &inventory, &server))
+            && (server.is_empty() || stream.servers.contains(&server))
             && (search.matches(&stream.name) || subjects(stream).any(|subject| search.matches(subject)))
     };
-    let mut streams: Vec<_> =
-        inventory.values().filter(is_wanted).map(|stream| (key(stream, &inventory), stream)).collect();
+    let mut streams: Vec<_> = inventory
+        .view
+        .whole_streams()
+        .filter(is_wanted)
+        .map(|stream| (key(stream, &inventory), stream))
+        .collect();
     let directed = |order: Ordering| if sort.starts_with('-') { order.reverse() } else { order };
     streams.sort_by(|(one_key, one), (other_key, other)| {
         // Among equals, internal streams come last in both directions.
@@ -90,7 +95,7 @@ pub(crate) async fn list(
             .then_with(|| directed(one.name.cmp(&other.name)))
     });
     let Listing { total, items } = paging.page(streams);
-    let items = items.into_iter().map(|(_, stream)| stream.document(&inventory)).collect();
+    let items = items.into_iter().map(|(_, stream)| StreamDocument::of(stream, &inventory)).collect();
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
 }
 
@@ -101,21 +106,21 @@ pub(crate) async fn get(
 ) -> Result<Json<StreamDocument>, Problem> {
     let account = scope.account_or_own(account);
     let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
-    let stream = inventory.get(&(account, name.clone()));
+    let stream = inventory.view.stream(&account, &name);
     let stream = stream.filter(|stream| scope.shows_stream(&stream.account, &stream.name));
     stream
-        .map(|stream| Json(stream.full_document(&inventory)))
+        .map(|stream| Json(StreamDocument::with_partitions(stream, &inventory)))
         .ok_or_else(|| Problem::not_found("stream", &name))
 }
 
 impl Kind {
     fn includes(self, stream: &Stream, dead_letters: &BTreeSet<(&str, &str)>) -> bool {
-        let (is_kv, is_object) = (stream.name.starts_with("KV_"), stream.name.starts_with("OBJ_"));
+        let bucket = BucketKind::of_name(&stream.name);
         match self {
             Self::All => true,
-            Self::Stream => !is_kv && !is_object,
-            Self::Kv => is_kv,
-            Self::Object => is_object,
+            Self::Stream => bucket.is_none(),
+            Self::Kv => bucket == Some(BucketKind::KeyValue),
+            Self::Object => bucket == Some(BucketKind::ObjectStore),
             Self::Tiered => stream.extras.tier.is_some(),
             Self::Dead => {
                 let mut targets = dead_letters.iter().filter(|(account, _)| *account == stream.account);
@@ -129,19 +134,9 @@ fn of_state(stream: &Stream, field: fn(&StreamState) -> u64) -> f64 {
     stream.state.as_ref().map_or(0, field) as f64
 }
 
-/// Whether the stream or one of its partitions has a replica on this server.
-fn has_replica_on(stream: &Stream, inventory: &Inventory, server: &str) -> bool {
-    let mut groups = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
-    groups.any(|Stream { cluster, .. }| {
-        cluster.leader == server || cluster.replicas.iter().any(|replica| replica.name == server)
-    })
-}
-
 /// The stream or partitioned stream that stores messages with this subject.
-pub(super) fn capturing<'a>(inventory: &'a Inventory, account: &str, target: &str) -> Option<&'a Stream> {
-    inventory.values().find(|stream| {
-        stream.account == account && stream.partition_of().is_none() && captures(stream, target)
-    })
+pub(super) fn capturing<'a>(view: &'a View, account: &str, target: &str) -> Option<&'a Stream> {
+    view.whole_streams().find(|stream| stream.account == account && captures(stream, target))
 }
 
 fn captures(stream: &Stream, target: &str) -> bool {
@@ -153,8 +148,8 @@ fn subjects(stream: &Stream) -> impl Iterator<Item = &str> {
 }
 
 /// The subjects to which consumers send dead letters, with their accounts.
-fn dead_letter_subjects(inventory: &Inventory) -> BTreeSet<(&str, &str)> {
-    let targets = inventory.values().flat_map(|stream| {
+fn dead_letter_subjects(view: &View) -> BTreeSet<(&str, &str)> {
+    let targets = view.streams.values().flat_map(|stream| {
         let configs = stream.consumers.iter().filter_map(|consumer| consumer.config.as_ref());
         let default = stream.config.as_ref().and_then(|config| config.metadata.get(DEFAULT_DEAD_LETTER));
         let subjects = configs.filter_map(|config| config.metadata.get(DEAD_LETTER)).chain(default);

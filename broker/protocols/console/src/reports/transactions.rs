@@ -13,13 +13,12 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::transaction::{self, TransactionId};
 use serde::{Deserialize, Serialize};
 
-use super::{Query, Reach, Report, Scope, ask_all};
+use super::{Incomplete, Query, Reach, Report, Scope, UNAVAILABLE_MAX, ask_all};
 use crate::console::Console;
 use crate::input::{Paging, Params, Search};
 
 /// A server reports this many holds, the oldest first.
 const HOLDS_MAX: usize = 5_000;
-const UNAVAILABLE_MAX: usize = 20;
 
 /// The stream or partition whose transactions a request wants. Without one, it wants all.
 #[derive(Default, Deserialize)]
@@ -84,11 +83,9 @@ struct Transaction {
 #[derive(Serialize)]
 pub(crate) struct Transactions {
     #[serde(flatten)]
-    report: Report<Transaction>,
+    page: Incomplete<Transaction>,
     /// Whether a server has reached [`HOLDS_MAX`].
     partial: bool,
-    /// Streams and partitions without a leader, whose transactions may be missing.
-    unavailable: Vec<String>,
 }
 
 pub(crate) async fn list(
@@ -111,7 +108,7 @@ pub(crate) async fn list(
     let mut holds: Vec<Hold> = parts.into_iter().flatten().collect();
     holds.retain(|hold| scope.shows_stream(&hold.account, &hold.place.stream));
     let report = Report { scope: scope.reach(), listing: paging.page(join(holds)) };
-    Ok(Json(Transactions { report, partial, unavailable }))
+    Ok(Json(Transactions { page: Incomplete { report, unavailable }, partial }))
 }
 
 /// The first selected streams that take transactions and have no leader. A report on one server lacks nothing.

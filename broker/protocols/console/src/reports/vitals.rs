@@ -1,4 +1,4 @@
-//! What a server's process uses, and when its certificates expire. A server of an earlier release reports none of it.
+//! What a server's process uses, and when its certificates expire.
 
 use std::collections::BTreeSet;
 

@@ -16,12 +16,13 @@ use levee_protocol::api::ConsumerInfo;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Nanos;
+use levee_reports::view::{Stream, is_part};
 use levee_router::table::Interest;
 use serde::{Deserialize, Serialize};
 
 use super::clients::Client;
 use super::consumers::{self, Name};
-use super::inventory::{self, Detail, Inventory, Stream, partitioned};
+use super::inventory::{self, Detail};
 use super::merged::{Part, Selection};
 use super::{Query, Reach, Report, Scope, ask_all};
 use crate::console::Console;
@@ -57,7 +58,7 @@ pub(crate) async fn list(
 ) -> Result<Json<Report<Worker>>, Problem> {
     let selection = Selection::of(&scope, &paging)?;
     let inventory = inventory::get(&console, scope.reach(), Detail::Consumers).await?;
-    let (stream, consumer) = consumers::find(&scope, &inventory, name)?;
+    let (stream, consumer) = consumers::find(&scope, &inventory.view, name)?;
     let query = Query::Workers(Target::of(stream, consumer), selection);
     let Part { total, first: mut workers } = Part::<Worker>::of_all(&console, scope.reach(), query).await?;
     workers.sort_by_cached_key(|Worker { client, .. }| (client.server.clone(), client.connection.cid));
@@ -68,13 +69,13 @@ pub(crate) async fn list(
 /// activity. All are asked for any viewer, because a worker may be connected to any of them.
 pub(super) async fn presences(
     console: &Console,
-    inventory: &Inventory,
     consumers: &[(&Stream, &ConsumerInfo)],
 ) -> Result<Vec<Option<bool>>, Problem> {
     let mut presences = vec![None; consumers.len()];
     let (mut asked, mut targets) = (Vec::new(), Vec::new());
     for (presence, (stream, consumer)) in presences.iter_mut().zip(consumers) {
-        let is_known = is_from_leader(stream, inventory) && !is_internal(consumer);
+        // A follower knows of no waiting requests and no subscribers.
+        let is_known = stream.is_current && stream.is_leader && !is_internal(consumer);
         if is_active(consumer) {
             *presence = Some(true);
         } else if is_known && consumer.config.as_ref().is_some_and(|config| config.is_push()) {
@@ -87,7 +88,7 @@ pub(super) async fn presences(
     if !targets.is_empty() {
         let servers = console.monitor.peers.peers().len() + 1;
         let parts = ask_all::<Vec<bool>>(console, Reach::Cluster, Query::Presences(targets)).await?;
-        // A server that is slow, or has an earlier release, may have the worker.
+        // A server that is slow may have the worker.
         let is_complete = parts.len() >= servers;
         for (at, presence) in asked.into_iter().enumerate() {
             let is_present = parts.iter().any(|of_server| of_server.get(at) == Some(&true));
@@ -107,15 +108,6 @@ fn is_active(consumer: &ConsumerInfo) -> bool {
     consumer.num_waiting > 0 || last_active.is_some_and(|at| consumer.ts.since(at) < pause_max)
 }
 
-/// A follower knows of no waiting requests and no subscribers.
-fn is_from_leader(stream: &Stream, inventory: &Inventory) -> bool {
-    if stream.partitions.is_empty() {
-        stream.is_leader
-    } else {
-        stream.parts(inventory).any(|(_, part)| part.is_leader)
-    }
-}
-
 /// Whether servers read it themselves, for a trigger, a mirror or a source.
 fn is_internal(consumer: &ConsumerInfo) -> bool {
     consumer.name.starts_with(TRIGGER_PREFIX)
@@ -126,7 +118,7 @@ impl Target {
     fn of(stream: &Stream, consumer: &ConsumerInfo) -> Self {
         let config = consumer.config.as_ref();
         // The workers of a consumer that spans partitions pull from the whole stream.
-        let whole = stream.partition_of().filter(|_| partitioned::is_part(consumer));
+        let whole = stream.partition_of.as_deref().filter(|_| is_part(consumer));
         Self {
             account: stream.account.clone(),
             stream: whole.unwrap_or(&stream.name).to_owned(),

@@ -67,7 +67,7 @@ struct Record {
     /// The number of its last refusal.
     refusal: Option<u64>,
     /// Whether it was refused, or waited while others were. A further refusal then says nothing new about the sink.
-    is_suspect: bool,
+    is_implicated: bool,
     /// `None` without an ambiguous refusal.
     strikes: Option<u32>,
     free_retries: u32,
@@ -118,13 +118,13 @@ impl Evidence {
         if cause == Cause::Ambiguous {
             record.strikes = Some(record.strikes.unwrap_or(0).saturating_add(u32::from(is_strike)));
         }
-        if !std::mem::replace(&mut record.is_suspect, true) {
+        if !std::mem::replace(&mut record.is_implicated, true) {
             self.in_a_row = self.in_a_row.saturating_add(1);
         }
     }
 
-    pub(super) fn suspect(&mut self, seq: u64) {
-        self.record(seq).is_suspect = true;
+    pub(super) fn implicate(&mut self, seq: u64) {
+        self.record(seq).is_implicated = true;
     }
 
     /// Whether the event has failed or was shelved.

@@ -306,7 +306,7 @@ impl<T> Queue<T> {
         let waiting = if self.evidence.is_down() || is_stalled { 3 } else { 1 };
         let lines = [&mut self.held, &mut self.retries, &mut self.untried];
         let (seq, _) = lines.into_iter().take(waiting).find(|line| line.len() > KEPT)?.pop_front()?;
-        self.evidence.suspect(seq);
+        self.evidence.implicate(seq);
         self.shelved.insert(seq);
         Some((seq, jittered(SHELF_TIME, seq, now)))
     }
@@ -331,6 +331,14 @@ impl<T> Queue<T> {
     /// Removes an event, whether it may start or not.
     pub fn pop_any(&mut self) -> Option<(u64, T)> {
         self.retries.pop_front().or_else(|| self.held.pop_front()).or_else(|| self.untried.pop_front())
+    }
+
+    /// Removes an event that meets a condition, whether it may start or not.
+    pub fn pop_if(&mut self, condition: impl Fn(&T) -> bool) -> Option<T> {
+        [&mut self.held, &mut self.retries, &mut self.untried].into_iter().find_map(|line| {
+            let at = line.iter().position(|(_, event)| condition(event))?;
+            line.remove(at).map(|(_, event)| event)
+        })
     }
 
     /// Removes the events with these sequences for good.

@@ -49,7 +49,7 @@ impl Schedule {
         Ok(Self::of(pattern, schedule.time_zone, &event))
     }
 
-    /// The subject that permissions name. Below feature level 6, the schedule is a message on it.
+    /// The subject that permissions name. Release 0.5 stored the schedule as a message on it.
     #[must_use]
     pub fn subject(bus: &str, name: &str) -> String {
         format!("schedules.{bus}.{name}")

@@ -87,19 +87,19 @@ pub struct DeliverySpec {
     pub retry_after_max: Option<String>,
     /// Where failed events go. By default the bus's dead-letter stream.
     pub dead_letter_sink: Option<String>,
-    /// What happens while the sink refuses all events. Feature level 6.
+    /// What happens while the sink refuses all events.
     #[serde(default, deserialize_with = "not_null")]
     #[schema(schema_with = OnOutage::schema)]
     pub on_outage: Option<OnOutage>,
 }
 
-/// What happens to events while the sink refuses all of them. By default `deadLetter`.
+/// What happens to events while the sink refuses all of them. By default `hold`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum OnOutage {
     /// They use up their retries.
     DeadLetter,
-    /// They wait, and the trigger probes the sink. Only an event that is itself to blame becomes a dead letter.
+    /// They wait, and the trigger probes the sink. An event becomes a dead letter if it is itself to blame, or near a limit of its stream.
     Hold,
 }
 
@@ -182,11 +182,11 @@ pub struct Auth {
     pub client_certificate: Option<ClientCertificate>,
     /// The authorities that the sink's certificate is verified with, in PEM. By default those of the system.
     pub ca: Option<String>,
-    /// A token from an OAuth2 server. Feature level 6.
+    /// A token from an OAuth2 server.
     #[serde(default, deserialize_with = "not_null")]
     #[schema(schema_with = OAuth2::schema)]
     pub oauth2: Option<OAuth2>,
-    /// A signature for AWS. Feature level 6.
+    /// A signature for AWS.
     #[serde(default, deserialize_with = "not_null")]
     #[schema(schema_with = AwsAuth::schema)]
     pub aws: Option<AwsAuth>,
@@ -248,7 +248,7 @@ pub struct AwsAuth {
     /// The token of temporary credentials.
     #[schema(write_only)]
     pub session_token: Option<String>,
-    /// The name of an entry in the server's `event_gateway.aws_credentials`, whose keys are renewed. It needs feature level 7.
+    /// The name of an entry in the server's `event_gateway.aws_credentials`, whose keys are renewed.
     pub credentials: Option<String>,
 }
 

@@ -18,7 +18,6 @@ use levee_auth::{ClientDetails, LoginRecord, RecordedUsers};
 use levee_meta::resources;
 use levee_protocol::api::code;
 use levee_protocol::command::meta::ResourceChange;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -185,12 +184,6 @@ async fn provide_key(gateway: &Arc<Gateway>, account: &AccountName) -> Result<Le
         return Ok(key);
     }
     catalog::current(gateway).await?;
-    // Servers of earlier releases would refuse the tokens.
-    gateway
-        .jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("a token of the event gateway", FeatureLevel::V3))?;
     let body = serde_json::to_string(&StoredKey { key: random()? }).expect("a key is plain data");
     let change = ResourceChange { account: account.clone(), path: key_path(), revision: 0, body: Some(body) };
     match resources::change(&gateway.jetstream.nodes, change).await {

@@ -248,7 +248,7 @@ pub(crate) fn problems(catalog: &Snapshot) -> Vec<problemz::Problem> {
                 };
                 let cause = format!(
                     "bus {name} gets MQTT messages that are acknowledged before it has them, through a leaf link, another \
-                     cluster or a public export"
+                     cluster or a stream import"
                 );
                 found.push(UNCONFIRMED.of(affected, cause));
             }

@@ -55,7 +55,7 @@ impl KeptParts {
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct KeptAuthor {
-    /// Change nothing if another user has written the same.
+    /// Keep the author if that is another user. Only a user without restrictions may then change anything.
     #[serde(default)]
     pub(super) keep_author: bool,
 }

@@ -1,58 +1,111 @@
 //! The routes that manage resources, and the steps that they share. Each works on a catalog that has caught up with the meta
 //! leader, and writes with the revision that it read.
 
-pub(crate) mod buses;
-pub(crate) mod hooks;
+mod buses;
+mod description;
+mod hooks;
 pub(crate) mod kept;
-pub(crate) mod level;
 pub mod over_nats;
-pub(crate) mod schedules;
+mod resource;
+mod schedules;
 pub(crate) mod tokens;
 pub(crate) mod triggers;
-pub(crate) mod types;
+mod types;
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::body::Body;
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
 use http::{HeaderMap, StatusCode, header};
 use levee_auth::LoginRecord;
 use levee_events::json;
-use levee_events::resource::{SPEC_BYTES_MAX, secrets};
+use levee_events::resource::{HookSpec, SPEC_BYTES_MAX, Schedule, Trigger, TypeSpec, secrets};
 use levee_meta::resources;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
-use crate::access::Client;
-use crate::catalog::{self, BUSES, Document, Entry};
+use crate::access::{Caller, Client};
+use crate::catalog::{self, BUSES, BusNode, Document, Entry, LiveBus, Snapshot};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::programs::Program;
 
-/// A request to change one resource.
+/// The routes of all kinds of resources, which it adds to the OpenAPI document.
+pub(crate) fn routes(document: &mut Value) -> Router<Arc<Gateway>> {
+    resource::routes::<LiveBus>(document)
+        .merge(resource::routes::<HookSpec>(document))
+        .merge(resource::routes::<Trigger>(document))
+        .merge(resource::routes::<TypeSpec>(document))
+        .merge(resource::routes::<Schedule>(document))
+}
+
+type Parts = (State<Arc<Gateway>>, Caller, Path<Vec<String>>, HeaderMap);
+
+/// A request for a resource, or for a collection of them.
+struct Request {
+    gateway: Arc<Gateway>,
+    client: Arc<Client>,
+    catalog: Arc<Snapshot>,
+    /// As it is stored, such as `["buses", "orders", "types", "placed"]`.
+    path: Vec<String>,
+    headers: HeaderMap,
+}
+
+impl Request {
+    /// Each parameter of the path follows a segment of `collection`.
+    async fn new(collection: &[&str], parts: Parts) -> Result<Self, Problem> {
+        let (State(gateway), Caller(client), Path(names), headers) = parts;
+        let catalog = catalog::current(&gateway).await?;
+        let (mut path, mut names) = (Vec::new(), names.into_iter());
+        for &segment in collection {
+            path.push(segment.to_owned());
+            path.extend(names.next());
+        }
+        Ok(Self { gateway, client, catalog, path, headers })
+    }
+
+    /// The name of the resource.
+    fn name(&self) -> &str {
+        &self.path[self.path.len() - 1]
+    }
+
+    /// The bus in the path.
+    fn bus(&self) -> Result<&Arc<BusNode>, Problem> {
+        self.catalog.bus(self.client.account(), &self.path[1])
+    }
+
+    /// The gateway's own client in the user's account.
+    fn own_client(&self) -> Arc<Client> {
+        self.gateway.settings().access.own_client(self.client.account())
+    }
+
+    /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
+    async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
+        Ok(resources::check_writable(&self.gateway.jetstream.resources, self.client.account(), stream)
+            .await?)
+    }
+}
+
+/// The remedy for a change that cannot keep the author.
+const TAKE_OVER: &str = "`levee apply --take-over` makes you its author";
+
+/// A change of one resource.
 struct Change<'a, T> {
-    gateway: &'a Arc<Gateway>,
-    client: &'a Client,
-    path: &'a [&'a str],
+    request: &'a Request,
     existing: Option<&'a Entry<T>>,
+    user: String,
     login: LoginRecord,
     has_separate_attempts: bool,
 }
 
 impl<'a, T> Change<'a, T> {
     /// Checks `If-Match` and `If-None-Match`.
-    fn begin(
-        gateway: &'a Arc<Gateway>,
-        client: &'a Client,
-        path: &'a [&'a str],
-        existing: Option<&'a Arc<Entry<T>>>,
-        headers: &HeaderMap,
-    ) -> Result<Self, Problem> {
-        resources::require_level(&gateway.jetstream.nodes)?;
+    fn begin(request: &'a Request, existing: Option<&'a Arc<Entry<T>>>) -> Result<Self, Problem> {
         let current = existing.map(|entry| etag(entry.revision));
         let lists_current = |name| {
-            let tags = headers.get(name)?.to_str().unwrap_or_default().split(',').map(str::trim);
+            let tags = request.headers.get(name)?.to_str().unwrap_or_default().split(',').map(str::trim);
             Some(
                 current
                     .as_ref()
@@ -67,10 +120,9 @@ impl<'a, T> Change<'a, T> {
             return Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail));
         }
         Ok(Self {
-            gateway,
-            client,
-            path,
+            request,
             existing: existing.map(|entry| &**entry),
+            user: request.client.identity.user.clone(),
             login: LoginRecord::Unrecorded,
             has_separate_attempts: false,
         })
@@ -78,27 +130,41 @@ impl<'a, T> Change<'a, T> {
 
     /// Makes the caller the author of a resource that works in a user's name.
     fn with_author(self) -> Result<Self, Problem> {
-        Ok(Self { login: self.gateway.settings().access.record(self.client)?, ..self })
+        Ok(Self { login: self.request.gateway.settings().access.record(&self.request.client)?, ..self })
     }
 
-    /// The response for a resource that another user has written just like this, and whose author the caller would become.
-    fn same_of_other_author(&self, spec: &Value) -> Option<Response> {
-        let same = self.existing.filter(|old| old.document.spec == *spec)?;
-        (same.document.user != self.client.identity.user).then(|| shown(same))
+    /// Leaves another user's resource with its author, if the caller asks for that. Returns the response if nothing changes.
+    ///
+    /// Only a caller without restrictions may change it, because any other could borrow the author's permissions.
+    fn keep_author(&mut self, is_asked: bool, spec: &Value) -> Result<Option<Response>, Problem> {
+        let caller = &self.request.client.identity;
+        let Some(old) = self.existing.filter(|old| is_asked && old.document.user != caller.user) else {
+            return Ok(None);
+        };
+        let is_same = old.document.spec == *spec;
+        if !is_same && (caller.permissions.is_some() || self.login.is_unrecorded()) {
+            let detail = format!(
+                "only a user without restrictions may change it in the name of its author {:?}; {TAKE_OVER}",
+                old.document.user
+            );
+            return Err(Problem::new(StatusCode::FORBIDDEN, detail));
+        }
+        (self.user, self.login) = (old.document.user.clone(), old.document.login.clone());
+        Ok(is_same.then(|| shown(old)))
     }
 
-    /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
-    async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
-        Ok(resources::check_writable(&self.gateway.jetstream.resources, self.client.account(), stream)
-            .await?)
+    /// The stored resource, if its author stays and is not the caller.
+    fn of_other_author(&self) -> Option<&'a Entry<T>> {
+        self.existing.filter(|_| self.user != self.request.client.identity.user)
     }
 
     /// Stores the resource, and responds with it.
     async fn write(self, spec: Value) -> Result<Response, Problem> {
-        let is_bus = matches!(self.path, [BUSES, _]);
+        let Request { gateway, client, path, .. } = self.request;
+        let is_bus = path.len() == 2 && path[0] == BUSES;
         let document = Document {
             spec,
-            user: self.client.identity.user.clone(),
+            user: self.user.clone(),
             login: self.login.clone(),
             marks_streams: self.existing.map_or(is_bus, |old| old.document.marks_streams),
             has_separate_attempts: self.has_separate_attempts,
@@ -116,9 +182,9 @@ impl<'a, T> Change<'a, T> {
         }
         self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;
 
-        let revision = self.gateway.jetstream.nodes.meta().read(|meta| {
+        let revision = gateway.jetstream.nodes.meta().read(|meta| {
             meta.resources()
-                .find(|one| one.account == *self.client.account() && one.path == self.path)
+                .find(|one| one.account == *client.account() && one.path == *path)
                 .map_or(0, |one| one.revision)
         });
         let status = if self.existing.is_some() { StatusCode::OK } else { StatusCode::CREATED };
@@ -131,11 +197,11 @@ impl<'a, T> Change<'a, T> {
     }
 
     async fn commit(&self, body: Option<String>) -> Result<(), Problem> {
-        let path = self.path.iter().map(|&part| part.to_owned()).collect();
+        let Request { gateway, client, path, .. } = self.request;
         let revision = self.existing.map_or(0, |existing| existing.revision);
-        let change = ResourceChange { account: self.client.account().clone(), path, revision, body };
-        resources::change(&self.gateway.jetstream.nodes, change).await?;
-        catalog::refreshed(self.gateway).await;
+        let change = ResourceChange { account: client.account().clone(), path: path.clone(), revision, body };
+        resources::change(&gateway.jetstream.nodes, change).await?;
+        catalog::refreshed(gateway).await;
         Ok(())
     }
 }
@@ -173,19 +239,4 @@ fn with_etag(revision: u64, body: Value) -> Response {
 
 fn shown<T>(entry: &Entry<T>) -> Response {
     with_etag(entry.revision, secrets::redacted(&entry.document.spec))
-}
-
-/// A bus or an event type. It has a `status` only if its program can not be used.
-async fn shown_with_failure<T>(entry: &Entry<T>) -> Response {
-    let mut body = secrets::redacted(&entry.document.spec);
-    if let Some(failure) = entry.failure().await {
-        body["status"] = serde_json::json!({"state": "failed", "reason": failure.to_string()});
-    }
-    with_etag(entry.revision, body)
-}
-
-/// An object of resources by name.
-fn listed<'a, T: 'a>(entries: impl Iterator<Item = (&'a String, &'a Arc<Entry<T>>)>) -> Response {
-    let members = entries.map(|(name, entry)| (name.clone(), secrets::redacted(&entry.document.spec)));
-    Json(members.collect::<Map<String, Value>>()).into_response()
 }

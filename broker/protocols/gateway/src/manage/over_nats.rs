@@ -146,7 +146,7 @@ impl Bridge {
     async fn respond(&self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
         if method == Method::GET.as_str() && path == CHECK_SINKS {
-            let trigger = triggers::parse(&self.gateway, client, &body).await?;
+            let trigger = triggers::parse(&body)?;
             let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).err();
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
         }

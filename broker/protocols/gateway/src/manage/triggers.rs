@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::extract::{Path, Query, State};
 use axum::response::Response;
-use http::HeaderMap;
 use levee_events::Invalid;
-use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
+use levee_events::resource::{Trigger, TriggerSpec, secrets};
 use levee_events::sink::Sink;
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::endpoints::Endpoint;
 use serde_json::{Value, json};
 
-use super::{Change, check_transform, listed, read_spec, with_etag};
-use crate::access::{Caller, Client};
-use crate::catalog::{self, BUSES, BusNode, TRIGGERS};
+use super::description::Description;
+use super::resource::{Named, Resource};
+use super::{Change, Request, check_transform};
+use crate::access::Client;
+use crate::catalog::{BUSES, BusNode, Entry, TRIGGERS};
 use crate::gateway::Gateway;
 use crate::owned_streams;
 use crate::problem::Problem;
@@ -24,7 +23,7 @@ use crate::trigger::{consumer, webhook};
 /// A trigger with its state. Secrets are redacted. `PUT` takes it back and ignores `status`.
 #[derive(serde::Deserialize, utoipa::ToSchema)]
 #[expect(dead_code, reason = "it only describes the response")]
-struct TriggerWithStatus {
+pub(super) struct TriggerWithStatus {
     #[serde(flatten)]
     spec: TriggerSpec,
     status: Status,
@@ -33,137 +32,106 @@ struct TriggerWithStatus {
 /// The query of a `PUT`.
 #[derive(serde::Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct PutQuery {
+pub(super) struct PutQuery {
     /// Do not resume a paused trigger.
     #[serde(default)]
     keep_paused: bool,
-    /// If another user has written the same, keep that author, and only restore the consumer.
+    /// Keep the author if that is another user. Only a user without restrictions may then change anything.
     #[serde(default)]
     keep_author: bool,
 }
 
-/// List the triggers of a bus that the user may manage, by name.
-#[utoipa::path(get, path = "/v1/buses/{bus}/triggers", tag = "triggers", operation_id = "list_triggers", params(("bus" = String, Path)), responses(
-    (status = 200, description = "The triggers", body = BTreeMap<String, TriggerSpec>),
-    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
-))]
-pub(crate) async fn list(
-    State(gateway): State<Arc<Gateway>>,
-    Caller(client): Caller,
-    Path(bus): Path<String>,
-) -> Result<Response, Problem> {
-    let catalog = catalog::current(&gateway).await?;
-    let node = catalog.bus(client.account(), &bus)?;
-    Ok(listed(node.triggers.iter().filter(|(name, _)| require(&client, node, name).is_ok())))
-}
+impl Resource for Trigger {
+    type Spec = TriggerSpec;
+    type Shown = TriggerWithStatus;
+    type Query = PutQuery;
 
-/// Read a trigger, with its lag, deliveries in flight and last error.
-#[utoipa::path(get, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "get_trigger",
-    params(("bus" = String, Path), ("name" = String, Path)), responses(
-    (status = 200, description = "The trigger, with an ETag", body = TriggerWithStatus),
-    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
-))]
-pub(crate) async fn get(
-    State(gateway): State<Arc<Gateway>>,
-    Caller(client): Caller,
-    Path((bus, name)): Path<(String, String)>,
-) -> Result<Response, Problem> {
-    let catalog = catalog::current(&gateway).await?;
-    let node = catalog.bus(client.account(), &bus)?;
-    require(&client, node, &name)?;
-    let trigger = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
-    let mut body = secrets::redacted(&trigger.document.spec);
-    body["status"] = json!(status::of(&gateway, client.account(), node, &name).await);
-    Ok(with_etag(trigger.revision, body))
-}
+    const DESCRIPTION: Description = Description {
+        collection: &[BUSES, TRIGGERS],
+        noun: "trigger",
+        list: "List the triggers of a bus that the user may manage, by name.",
+        get: "Read a trigger, with its lag, deliveries in flight and last error.",
+        put: "Create or replace a trigger. The user becomes its author, and a paused or suspended one resumes.",
+        delete: "Delete a trigger and its position. Its dead letters stay.",
+    };
 
-/// Create or replace a trigger. The user becomes its author, and a paused or suspended one resumes.
-#[utoipa::path(put, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "put_trigger", request_body = TriggerSpec,
-    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header), PutQuery), responses(
-    (status = 201, description = "Created", body = TriggerSpec),
-    (status = 200, description = "Replaced", body = TriggerSpec),
-    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
-))]
-pub(crate) async fn put(
-    State(gateway): State<Arc<Gateway>>,
-    Caller(client): Caller,
-    Path((bus, name)): Path<(String, String)>,
-    Query(query): Query<PutQuery>,
-    headers: HeaderMap,
-    body: Body,
-) -> Result<Response, Problem> {
-    check_name(&name)?;
-    let mut spec = read_spec(&gateway, &client, &headers, body).await?;
-    let catalog = catalog::current(&gateway).await?;
-    let node = catalog.bus(client.account(), &bus)?;
-    require(&client, node, &name)?;
-    let (path, existing) = ([BUSES, &bus, TRIGGERS, &name], node.triggers.get(&name));
-    let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
-    change.check_writable(&node.bus.value.rules.stream).await?;
-    secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-    let own = gateway.settings().access.own_client(client.account());
-    if let Some((same, kept)) = change.same_of_other_author(&spec).filter(|_| query.keep_author).zip(existing)
-        && let Ok(author) = gateway.settings().access.on_behalf_of(client.account(), kept).await
-    {
-        consumer::provide(&gateway, &own, &node.bus.value, &name, &kept.value, &author).await?;
-        return Ok(same);
+    fn all(request: &Request) -> Result<impl Iterator<Item = Named<'_, Self>>, Problem> {
+        Ok(request.bus()?.triggers.iter())
     }
-    let trigger = parse(&gateway, &client, &spec).await?;
-    trigger.check_filter_size()?;
-    check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
-    check_sinks(&gateway, &client, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
-    if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
-        return Err(Invalid::at(
-            "sink",
-            "without a transform, the bus would drop each event as a duplicate of itself",
-        )
-        .into());
-    }
-    if trigger.dead_letter_sink.is_none() {
-        owned_streams::check_dead_letters(&gateway, node, &name, &client)?;
-    }
-    let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger, &client).await?;
-    let response = change.write(spec).await?;
-    // Events that follow the response, and those that a pause held back, must not go by the old filter to the old sink.
-    let written = gateway
-        .catalog
-        .snapshot()
-        .find_bus(client.account(), &bus)
-        .and_then(|node| Some(node.triggers.get(&name)?.revision));
-    if let Some(revision) = existing.and(written) {
-        status::wait_for_revision(&gateway, client.account(), &node.bus.value, &name, revision).await;
-    }
-    if is_paused && !query.keep_paused {
-        consumer::resume(&own, &node.bus.value, &name).await?;
-    }
-    Ok(response)
-}
 
-/// Delete a trigger and its position. Its dead letters stay.
-#[utoipa::path(delete, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "delete_trigger",
-    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
-    (status = 204, description = "Deleted"),
-    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
-))]
-pub(crate) async fn delete(
-    State(gateway): State<Arc<Gateway>>,
-    Caller(client): Caller,
-    Path((bus, name)): Path<(String, String)>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
-    let catalog = catalog::current(&gateway).await?;
-    let node = catalog.bus(client.account(), &bus)?;
-    require(&client, node, &name)?;
-    let existing = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
-    let path = [BUSES, &bus, TRIGGERS, &name];
-    let change = Change::begin(&gateway, &client, &path, Some(existing), &headers)?;
-    if node.has_as_conflict(existing) {
-        return change.delete().await;
+    fn require(request: &Request, name: Option<&str>, _: Endpoint) -> Result<(), Problem> {
+        name.map_or(Ok(()), |name| require(&request.client, request.bus()?, name))
     }
-    change.check_writable(&node.bus.value.rules.stream).await?;
-    let own = gateway.settings().access.own_client(client.account());
-    consumer::delete(&own, &node.bus.value, &name).await?;
-    change.delete().await
+
+    async fn status(request: &Request, _: &Arc<Entry<Self>>) -> Option<Value> {
+        let node = request.bus().ok()?;
+        Some(json!(status::of(&request.gateway, request.client.account(), node, request.name()).await))
+    }
+
+    async fn put(request: &Request, query: PutQuery, mut spec: Value) -> Result<Response, Problem> {
+        let (Request { gateway, client, catalog, .. }, name) = (request, request.name());
+        let node = request.bus()?;
+        require(client, node, name)?;
+        let (bus, existing) = (&node.bus.value.name, node.triggers.get(name));
+        let mut change = Change::begin(request, existing)?.with_author()?;
+        request.check_writable(&node.bus.value.rules.stream).await?;
+        secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
+        let own = request.own_client();
+        let same = change.keep_author(query.keep_author, &spec)?;
+        let author = match change.of_other_author() {
+            Some(kept) => gateway.settings().access.on_behalf_of(client.account(), kept).await,
+            None => Ok(Arc::clone(client)),
+        };
+        if let Some((same, kept)) = same.zip(existing) {
+            if let Ok(author) = &author {
+                consumer::provide(gateway, &own, &node.bus.value, name, &kept.value, author).await?;
+            }
+            return Ok(same);
+        }
+        let author = author.map_err(|suspension| {
+            Problem::new(
+                http::StatusCode::FORBIDDEN,
+                format_args!("{}; {}", suspension.detail, super::TAKE_OVER),
+            )
+        })?;
+        let trigger = parse(&spec)?;
+        trigger.check_filter_size()?;
+        check_transform(gateway, client, trigger.spec.transform.as_deref()).await?;
+        check_sinks(gateway, &author, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
+        if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
+            return Err(Invalid::at(
+                "sink",
+                "without a transform, the bus would drop each event as a duplicate of itself",
+            )
+            .into());
+        }
+        if trigger.dead_letter_sink.is_none() {
+            owned_streams::check_dead_letters(gateway, node, name, &author)?;
+        }
+        let is_paused = consumer::provide(gateway, &own, &node.bus.value, name, &trigger, &author).await?;
+        let response = change.write(spec).await?;
+        // Events that follow the response, and those that a pause held back, must not go by the old filter to the old sink.
+        let written = gateway
+            .catalog
+            .snapshot()
+            .find_bus(client.account(), bus)
+            .and_then(|node| Some(node.triggers.get(name)?.revision));
+        if let Some(revision) = existing.and(written) {
+            status::wait_for_revision(gateway, client.account(), &node.bus.value, name, revision).await;
+        }
+        if is_paused && !query.keep_paused {
+            consumer::resume(&own, &node.bus.value, name).await?;
+        }
+        Ok(response)
+    }
+
+    async fn delete(change: Change<'_, Self>) -> Result<Response, Problem> {
+        let request = change.request;
+        let bus = &request.bus()?.bus.value;
+        request.check_writable(&bus.rules.stream).await?;
+        consumer::delete(&request.own_client(), bus, request.name()).await?;
+        change.delete().await
+    }
 }
 
 pub(crate) fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
@@ -171,21 +139,9 @@ pub(crate) fn require(client: &Client, node: &BusNode, name: &str) -> Result<(),
     client.require_consumer(&bus.rules.stream, &consumer::name(bus, name), Some(&bus.rules.template.filter()))
 }
 
-/// Validates a trigger that is to be written. A server of an earlier release would ignore one that has later settings.
-pub(super) async fn parse(gateway: &Gateway, client: &Client, document: &Value) -> Result<Trigger, Problem> {
-    let spec = TriggerSpec::parse(document)?;
-    let auth = spec.auth.as_ref();
-    if auth.and_then(|auth| auth.aws.as_ref()).is_some_and(|aws| aws.credentials.is_some()) {
-        let feature = "a trigger with aws.credentials";
-        super::level::require_level_in_all_sites(gateway, client.account(), feature, FeatureLevel::V7)
-            .await?;
-    } else if spec.delivery.on_outage.is_some()
-        || auth.is_some_and(|auth| auth.oauth2.is_some() || auth.aws.is_some())
-    {
-        let feature = "a trigger with onOutage, oauth2 or aws";
-        super::level::require_in_all_sites(gateway, client.account(), feature).await?;
-    }
-    Ok(Trigger::deferred(spec)?)
+/// Validates a trigger that is to be written.
+pub(super) fn parse(document: &Value) -> Result<Trigger, Problem> {
+    Ok(Trigger::deferred(TriggerSpec::parse(document)?)?)
 }
 
 /// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.

@@ -21,7 +21,7 @@ const MEMORY_BYTES_MIN: usize = 256 << 20;
 const MEMORY_PER_PAYLOAD_BYTE: usize = 64;
 /// A worker is replaced at this age, which frees the programs that are no longer used.
 const LIFETIME: Duration = Duration::from_secs(240);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The workers of a server.
 pub(crate) struct Pool {
@@ -93,9 +93,9 @@ impl Pool {
     }
 
     /// Ends old workers that are idle. Runs until dropped.
-    pub(crate) async fn sweep(self: Arc<Self>) {
+    pub(crate) async fn prune(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
+            tokio::time::sleep(PRUNE_INTERVAL).await;
             self.workers.lock().idle.retain(Worker::is_young);
         }
     }

@@ -30,7 +30,7 @@ struct State {
 struct Job {
     input: Input,
     /// A worker was lost to a batch with this input, so it runs alone to find the cause.
-    is_suspect: bool,
+    runs_alone: bool,
     done: oneshot::Sender<Result<Outcome, Failure>>,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn submit(
 ) -> impl Future<Output = Result<Outcome, Failure>> + use<> {
     let (done, outcome) = oneshot::channel();
     let mut state = program.queue.0.lock();
-    state.jobs.push_back(Job { input, is_suspect: false, done });
+    state.jobs.push_back(Job { input, runs_alone: false, done });
     if state.tasks < program.pool.workers_per_program() && state.jobs.len() > state.tasks * BACKLOG_PER_WORKER
     {
         state.tasks += 1;
@@ -84,7 +84,7 @@ fn settle(program: &Program, mut batch: Vec<Job>, response: Result<Response, Los
         }
         Ok(_) => program.failure(Lost::Program(Cause::Crash)),
         Err(_) if batch.len() > 1 => {
-            return batch.into_iter().map(|job| Job { is_suspect: true, ..job }).collect();
+            return batch.into_iter().map(|job| Job { runs_alone: true, ..job }).collect();
         }
         Err(lost) => program.failure(lost),
     };
@@ -109,7 +109,7 @@ impl Queue {
             }
             bytes += job.input.bytes.len();
             let is_full = batch.len() == BATCH_INPUTS_MAX || bytes > BATCH_BYTES_MAX;
-            if batch.first().is_some_and(|first| is_full || first.is_suspect || job.is_suspect) {
+            if batch.first().is_some_and(|first| is_full || first.runs_alone || job.runs_alone) {
                 state.jobs.push_front(job);
                 break;
             }

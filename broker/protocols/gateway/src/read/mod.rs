@@ -72,7 +72,7 @@ pub(crate) async fn stream_events(
     Query(options): Query<Options>,
     request: Request,
 ) -> Result<Response, Problem> {
-    follow(gateway, client, (stream, None), options, request).await
+    follow(gateway, client, stream, None, options, request).await
 }
 
 /// Follow a bus, as a stream is followed.
@@ -90,13 +90,14 @@ pub(crate) async fn bus_events(
     request: Request,
 ) -> Result<Response, Problem> {
     let bus = catalog::bus(&gateway, client.account(), &bus).await?;
-    follow(gateway, client, (bus.bus.value.rules.stream.clone(), Some(bus)), options, request).await
+    follow(gateway, client, bus.bus.value.rules.stream.clone(), Some(bus), options, request).await
 }
 
 async fn follow(
     gateway: Arc<Gateway>,
     client: Arc<Client>,
-    (stream, bus): (String, Option<Arc<BusNode>>),
+    stream: String,
+    bus: Option<Arc<BusNode>>,
     options: Options,
     request: Request,
 ) -> Result<Response, Problem> {

@@ -39,7 +39,7 @@ pub struct Source {
 pub struct Page {
     /// Distinguishes the stream from an earlier one of its name.
     pub(crate) identity: String,
-    /// `None` from a leader of the first two releases.
+    /// Every leader reports it, but the wire format makes it optional.
     pub(crate) lineage: Option<Lineage>,
     pub(crate) from: u64,
     /// The last sequence that was searched.

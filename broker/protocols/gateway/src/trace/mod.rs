@@ -26,6 +26,7 @@ use utoipa::ToSchema;
 
 use crate::access::Client;
 use crate::catalog::LiveBus;
+use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::{bus_streams, owned_streams};
 
@@ -92,6 +93,7 @@ pub(crate) enum Ending {
 
 /// Creates the stream of a bus's attempts with the replicas of the stream `events`, or gives it these limits.
 pub(crate) async fn provide_stream(
+    gateway: &Gateway,
     client: &Client,
     bus: &str,
     events: &str,
@@ -113,7 +115,7 @@ pub(crate) async fn provide_stream(
             call::stream_update(&config)
         }
         None => {
-            wanted.num_replicas = client.streams.call(&call::stream_info(events)).await?.config.num_replicas;
+            wanted.num_replicas = owned_streams::replicas_like(gateway, client, events).await?;
             call::stream_create(&wanted)
         }
     };

@@ -126,7 +126,7 @@ async fn store(
         let catalog = gateway.catalog.snapshot();
         let current = &catalog.bus(client.account(), bus)?.bus.value;
         let Some(limits) = &current.rules.spec.attempts else { return Ok(()) };
-        provide_stream(client, bus, &current.rules.stream, limits).await?;
+        provide_stream(gateway, client, bus, &current.rules.stream, limits).await?;
     }
     let batch = messages.clone();
     let outcomes =

@@ -23,7 +23,7 @@ use super::{Position, report, stream_of};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, Entry};
 use crate::gateway::Gateway;
-use crate::manage::{level, read_spec, triggers};
+use crate::manage::{read_spec, triggers};
 use crate::problem::Problem;
 use crate::programs::Failure;
 use crate::read::messages::reserve_page;
@@ -53,7 +53,6 @@ pub(crate) async fn post(
     let node = catalog.bus(client.account(), &bus)?;
     triggers::require(&client, node, &name)?;
     let trigger = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
-    level::require_here(&gateway, "sending an event again")?;
     let _permit = reserve_page(&gateway, &client).await?;
     let search = Search { gateway: &gateway, client: &client, bus: &node.bus.value };
     let Some((event, subject)) = search.event_at(position).await? else {

@@ -124,9 +124,9 @@ impl Attempts {
         self.counts.keys().copied()
     }
 
-    /// The oldest of those, and when it was stored.
-    pub(super) fn oldest(&self) -> Option<(u64, Timestamp)> {
-        self.counts.iter().find_map(|(seq, count)| Some((*seq, count.time?)))
+    /// Those that have gone back, oldest first, and when each was stored.
+    pub(super) fn returned_with_times(&self) -> impl Iterator<Item = (u64, Timestamp)> {
+        self.counts.iter().filter_map(|(seq, count)| Some((*seq, count.time?)))
     }
 
     /// The number of the next attempt on an event that the consumer has delivered, and how the last one failed.

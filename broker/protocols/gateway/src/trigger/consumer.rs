@@ -14,11 +14,11 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{KEY_HEADER, event_key};
 
 use crate::access::Client;
-use crate::bus_streams;
 use crate::catalog::LiveBus;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::read::page::Source;
+use crate::{bus_streams, owned_streams};
 
 /// After a crash of the leader, deliveries that were in flight are repeated this much later. Longer ones report progress.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ pub(crate) async fn provide(
 ) -> Result<bool, Problem> {
     let (stream, consumer) = (&bus.rules.stream, self::name(bus, name));
     if trigger.dead_letter_sink.is_none() {
-        provide_dead_letters(client, bus).await?;
+        provide_dead_letters(gateway, client, bus).await?;
     }
     let subjects = bus.subjects_for(author, &consumer);
     let is_keyed = trigger.spec.order == Order::Key;
@@ -161,13 +161,17 @@ pub(super) async fn skip_to(
 }
 
 /// Creates the dead-letter stream unless it exists, with the replicas of the bus's stream. It has no limits.
-pub(super) async fn provide_dead_letters(client: &Client, bus: &LiveBus) -> Result<(), Problem> {
+pub(super) async fn provide_dead_letters(
+    gateway: &Gateway,
+    client: &Client,
+    bus: &LiveBus,
+) -> Result<(), Problem> {
     let (owner, bus) = (&bus.name, &bus.rules);
     let name = &bus.dead_letter_stream;
     if client.streams.call_if_exists(&call::stream_info(name)).await?.is_some() {
         return Ok(());
     }
-    let num_replicas = client.streams.call(&call::stream_info(&bus.stream)).await?.config.num_replicas;
+    let num_replicas = owned_streams::replicas_like(gateway, client, &bus.stream).await?;
     let config = bus_streams::dead_letters(owner, bus, num_replicas);
     let created = client.streams.call(&call::stream_create(&config)).await;
     created.map(drop).map_err(|error| {

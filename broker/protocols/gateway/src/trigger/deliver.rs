@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
 use levee_events::Event;
+use levee_events::budget::Exhausted;
 use levee_events::codec::stored::{ANNOTATIONS, HOPS};
 use levee_events::delivery::{Next, Policy};
 use levee_events::dispatch::{Cause, Refusal, Response, Turn};
@@ -167,15 +168,13 @@ struct Attempt<'a> {
 }
 
 impl Delivery {
-    /// Also returns what the attempt has shown about the sink.
-    pub(super) async fn attempt(
-        mut self,
-        turn: &Turn,
-        gateway: &Arc<Gateway>,
+    /// Applies the filter if that is still to do, and removes the attributes that the event had as a dead letter.
+    async fn select(
+        &mut self,
+        gateway: &Gateway,
         route: &Arc<Route>,
         progress: &Progress,
-        journal: &Journal,
-    ) -> (Verdict, Response) {
+    ) -> Result<bool, Exhausted> {
         let mut is_match = if self.needs_filter {
             selection::matches(gateway, route, &self.event, &self.subject).await
         } else {
@@ -189,19 +188,45 @@ impl Delivery {
                 progress.metrics.dropped.increment(u64::from(is_match == Ok(false)));
             }
         }
+        self.needs_filter = is_match.is_err();
+        is_match
+    }
+
+    /// Makes the event a dead letter without an attempt, because a limit of its stream will remove it. The error is when it should
+    /// come again.
+    pub(super) async fn save(
+        mut self,
+        gateway: &Arc<Gateway>,
+        route: &Arc<Route>,
+        progress: &Progress,
+        journal: &Journal,
+    ) -> Result<(), Duration> {
+        if self.select(gateway, route, progress).await == Ok(false) {
+            return Ok(());
+        }
+        let reason = "the sink was failing, and the event was past half of a limit of its stream";
+        let failure = Failure::without_response(reason.to_owned());
+        let attempt = Attempt::new(gateway, route, progress, journal, &self);
+        let record = Record::begin(gateway, route);
+        attempt.dead_letter(&failure).await.map_err(|second| attempt.keep(&failure, &second))?;
+        record.add(&self, record.end(Err(&failure)), Ending::Dead);
+        Ok(())
+    }
+
+    /// Also returns what the attempt has shown about the sink.
+    pub(super) async fn attempt(
+        mut self,
+        turn: &Turn,
+        gateway: &Arc<Gateway>,
+        route: &Arc<Route>,
+        progress: &Progress,
+        journal: &Journal,
+    ) -> (Verdict, Response) {
+        let is_match = self.select(gateway, route, progress).await;
         if is_match == Ok(false) {
             return (Verdict::Done, Response::None);
         }
-        self.needs_filter = is_match.is_err();
-        let attempt = Attempt {
-            gateway,
-            route,
-            progress,
-            journal,
-            delivery: &self,
-            carried: Carried::of_message(&self.header, &self.event),
-            is_sent: AtomicBool::new(false),
-        };
+        let attempt = Attempt::new(gateway, route, progress, journal, &self);
         let record = Record::begin(gateway, route);
         let dead_letter_failure = match attempt.spent() {
             Some(spent) => match Box::pin(attempt.dead_letter(&spent)).await {
@@ -262,7 +287,18 @@ impl Delivery {
     }
 }
 
-impl Attempt<'_> {
+impl<'a> Attempt<'a> {
+    fn new(
+        gateway: &'a Arc<Gateway>,
+        route: &'a Arc<Route>,
+        progress: &'a Progress,
+        journal: &'a Journal,
+        delivery: &'a Delivery,
+    ) -> Self {
+        let carried = Carried::of_message(&delivery.header, &delivery.event);
+        Self { gateway, route, progress, journal, delivery, carried, is_sent: AtomicBool::new(false) }
+    }
+
     /// Why the event has used up its attempts, if that is certain. A trigger that holds events needs a new refusal in any case.
     fn spent(&self) -> Option<Arc<Failure>> {
         let Delivery { seq, attempt, last_failure, .. } = self.delivery;
@@ -556,17 +592,14 @@ impl Attempt<'_> {
         let subject = format!("{}.{}", bus.dead_letter_prefix, route.name());
         let client = route.settings.access.own_client(&route.account);
         if self.gateway.jetstream.server.directory().capturing(&route.account, subject.as_bytes()).is_none() {
-            consumer::provide_dead_letters(&client, &route.bus.value).await?;
+            consumer::provide_dead_letters(self.gateway, &client, &route.bus.value).await?;
         }
         let mark = returns::require_mark(self.gateway, route, self.delivery.seq)?;
         let id = Derivation::DeadLetter.id(route, self.delivery);
         // The letter of a returned event must not be a duplicate of the one before, which its redrive deletes.
         let id = if mark == 0 { id } else { format!("{id} {mark}") };
         let mut draft = store::draft(subject.clone(), event, &id);
-        // A dispatcher of release 0.5 can miss a returned event, so its letters are published.
-        if crate::manage::level::require_here(self.gateway, "a return").is_ok() {
-            draft.header.push(levee_stream_handle::redrive::RETURN, format!("{} {mark}", self.delivery.time));
-        }
+        draft.header.push(levee_stream_handle::redrive::RETURN, format!("{} {mark}", self.delivery.time));
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
         draft

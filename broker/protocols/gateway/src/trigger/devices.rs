@@ -8,7 +8,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_jetstream::JetStream;
 use levee_protocol::api::site::resources::MQTT_MESSAGES;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_runtime::clock;
 use levee_stream_handle::Draft;
@@ -44,10 +43,7 @@ pub(super) async fn queue(
 ) -> Result<bool, Problem> {
     let (jetstream, account) = (&gateway.jetstream, &route.account);
     let Some(group) = jetstream.server.directory().group(account, MQTT_MESSAGES) else { return Ok(false) };
-    if jetstream.server.directory().is_passive(group)
-        || jetstream.nodes.meta().read(|meta| meta.level() < FeatureLevel::V6)
-        || goes_elsewhere(gateway, account, subject)
-    {
+    if jetstream.server.directory().is_passive(group) || goes_elsewhere(gateway, account, subject) {
         return Ok(false);
     }
     let queued = format!("{QUEUE_PREFIX}{subject}");

@@ -34,6 +34,7 @@ use tokio::sync::watch;
 use super::attempts::{Attempts, Slot};
 use super::author::Mandate;
 use super::deliver::{Delivery, Failure, Verdict};
+use super::expiry::Horizon;
 use super::pulls::{self, Pulls};
 use super::status::Progress;
 use super::untried::{self, Untried};
@@ -53,6 +54,8 @@ pub(super) const PARKED_MAX: Duration = Duration::from_secs(30);
 const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
 /// The `max_bytes` of pulls keeps the inbox far below this.
 const INBOX_BYTES_MAX: usize = 1 << 30;
+/// How many events near a limit become dead letters at a time, besides `max_in_flight`.
+const SAVING_MAX: usize = 64;
 
 pub(super) async fn run(
     gateway: Arc<Gateway>,
@@ -87,6 +90,7 @@ pub(super) async fn run(
         wake_at: None,
         in_flight,
         inherited: BTreeSet::new(),
+        horizon: None,
         attempts,
         is_movable: true,
         ack_floor: 0,
@@ -100,8 +104,12 @@ pub(super) async fn run(
     dispatcher.drain().await;
 }
 
-/// An attempt that has ended.
-type Ended = (Turn, (Verdict, Response));
+/// Work on an event that has ended.
+enum Ended {
+    Attempt(Turn, (Verdict, Response)),
+    /// The sequence, and the result of [`Delivery::save`].
+    Saving(u64, Result<(), Duration>),
+}
 
 struct Dispatcher {
     gateway: Arc<Gateway>,
@@ -120,6 +128,8 @@ struct Dispatcher {
     in_flight: FuturesUnordered<BoxFuture<'static, Ended>>,
     /// The events that the last dispatcher left in a backoff, until they come again.
     inherited: BTreeSet<u64>,
+    /// As of the last check. `None` while no event can be near a limit.
+    horizon: Option<Horizon>,
     attempts: Attempts,
     /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
     /// acknowledges each event that it skips.
@@ -192,7 +202,8 @@ impl Dispatcher {
                 () = self.client.arrival() => {}
                 Some(ended) = self.in_flight.next() => self.settle(ended),
                 _ = progress_due.tick() => {
-                    self.forget_removed();
+                    self.check_limits();
+                    self.recall_expiring();
                     self.report_progress();
                 }
                 () = self.attempts.pause_end() => {}
@@ -291,7 +302,7 @@ impl Dispatcher {
     }
 
     fn pull(&mut self, reserved: Permit) {
-        if let Some(wait) = self.attempts.pause() {
+        if let Some(wait) = self.attempts.pause().filter(|_| self.horizon.is_none()) {
             return self.pulls.pause(wait.min(RETRY_INTERVAL));
         }
         let payload = self.pulls.open(reserved);
@@ -373,23 +384,16 @@ impl Dispatcher {
     fn start_deliveries(&mut self) {
         let now = now();
         self.attempts.check_pause(&self.gateway, &self.route);
-        if self.attempts.is_paused_for_long() {
-            self.return_waiting(RETURN_DELAY);
-        }
         self.waiting.plan(now);
         while let Some(seq) = self.waiting.recall() {
             self.recall(seq);
-        }
-        while let Some((seq, delay)) = self.waiting.shelve(now) {
-            self.give_back(seq, delay, None, Slot::Extra);
-            self.attempts.add_slots();
         }
         let may_deliver =
             !self.waiting.is_empty() && self.attempts.pause().is_none() && self.mandate.covers(&self.route);
         while may_deliver && let Some((turn, delivery)) = self.waiting.start(now) {
             if self.mandate.withholds(&delivery.subject) {
                 self.progress.metrics.withheld.increment(1);
-                self.settle((turn, (Verdict::Done, Response::None)));
+                self.settle_attempt(turn, Verdict::Done, Response::None);
                 continue;
             }
             let (gateway, route, progress) =
@@ -400,9 +404,19 @@ impl Dispatcher {
                 for _ in 0..delivery.event.data.len() / BYTES_PER_TASK_BUDGET {
                     tokio::task::coop::consume_budget().await;
                 }
-                (turn, delivery.attempt(&turn, &gateway, &route, &progress, &journal).await)
+                Ended::Attempt(turn, delivery.attempt(&turn, &gateway, &route, &progress, &journal).await)
             };
             self.in_flight.push(attempt.boxed());
+        }
+        self.save_expiring();
+        while !self.is_busy_saving()
+            && let Some((seq, delay)) = self.waiting.shelve(now)
+        {
+            self.give_back(seq, delay, None, Slot::Extra);
+            self.attempts.add_slots();
+        }
+        if self.attempts.is_paused_for_long() && !self.is_busy_saving() {
+            self.return_waiting(RETURN_DELAY);
         }
         self.wake_at = self.waiting.wake_at(now);
         self.progress.is_holding.store(self.waiting.is_holding(), Ordering::Relaxed);
@@ -410,20 +424,76 @@ impl Dispatcher {
         self.progress.set_in_flight(self.in_flight.len());
     }
 
-    fn settle(&mut self, (turn, (verdict, response)): Ended) {
+    /// Makes dead letters of the events near a limit that the sink keeps waiting. Those that only wait for their turn are delivered.
+    fn save_expiring(&mut self) {
+        let Some(horizon) = self.horizon else { return };
+        let stuck = self.waiting.stuck();
+        let is_outage =
+            self.waiting.is_holding() || self.progress.keeps_failing() || self.attempts.is_paused_for_long();
+        if !(is_outage || stuck.is_some()) || !self.mandate.covers(&self.route) {
+            return;
+        }
+        let is_due =
+            |one: &Delivery| (is_outage || stuck == Some(one.seq)) && horizon.covers(one.seq, one.time);
+        while !self.is_busy_saving()
+            && let Some(delivery) = self.waiting.pop_if(is_due)
+        {
+            let seq = delivery.seq;
+            if self.mandate.withholds(&delivery.subject) {
+                self.progress.metrics.withheld.increment(1);
+                self.finish(seq);
+                continue;
+            }
+            let (gateway, route, progress) =
+                (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
+            let journal = Arc::clone(&self.attempts.journal);
+            let saving =
+                async move { Ended::Saving(seq, delivery.save(&gateway, &route, &progress, &journal).await) };
+            self.in_flight.push(saving.boxed());
+        }
+    }
+
+    /// Whether events may wait for their turn to be saved, and so must stay in memory.
+    fn is_busy_saving(&self) -> bool {
+        self.in_flight.len() >= self.route.trigger.value.max_in_flight as usize + SAVING_MAX
+    }
+
+    /// Ends the delays of the events near a limit, which could outlast them.
+    fn recall_expiring(&mut self) {
+        let Some(horizon) = self.horizon else { return };
+        let expiring = self.attempts.returned_with_times().filter(|(seq, time)| horizon.covers(*seq, *time));
+        let seqs: Vec<u64> = expiring.map(|(seq, _)| seq).collect();
+        for seq in seqs {
+            self.recall(seq);
+        }
+    }
+
+    fn settle(&mut self, ended: Ended) {
+        match ended {
+            Ended::Attempt(turn, (verdict, response)) => self.settle_attempt(turn, verdict, response),
+            Ended::Saving(seq, Ok(())) => self.finish(seq),
+            Ended::Saving(seq, Err(delay)) => self.give_back(seq, delay, None, Slot::Kept),
+        }
+    }
+
+    /// Acknowledges an event that needs no more work.
+    fn finish(&mut self, seq: u64) {
+        self.attempts.journal.set_mark(seq, None);
+        self.forget(seq);
+        self.progress.advance();
+        if let Some(reply) = self.held.remove(&seq) {
+            acknowledge(&mut self.client, &reply, b"+ACK");
+        }
+    }
+
+    fn settle_attempt(&mut self, turn: Turn, verdict: Verdict, response: Response) {
         let (seq, now) = (turn.seq, now());
         self.waiting.finish(&turn, response, now);
-        if matches!(verdict, Verdict::Done | Verdict::Postponed(_) | Verdict::Paused) {
+        if matches!(verdict, Verdict::Postponed(_) | Verdict::Paused) {
             self.attempts.journal.set_mark(seq, None);
         }
         match verdict {
-            Verdict::Done => {
-                self.forget(seq);
-                self.progress.advance();
-                if let Some(reply) = self.held.remove(&seq) {
-                    acknowledge(&mut self.client, &reply, b"+ACK");
-                }
-            }
+            Verdict::Done => self.finish(seq),
             Verdict::Refused(delivery, failure) => {
                 let (attempt, slot) = (delivery.attempt, slot_after(&failure));
                 let refusal = failure.refusal(&self.route.trigger.value.policy);
@@ -474,9 +544,9 @@ impl Dispatcher {
         self.waiting.forget(seq);
     }
 
-    /// Forgets and reports the events that the stream has removed. One in memory is still sent, except in a hold, which has no time
-    /// limit.
-    fn forget_removed(&mut self) {
+    /// Forgets and reports the events that the stream has removed, and finds out which it will remove soon. One in memory is still sent,
+    /// except in a hold, which has no time limit.
+    fn check_limits(&mut self) {
         let returned = self.attempts.returned().chain(self.inherited.iter().copied());
         let mut events: BTreeSet<u64> = returned.filter(|seq| !self.held.contains_key(seq)).collect();
         if self.waiting.is_holding() {
@@ -484,9 +554,13 @@ impl Dispatcher {
         }
         let in_memory = self.held.iter().min_by_key(|(seq, _)| **seq);
         let in_memory = in_memory.and_then(|(seq, reply)| Some((*seq, AckReply::parse(reply)?.timestamp)));
-        let oldest = in_memory.into_iter().chain(self.attempts.oldest()).min();
-        let Some(survey) = expiry::survey(&self.gateway, &self.route, events, oldest) else { return };
-        self.progress.note_survey(&survey);
+        let oldest = in_memory.into_iter().chain(self.attempts.returned_with_times().next()).min();
+        let Some(survey) = expiry::survey(&self.gateway, &self.route, events) else { return };
+        self.progress.count_removed(survey.evicted);
+        // Without any event, only a pull can show how old the next one is, also during a pause.
+        let is_near = |horizon: &Horizon| oldest.is_none_or(|(seq, time)| horizon.covers(seq, time));
+        // A trigger that does not hold gives each event all its retries, with their delays.
+        self.horizon = survey.horizon.filter(is_near).filter(|_| self.route.holds);
         self.waiting.remove(&survey.gone);
         for seq in survey.gone {
             self.held.remove(&seq);
@@ -514,7 +588,7 @@ impl Dispatcher {
             if self.attempts.take_over(&self.gateway, &self.progress, &info) {
                 self.inherit();
             }
-            self.forget_removed();
+            self.check_limits();
             self.attempts.observe(&info);
             if info.num_ack_pending == 0 {
                 self.waiting.forget_failures();

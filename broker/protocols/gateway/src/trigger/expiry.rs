@@ -1,53 +1,71 @@
-//! The events that a stream's limits remove while a dispatcher has them, and the warning before that. The stream itself counts those
-//! that the consumer has not delivered yet.
+//! The events that a stream's limits remove while a dispatcher has them, and those that they will remove soon. The stream itself
+//! counts those that the consumer has not delivered yet.
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::DiscardPolicy;
+use levee_protocol::api::{DiscardPolicy, StreamConfig};
 use levee_protocol::ids::Seq;
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
 
 use super::Route;
 use crate::gateway::Gateway;
 
 /// What the stream says about a dispatcher's unfinished events.
-#[derive(Default)]
 pub(super) struct Survey {
     /// Those that it no longer has.
     pub(super) gone: BTreeSet<u64>,
     /// How many of them `max_age`, `max_msgs` or `max_bytes` removed, as opposed to a user.
     pub(super) evicted: u64,
-    /// The limit that the oldest event has used up more than half of.
-    pub(super) near_limit: Option<&'static str>,
+    /// `None` if the stream has no limit that removes events.
+    pub(super) horizon: Option<Horizon>,
 }
 
-/// `oldest` has the time at which that event was stored. `None` if this server no longer leads the stream.
-pub(super) fn survey(
-    gateway: &Gateway,
-    route: &Route,
-    mut gone: BTreeSet<u64>,
-    oldest: Option<(u64, Timestamp)>,
-) -> Option<Survey> {
-    if gone.is_empty() && oldest.is_none() {
-        return Some(Survey::default());
+/// Which events have used up half of a limit of their stream. The other half is the time to save them.
+#[derive(Clone, Copy)]
+pub(super) struct Horizon {
+    seq: Option<u64>,
+    time: Option<Timestamp>,
+}
+
+impl Horizon {
+    /// `time` is when the event was stored.
+    pub(super) fn covers(self, seq: u64, time: Timestamp) -> bool {
+        self.seq.is_some_and(|last| seq <= last) || self.time.is_some_and(|last| time <= last)
     }
+}
+
+/// `None` if this server no longer leads the stream.
+pub(super) fn survey(gateway: &Gateway, route: &Route, mut gone: BTreeSet<u64>) -> Option<Survey> {
     let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
     let (led, now) = (gateway.jetstream.host.local_leader(group)?, gateway.sessions.now());
     Some(led.replica.read(|machine, _| {
-        gone.retain(|seq| !machine.is_live(Seq(*seq)));
-        let oldest = oldest.filter(|(seq, _)| machine.is_live(Seq(*seq)));
-        let near_limit = oldest.zip(machine.config()).and_then(|((seq, time), config)| {
-            let is_near = |used: u64, limit: i64| limit > 0 && used > limit.unsigned_abs() / 2;
-            let newer =
-                if config.discard == DiscardPolicy::Old { machine.messages_from(Seq(seq)) - 1 } else { 0 };
-            let limits = [
-                ("max_age", is_near(now.since(time).0.max(0).unsigned_abs(), config.max_age.0)),
-                ("max_msgs", is_near(newer, config.max_msgs)),
-                ("max_bytes", is_near(newer.saturating_mul(machine.average_bytes()), config.max_bytes)),
-            ];
-            limits.into_iter().find_map(|(name, is_near)| is_near.then_some(name))
+        gone.retain(|seq| !machine.stored().contains(Seq(*seq)));
+        let horizon = machine.config().and_then(|config| {
+            let time = (config.max_age.0 > 0).then(|| now.plus(Nanos(-(config.max_age.0 / 2))));
+            let seq = capacity(config, machine.average_bytes()).map(|capacity| {
+                last_where(machine.last_seq().0, |seq| machine.messages_from(Seq(seq)) > capacity / 2)
+            });
+            (seq.is_some() || time.is_some()).then_some(Horizon { seq, time })
         });
         // These limits remove the oldest messages first.
-        Survey { evicted: gone.range(..machine.last_evicted().end).count() as u64, gone, near_limit }
+        Survey { evicted: gone.range(..machine.last_evicted().end).count() as u64, gone, horizon }
     }))
+}
+
+/// How many messages the stream keeps. `max_msgs_per_subject` does not bound that, because there can be any number of subjects.
+fn capacity(config: &StreamConfig, average_bytes: u64) -> Option<u64> {
+    let discards_old = config.discard == DiscardPolicy::Old;
+    let limit = |value: i64| u64::try_from(value).ok().filter(|value| discards_old && *value > 0);
+    let limits = [limit(config.max_msgs), limit(config.max_bytes).map(|bytes| bytes / average_bytes.max(1))];
+    limits.into_iter().flatten().min()
+}
+
+/// The last sequence up to `last` that meets a condition which all earlier ones meet too, or 0.
+fn last_where(last: u64, condition: impl Fn(u64) -> bool) -> u64 {
+    let (mut low, mut high) = (0, last);
+    while low < high {
+        let middle = high - (high - low) / 2;
+        (low, high) = if condition(middle) { (middle, high) } else { (low, middle - 1) };
+    }
+    low
 }

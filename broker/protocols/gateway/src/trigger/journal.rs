@@ -24,7 +24,7 @@ use super::{Route, consumer};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 
-/// Keys that start with `levee.` are options of the consumer, and earlier releases refuse those that they do not know.
+/// Keys that start with `levee.` are options of the consumer, and unknown ones are refused.
 const KEY: &str = "gateway.attempts";
 /// The pause after a write, and after one that failed.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);

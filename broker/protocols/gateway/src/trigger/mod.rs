@@ -9,7 +9,7 @@
 //! | [`author`] | suspends a trigger while its author has no access |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
-//! | [`expiry`] | the events that the stream's limits remove before their delivery |
+//! | [`expiry`] | the events that the stream's limits remove before their delivery, or are about to |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`returns`] | wakes a trigger for the events that are sent again |
 //! | [`selection`] | applies the filter to an event |
@@ -154,7 +154,7 @@ struct Route {
     account: AccountName,
     bus: Arc<Entry<LiveBus>>,
     trigger: Arc<Entry<Trigger>>,
-    /// Whether it has `onOutage: hold`.
+    /// Whether it holds its events during an outage.
     holds: bool,
     consumer: String,
     /// Notified while the consumer has returned events.
@@ -175,7 +175,8 @@ struct Route {
 impl Route {
     fn new(
         gateway: &Gateway,
-        (key, partition): (&Key, Option<u32>),
+        key: &Key,
+        partition: Option<u32>,
         bus: &Arc<Entry<LiveBus>>,
         trigger: &Arc<Entry<Trigger>>,
         settings: &Arc<Settings>,
@@ -188,7 +189,7 @@ impl Route {
         };
         Arc::new(Self {
             account: key.0.clone(),
-            holds: rules.spec.delivery.on_outage == Some(OnOutage::Hold),
+            holds: rules.spec.delivery.on_outage != Some(OnOutage::DeadLetter),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
             partition,
@@ -280,7 +281,7 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
     for ((account, node), (partition, group)) in led {
         for (name, trigger) in &node.triggers {
             let key = (account.clone(), node.bus.value.name.clone(), name.clone());
-            let route = || Route::new(gateway, (&key, partition), &node.bus, trigger, settings);
+            let route = || Route::new(gateway, &key, partition, &node.bus, trigger, settings);
             let kept = before.remove(&(key.clone(), partition)).filter(|running| running.group == group);
             let dispatcher = kept.unwrap_or_else(|| start(gateway, &key, group, route()));
             let known = Arc::clone(&dispatcher.route.borrow());

@@ -27,8 +27,8 @@ use crate::shares::budget::{Permit, Share};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often idle connections are checked while deliveries wait for one, and otherwise.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
-const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_millis(50);
+const IDLE_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a delivery checks whether clients have left a file descriptor.
 const DESCRIPTOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Such a wait has no timeout, so it is reported each time it has lasted this many checks.
@@ -45,15 +45,15 @@ type Cause = Box<dyn Error + Send + Sync>;
 pub(super) struct Pools(Mutex<Vec<Weak<Pool>>>);
 
 /// Closes idle connections. Runs until dropped.
-pub(crate) async fn sweep(gateway: Arc<Gateway>) {
-    let mut swept = clock::monotonic();
+pub(crate) async fn prune(gateway: Arc<Gateway>) {
+    let mut pruned = clock::monotonic();
     loop {
-        tokio::time::sleep(SWEEP_INTERVAL).await;
+        tokio::time::sleep(PRUNE_INTERVAL).await;
         let now = clock::monotonic();
-        if gateway.shares.sink_connections.has_waiters() || now >= swept + IDLE_SWEEP_INTERVAL {
+        if gateway.shares.sink_connections.has_waiters() || now >= pruned + IDLE_PRUNE_INTERVAL {
             let mut pools = gateway.triggers.pools.0.lock();
             pools.retain(|pool| pool.upgrade().map(|pool| pool.close_idle(now)).is_some());
-            swept = now;
+            pruned = now;
         }
     }
 }

@@ -16,7 +16,6 @@ const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended
 const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
 const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended");
 const DEAD_LETTERING: Kind = kinds::warning("trigger_dead_lettering", "LeveeTriggerDeadLettering");
-const EXPIRING: Kind = kinds::warning("trigger_events_expiring", "LeveeTriggerEventsExpiring");
 /// How long a dead letter is listed after its trigger has recovered.
 const DEAD_LETTER_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,23 +53,20 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         .collect()
 }
 
-/// The events that streams' limits have removed or are about to, for all of a trigger's partitions together.
+/// The events that streams' limits have removed, for all of a trigger's partitions together.
 fn of_limits(running: &[(Arc<Route>, Arc<Progress>)]) -> Vec<Problem> {
     let mut triggers = BTreeMap::new();
     for (route, progress) in running {
-        let (_, removed, expiring) =
-            triggers.entry((&route.account, &route.consumer)).or_insert((route, 0, None));
+        let (_, removed) = triggers.entry((&route.account, &route.consumer)).or_insert((route, 0));
         *removed += progress.removed();
-        *expiring = progress.expiring().or_else(|| expiring.take());
     }
     let mut found = Vec::new();
-    for (route, removed, expiring) in triggers.into_values() {
-        let trigger = || affected(&route.account, &route.bus.value.name, route.name());
+    for (route, removed) in triggers.into_values() {
         if removed > 0 {
-            let affected = Affected { stream: Some(route.bus.value.rules.stream.clone()), ..trigger() };
+            let trigger = affected(&route.account, &route.bus.value.name, route.name());
+            let affected = Affected { stream: Some(route.bus.value.rules.stream.clone()), ..trigger };
             found.push(kinds::UNREAD_MESSAGES_REMOVED.of(affected, status::removal_notice(removed)));
         }
-        found.extend(expiring.map(|cause| EXPIRING.of(trigger(), cause)));
     }
     found
 }

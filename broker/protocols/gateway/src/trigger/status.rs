@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::expiry::Survey;
 use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher};
 use crate::access::author::{UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
@@ -45,7 +44,7 @@ pub(crate) struct Status {
     /// Why it is suspended or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// What needs attention besides, such as events that its stream's limits have removed or are about to.
+    /// What needs attention besides, such as events that its stream's limits have removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
     /// How it fails, if it makes no progress, its sink keeps refusing a held event, or an event has become a dead letter or several
@@ -94,8 +93,6 @@ pub(super) struct Progress {
     dead_letter_at: AtomicU64,
     /// The events that the stream's limits have removed from the dispatcher, and when they last did, in the clock's ticks.
     removed: Mutex<(u64, u64)>,
-    /// The limit that may do so soon.
-    near_limit: Mutex<Option<&'static str>>,
     /// The last call of [`Self::advance`], in the clock's ticks.
     advanced_at: AtomicU64,
     pub(super) approval: Approvals,
@@ -118,7 +115,6 @@ impl Progress {
             has_dead_letter: AtomicBool::new(false),
             dead_letter_at: AtomicU64::new(0),
             removed: Mutex::default(),
-            near_limit: Mutex::default(),
             advanced_at: AtomicU64::new(clock::ticks()),
             approval: Approvals::default(),
             suspension: Mutex::default(),
@@ -172,17 +168,16 @@ impl Progress {
         (at > 0).then(|| clock::since(at))
     }
 
-    /// Records what the stream's limits have done to the dispatcher's events since the last call.
-    pub(super) fn note_survey(&self, survey: &Survey) {
-        *self.near_limit.lock() = survey.near_limit;
-        if survey.evicted == 0 {
+    /// Counts events that the stream's limits have removed from the dispatcher.
+    pub(super) fn count_removed(&self, count: u64) {
+        if count == 0 {
             return;
         }
-        self.metrics.removed.increment(survey.evicted);
+        self.metrics.removed.increment(count);
         let before = self.removed();
-        *self.removed.lock() = (before + survey.evicted, clock::ticks());
+        *self.removed.lock() = (before + count, clock::ticks());
         if before == 0 {
-            tracing::warn!("{}: {}", self.label, removal_notice(survey.evicted));
+            tracing::warn!("{}: {}", self.label, removal_notice(count));
         }
     }
 
@@ -192,12 +187,9 @@ impl Progress {
         if clock::since(at) < REMOVAL_AGE_MAX { count } else { 0 }
     }
 
-    /// The warning that the stream's limits may remove events soon.
-    pub(super) fn expiring(&self) -> Option<String> {
-        let limit = (*self.near_limit.lock())?;
-        Some(format!(
-            "its oldest undelivered event is past half of its stream's {limit}, which will remove it"
-        ))
+    /// Whether several attempts in a row have failed.
+    pub(super) fn keeps_failing(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) >= FAILING_AFTER
     }
 
     /// An attempt has succeeded, or the trigger has changed.
@@ -216,7 +208,7 @@ impl Progress {
             &format!("its sink keeps refusing the event with sequence {stuck}")
         } else if self.has_dead_letter.load(Ordering::Relaxed) {
             "its events become dead letters"
-        } else if self.failures.load(Ordering::Relaxed) >= FAILING_AFTER {
+        } else if self.keeps_failing() {
             "its deliveries fail"
         } else if stalled > STALLED_AFTER + route.trigger.value.policy.timeout && self.suspension().is_none()
         {
@@ -250,14 +242,9 @@ struct Report {
     in_flight: u64,
     is_parked: bool,
     last_error: Option<LastError>,
-    #[serde(default)]
     suspension: Option<String>,
-    #[serde(default)]
     failing: Option<String>,
-    #[serde(default)]
     removed: u64,
-    #[serde(default)]
-    expiring: Option<String>,
 }
 
 /// Asks a server about a trigger. It responds with nothing if it does not run it.
@@ -293,7 +280,6 @@ impl Report {
             suspension: progress.suspension(),
             failing: progress.failing(&route),
             removed: progress.removed(),
-            expiring: progress.expiring(),
         }
     }
 
@@ -308,7 +294,6 @@ impl Report {
             suspension: self.suspension.or(other.suspension),
             failing: self.failing.or(other.failing),
             removed: self.removed + other.removed,
-            expiring: self.expiring.or(other.expiring),
         }
     }
 }
@@ -385,7 +370,6 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
     let warnings = [
         warning.filter(|_| reason.is_none()),
         report.as_ref().filter(|report| report.removed > 0).map(|report| removal_notice(report.removed)),
-        report.as_ref().and_then(|report| report.expiring.clone()),
     ];
     Status {
         state: state.to_owned(),

@@ -17,7 +17,7 @@ use crate::classic::{self, Classic, payload};
 use crate::context::Context;
 use crate::messages::{require, text};
 use crate::records::{ClassicMember, ClassicSettings, ConsumerMember, ConsumerRecord, UNASSIGNED};
-use crate::{Caller, Format, Response, Topics};
+use crate::{Caller, Response, Topics};
 
 impl Consumer {
     /// `classic` has no members, and keeps the ids that were issued.
@@ -30,10 +30,7 @@ impl Consumer {
         topics: &dyn Topics,
     ) -> Result<(), ResponseError> {
         let inconsistent = ResponseError::InconsistentGroupProtocol;
-        require(
-            cx.format != Format::V3 && request.protocol_type.as_str() == payload::CONSUMER,
-            inconsistent,
-        )?;
+        require(request.protocol_type.as_str() == payload::CONSUMER, inconsistent)?;
         let member = classic::parse(caller, request)?;
         let protocol = member.protocols.first().ok_or(inconsistent)?;
         let (names, owned) = payload::subscription(&protocol.metadata).ok_or(inconsistent)?;

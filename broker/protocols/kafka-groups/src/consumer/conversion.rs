@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kafka_protocol::ResponseError;
 
 use super::{Consumer, Rejection};
+use crate::Topics;
 use crate::classic::payload;
 use crate::context::Context;
 use crate::limits::{CLASSIC_BYTES_MAX, MEMBERS_MAX, PARTITIONS_MAX};
@@ -14,7 +15,6 @@ use crate::records::{
     AssignedTopic, ClassicMember, ClassicRecord, ClassicSettings, ConsumerMember, ConsumerRecord, Phase,
     Protocol, Slot, UNASSIGNED,
 };
-use crate::{Format, Topics};
 
 impl Consumer {
     /// The group that takes over the members of a classic one, in a new epoch. The join that follows checks its size.
@@ -23,9 +23,6 @@ impl Consumer {
         classic: &ClassicRecord,
         topics: &dyn Topics,
     ) -> Result<Self, Rejection> {
-        if cx.format == Format::V3 {
-            return Err(refusal("The two protocols can be mixed only after `levee upgrade finalize`."));
-        }
         let foreign = || refusal("They are not plain consumers, or their assignor has data of its own.");
         if classic.protocol_type != payload::CONSUMER {
             return Err(foreign());

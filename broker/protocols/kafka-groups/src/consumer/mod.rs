@@ -290,7 +290,7 @@ fn validate(caller: &Caller, request: &Heartbeat) -> Result<(), Rejection> {
     } else if epoch == JOIN && !request.topic_partitions.as_ref().is_some_and(Vec::is_empty) {
         "A joining member must send an empty list of partitions."
     } else {
-        return Ok(topics().try_for_each(|name| caller.check_topic(name))?);
+        return Ok(topics().try_for_each(|name| caller.check_consuming(name))?);
     };
     Err(Rejection::new(ResponseError::InvalidRequest, reason))
 }

@@ -46,13 +46,8 @@ impl Transactions {
         )
     }
 
-    pub(crate) fn describe(
-        &self,
-        cx: &Context,
-        caller: &Caller,
-        name: &str,
-    ) -> Result<Described, ResponseError> {
-        caller.check_transaction(cx, name)?;
+    pub(crate) fn describe(&self, caller: &Caller, name: &str) -> Result<Described, ResponseError> {
+        caller.check_transaction(name)?;
         let record = self.records.get(name).ok_or(ResponseError::TransactionalIdNotFound)?;
         let may_see =
             |topic: &str| caller.access.may_read_topic(topic) || caller.access.may_write_topic(topic);

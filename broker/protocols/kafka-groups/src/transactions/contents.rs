@@ -162,7 +162,7 @@ impl Transactions {
         name: &str,
         producer: Producer,
     ) -> Result<&TransactionRecord, ResponseError> {
-        caller.check_transaction(cx, name)?;
+        caller.check_transaction(name)?;
         let record = self.find(name)?;
         record.check(cx, producer)?;
         require(!record.state().is_ending(), ResponseError::ConcurrentTransactions)?;

@@ -35,7 +35,7 @@ impl Transactions {
         request: &InitProducerIdRequest,
     ) -> Result<(), ResponseError> {
         let name = request.transactional_id.as_ref().map_or("", |name| name.as_str());
-        caller.check_transaction(cx, name)?;
+        caller.check_transaction(name)?;
         let timeout_ms = request.transaction_timeout_ms;
         require(
             (1..=cx.transaction_timeout_ms_max).contains(&timeout_ms),
@@ -78,7 +78,7 @@ impl Transactions {
         topics: &dyn Topics,
     ) -> Result<(), ResponseError> {
         let name = request.transactional_id.as_str();
-        caller.check_transaction(cx, name)?;
+        caller.check_transaction(name)?;
         let (record, producer) =
             (self.find(name)?, Producer::of(request.producer_id.0, request.producer_epoch));
         let verdict = if request.committed { Verdict::Commit } else { Verdict::Abort };

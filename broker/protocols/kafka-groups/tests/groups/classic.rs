@@ -84,9 +84,8 @@ fn the_shared_protocol_with_most_votes_is_chosen() {
 #[test]
 fn a_refused_join_leaves_the_group_stable() {
     let mut driver = Driver::new();
-    driver.format = Format::V3;
     let mut large = join("");
-    large.protocols[0].metadata = vec![0; MEMBERSHIP_BYTES_MAX / 2].into();
+    large.protocols[0].metadata = vec![0; CLASSIC_BYTES_MAX / 2].into();
     driver.form([large.clone()]);
 
     for (request, error) in [

@@ -103,18 +103,14 @@ fn a_refused_heartbeat_creates_nothing() {
 }
 
 #[test]
-fn below_level_4_a_group_changes_protocol_only_while_empty_and_keeps_its_offsets() {
+fn a_group_that_changes_protocol_while_empty_keeps_its_offsets() {
     let mut driver = Driver::new();
-    driver.format = Format::V3;
     driver.version = 0;
     driver.commit(commit([0], 7));
     driver.form([join("")]);
-    assert_eq!(driver.heartbeat(full("", 0, &[])).error_code, GroupIdNotFound.code());
 
     driver.advance(SESSION_MS);
     let id = driver.heartbeat(full("", 0, &[])).member_id.unwrap();
-    assert_eq!(call!(driver, JoinGroup, join("")).error_code, InconsistentGroupProtocol.code());
-
     driver.heartbeat(steady(&id, -1));
     driver.form([join("")]);
     driver.reload();

@@ -17,7 +17,6 @@ pub(crate) struct Driver {
     pub(crate) now_ms: i64,
     /// Clamped to the versions of each API.
     pub(crate) version: i16,
-    pub(crate) format: Format,
     pub(crate) writes: usize,
     /// The number of writes after which the next one fails.
     pub(crate) crash_at: Option<usize>,
@@ -41,7 +40,6 @@ impl Driver {
             responses: BTreeMap::new(),
             now_ms: 1000,
             version: 9,
-            format: Format::V4,
             writes: 0,
             crash_at: None,
             last_loss: 0,
@@ -65,14 +63,12 @@ impl Driver {
         self.token += 1;
         self.pending.insert(self.token, refusal);
         let caller = Caller { version, client_id: "client", client_host: "/host", access: &self.account };
-        self.coordinator.set_format(self.format);
         self.coordinator.handle(self.now_ms, &caller, request, (self.token, version), &self.account);
         self.token
     }
 
     pub(crate) fn advance(&mut self, delay_ms: i64) {
         self.now_ms += delay_ms;
-        self.coordinator.set_format(self.format);
         self.coordinator.tick(self.now_ms, &self.account);
         self.apply();
     }

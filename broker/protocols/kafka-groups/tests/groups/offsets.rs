@@ -196,7 +196,7 @@ fn an_offset_outlives_a_missing_topic_but_is_not_served_for_a_new_one() {
 
     for (id, partitions, expected) in [(1, 0, 7), (1, 4, 7), (2, 4, -1)] {
         driver.account.set_topic("t", id, partitions);
-        driver.advance(SWEEP_INTERVAL_MS);
+        driver.advance(PRUNE_INTERVAL_MS);
         assert_eq!(driver.fetch(0), Ok(expected));
     }
 }
@@ -211,7 +211,7 @@ fn offsets_expire_seven_days_after_the_last_member_and_their_commit() {
     assert_eq!(driver.fetch(0), Ok(7));
 
     driver.commit(commit([1], 8));
-    driver.advance(SWEEP_INTERVAL_MS);
+    driver.advance(PRUNE_INTERVAL_MS);
     assert_eq!((driver.fetch(0), driver.fetch(1)), (Ok(-1), Ok(8)));
 
     driver.advance(OFFSET_RETENTION_MS);

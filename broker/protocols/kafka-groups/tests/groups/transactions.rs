@@ -436,9 +436,8 @@ fn sizes_timeouts_permissions_and_the_format_are_checked() {
         assert_eq!(driver.stage(offset_request(producer, 7)), Err(error));
     }
     assert_eq!(driver.add(producer, &[1]), [Err(TopicAuthorizationFailed)]);
-    driver.format = Format::V3;
+    driver.account.denied = Some("x");
     assert_eq!(driver.init(None), Err(TransactionalIdAuthorizationFailed));
-    assert_eq!(transaction_subject("shop-a.b-7"), "$KAFKA.transaction.shop.a%2Eb.7");
 }
 
 #[test]

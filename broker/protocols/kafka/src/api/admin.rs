@@ -68,8 +68,10 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     }
     let partitions =
         partition_count(new.partitions.unwrap_or_else(|| server.settings.load().default_partitions), 1)?;
-    let (replicas, servers) =
-        (new.replicas.unwrap_or_else(|| server.default_replicas()), server.cluster_size());
+    let (replicas, servers) = (
+        new.replicas.unwrap_or_else(|| server.default_replicas()),
+        server.jetstream.nodes.cluster_size() as i64,
+    );
     if !(1..=servers).contains(&replicas) {
         return Err(Refusal::new(
             Code::InvalidReplicationFactor,
@@ -81,15 +83,14 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     let config = topic_config::new_stream(&stream, partitions, replicas as i32, &new.configs)
         .map_err(configs::invalid)?;
     if !new.is_dry_run {
-        let request = topic_config::request(&config, &Metadata::new(), level(user));
+        let mut request = topic_config::request(&config, &Metadata::new(), feature_level(user));
+        if new.replicas.or(server.settings.load().default_replicas).is_none() {
+            request.num_replicas = server.jetstream.nodes.replicas_to_request();
+        }
         user.call_until(&call::stream_create(&request), new.deadline).await?;
         report_unmet(user, name, &config, &StreamConfig::default());
     }
     Ok(config)
-}
-
-fn level(user: &User) -> FeatureLevel {
-    user.server.jetstream.nodes.meta().read(|meta| meta.level())
 }
 
 fn partition_count(count: i64, least: u32) -> Result<u32, Refusal> {
@@ -253,7 +254,7 @@ pub(super) async fn update(
     change(&mut config)?;
     levee_protocol::topic::check(&config).map_err(|error| configs::invalid(error.description))?;
     if !is_dry_run {
-        let request = topic_config::request(&config, &stored.metadata, level(user));
+        let request = topic_config::request(&config, &stored.metadata, feature_level(user));
         user.call_until(&call::stream_update(&request), deadline).await?;
         report_unmet(user, topic, &config, &stored);
     }
@@ -274,4 +275,8 @@ fn report_unmet(user: &User, topic: &str, config: &StreamConfig, before: &Stream
              refused: raise max_payload"
         );
     }
+}
+
+fn feature_level(user: &User) -> FeatureLevel {
+    user.server.jetstream.nodes.meta().read(|meta| meta.level())
 }

@@ -110,7 +110,8 @@ fn describe_one(user: &User, resource: &DescribeConfigsResource) -> Result<Vec<D
 
 async fn change(
     user: &User,
-    (kind, name): (i8, &str),
+    kind: i8,
+    name: &str,
     is_dry_run: bool,
     edit: impl FnOnce(&mut Configs) -> Result<(), String>,
 ) -> Result<(), Refusal> {
@@ -140,7 +141,7 @@ pub(super) async fn alter(user: &User, request: AlterConfigsRequest) -> AlterCon
         };
         let (kind, name) = (resource.resource_type, resource.resource_name);
         let (code, message) =
-            Refusal::fields(&change(user, (kind, &name), request.validate_only, replace).await);
+            Refusal::fields(&change(user, kind, &name, request.validate_only, replace).await);
         let result = alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(kind)
             .with_resource_name(name);
@@ -157,8 +158,7 @@ pub(super) async fn alter_incrementally(
     for resource in request.resources {
         let edit = |configs: &mut Configs| resource.configs.iter().try_for_each(|one| operate(configs, one));
         let (kind, name) = (resource.resource_type, resource.resource_name);
-        let (code, message) =
-            Refusal::fields(&change(user, (kind, &name), request.validate_only, edit).await);
+        let (code, message) = Refusal::fields(&change(user, kind, &name, request.validate_only, edit).await);
         let result = incremental_alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(kind)
             .with_resource_name(name);

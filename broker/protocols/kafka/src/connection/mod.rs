@@ -8,7 +8,6 @@ mod unread;
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
@@ -33,7 +32,7 @@ use crate::api::produce::Producer;
 use crate::error::Code;
 use crate::server::Server;
 use crate::user::User;
-use crate::{Settings, api, brokers, monitoring};
+use crate::{Settings, api, brokers};
 
 /// The socket is not read while this many Produce requests, or bytes of their records, await their responses.
 const IN_FLIGHT_MAX: usize = 128;
@@ -116,15 +115,10 @@ async fn run(
     client: &mut Client<Settings>,
     mut frames: Frames,
 ) -> Result<std::convert::Infallible, Closed> {
-    server.is_used.store(true, Ordering::Relaxed);
-    let is_registered = brokers::registered(&server.jetstream).await;
-    if let Some(cause) = monitoring::missing_level(&server) {
-        return Err(Closed::because(CloseReason::ProtocolViolation, cause));
-    }
-    if !is_registered {
+    if !brokers::registered(&server.jetstream).await {
         return Err(Closed::because(
             CloseReason::ProtocolViolation,
-            "this server is not a member of the cluster",
+            "this server is not a member of the cluster, or the cluster is not ready",
         ));
     }
     let first = Box::pin(login::run(client, &mut frames)).await?;

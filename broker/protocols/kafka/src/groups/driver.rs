@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use kafka_protocol::messages::OffsetCommitRequest;
 use kafka_protocol::protocol::Message as _;
-use levee_kafka_groups::{Access, Caller, Coordinator, Decision, Effects, Format, Request, Response};
+use levee_kafka_groups::{Access, Caller, Coordinator, Decision, Effects, Request, Response};
 use levee_kafka_wire::report::GroupDetail;
 use levee_kafka_wire::request::Header;
 use levee_protocol::api::{ApiError, code};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_replica::log::Log;
 use levee_runtime::{clock, tasks};
@@ -107,8 +106,6 @@ async fn coordinate(
         if is_lag_due || reads_offsets || (!calls.is_empty() && catalog.is_outdated(server)) {
             catalog.refresh(server, &account.name).await;
         }
-        let level = server.jetstream.nodes.meta().read(|meta| meta.level());
-        coordinator.set_format(if level < FeatureLevel::V4 { Format::V3 } else { Format::V4 });
         coordinator
             .set_transaction_timeout_max(server.settings.load().max_transaction_timeout.as_millis() as i32);
         let has_transactions = calls.iter().any(Call::is_transactional);

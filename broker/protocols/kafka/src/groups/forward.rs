@@ -15,7 +15,6 @@ use levee_cluster::calls;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_kafka_groups::Request;
 use levee_kafka_wire::request::{self, Body, Header};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::permission::{Grant, Permissions, PublishGrant, Responses};
 use levee_protocol::subject::Filter;
@@ -88,16 +87,6 @@ impl Rights {
     }
 }
 
-/// Whether the coordinator is on a server of an earlier release, to which clients must go themselves.
-pub(super) fn is_unsupported(user: &User) -> bool {
-    let jetstream = &user.server.jetstream;
-    let directory = jetstream.server.directory();
-    (directory.group(&user.account.name, GROUPS_STREAM))
-        .and_then(|group| directory.ready_leader(group))
-        .and_then(|leader| jetstream.nodes.peers().connection(leader))
-        .is_some_and(|connection| connection.level < FeatureLevel::V7)
-}
-
 /// The coordinator's reply. `None` if it cannot be reached, and for the requests of members and producers, which follow
 /// the coordinator themselves.
 pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Request) -> Option<Reply> {
@@ -113,7 +102,7 @@ pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Reque
     let (jetstream, account) = (&user.server.jetstream, &user.account);
     let (directory, peers) = (jetstream.server.directory(), jetstream.nodes.peers());
     let group = directory.group(&account.name, GROUPS_STREAM)?;
-    let leader = directory.ready_leader(group).filter(|node| peers.supports(*node, FeatureLevel::V7))?;
+    let leader = directory.ready_leader(group).filter(|node| peers.levels(*node).is_some())?;
     let call = async {
         let _permit = account.groups.forwards.0.acquire().await.ok()?;
         let forwarded = Forwarded {

@@ -113,7 +113,7 @@ impl Progress<'_> {
         let (start, end) = self.log?;
         let next = self.committed.unwrap_or(start).clamp(start.min(end), end);
         let (next, end) = (next.cast_unsigned(), end.cast_unsigned());
-        Some(end - next - self.lineage.map_or(0, |lineage| gap::skipped(lineage, end, (next, end))))
+        Some(end - next - self.lineage.map_or(0, |lineage| gap::skipped(lineage, end, next, end)))
     }
 }
 

@@ -33,9 +33,7 @@ use kafka_protocol::protocol::StrBytes;
 use levee_kafka_groups::{Access as _, Request, Response};
 use levee_kafka_wire::report;
 use levee_kafka_wire::request::Header;
-use levee_protocol::api::code;
 use levee_protocol::api::site::Role;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_reports::problemz::Problem;
@@ -169,8 +167,6 @@ async fn fetch_offsets(user: &Arc<User>, header: &Header, request: &Request) -> 
             if let Some(response) = ask(&queue, call).await {
                 return encode(header, &response);
             }
-        } else if forward::is_unsupported(user) {
-            return encode(header, &refusal(header, request));
         } else if let Some(reply) = forward::to_coordinator(user, header, request).await {
             return Ok(reply);
         }
@@ -241,7 +237,7 @@ pub(crate) async fn find_coordinator(
     let check = |key: &str| match request.key_type {
         GROUP if user.may_use_group(key) => Ok(()),
         GROUP => Err(Code::GroupAuthorizationFailed.into()),
-        TRANSACTION => user.require_transaction(key).and_then(|()| require_transactions(&user.server)),
+        TRANSACTION => user.require_transaction(key),
         _ => Err(Code::InvalidRequest.into()),
     };
     let found = if keys.iter().any(|key| check(key).is_ok()) {
@@ -274,19 +270,6 @@ pub(crate) async fn find_coordinator(
         .with_node_id(node_id)
         .with_host(host)
         .with_port(port)
-}
-
-fn require_transactions(server: &Server) -> Result<(), Refusal> {
-    let level = server
-        .jetstream
-        .nodes
-        .meta()
-        .read(|meta| meta.require_level("a Kafka transaction", FeatureLevel::V4));
-    level.map_err(|error| match error.err_code {
-        code::NOT_AVAILABLE => Refusal::new(Code::CoordinatorNotAvailable, error.description),
-        // Clients fail at once on this code, and retry most others.
-        _ => Refusal::new(Code::TransactionalIdAuthorizationFailed, error.description),
-    })
 }
 
 async fn locate(user: &User) -> Result<Broker, String> {

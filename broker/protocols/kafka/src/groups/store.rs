@@ -1,6 +1,7 @@
 //! The stream of an account's groups, which keeps one message per group, committed offset and transactional id.
 
 use levee_kafka_groups::{Coordinator, Write};
+use levee_protocol::api::replicas::REPLICAS_DEFAULT;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, DiscardPolicy, RetentionPolicy, StreamConfig, call};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
@@ -60,11 +61,12 @@ pub(super) async fn find_or_create(user: &User) -> Result<GroupId, String> {
             return Err(format!("this site only stands by; connect to site {site}"));
         }
         // Groups must outlast a server even if topics have one replica by default.
-        let config = groups_stream(server.default_replicas().max(if server.cluster_size() < 3 {
-            1
+        let of_topics = server.default_replicas() as i32;
+        let config = groups_stream(if of_topics > REPLICAS_DEFAULT {
+            of_topics
         } else {
-            3
-        }) as i32);
+            server.jetstream.nodes.replicas_to_request()
+        });
         if let Err(refusal) = user.call(&call::stream_create(&config)).await
             && !matches!(refusal.code, Code::TopicAlreadyExists | Code::RequestTimedOut)
         {

@@ -14,6 +14,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{GROUPS_STREAM, partition_name};
 use levee_protocol::transaction::{OpenTransaction, TransactionId, Verdict};
 use levee_replica::log::{self, Log};
+use levee_runtime::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::driver::Call;
@@ -24,13 +25,12 @@ use crate::topics::stream_name;
 
 /// Shorter than a connection's memory of a batch, so that the next batch cannot overtake one that has waited this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Of one transaction.
 const CONCURRENT_PARTITIONS: usize = 256;
 const ORPHAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Most transactions end sooner, and are not checked for being orphans.
-const SUSPECT_AGE: Nanos = Nanos::from_secs(2);
+const CANDIDATE_AGE: Nanos = Nanos::from_secs(2);
 
 /// The names of these two travel between servers.
 #[derive(Deserialize, Serialize)]
@@ -146,7 +146,7 @@ async fn deliver_to(
     partition: i32,
 ) {
     let Ok(stream) = stream_name(topic) else { return };
-    let mut pause = RETRY_PAUSE_MIN;
+    let mut backoff = BACKOFF;
     loop {
         if let Some(group) = server.group(account, &stream, partition) {
             let ended =
@@ -165,8 +165,7 @@ async fn deliver_to(
         } else if is_deleted(server, account, &stream, partition).await {
             return;
         }
-        tokio::time::sleep(pause).await;
-        pause = RETRY_PAUSE_MAX.min(2 * pause);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -179,7 +178,7 @@ async fn is_deleted(server: &Server, account: &AccountName, stream: &str, partit
 }
 
 /// Open transactions, each with the question to its coordinator and the partitions that list it.
-type Suspects = BTreeMap<TransactionId, (Resolve, Vec<GroupId>)>;
+type Candidates = BTreeMap<TransactionId, (Resolve, Vec<GroupId>)>;
 
 /// Ends the transactions of this server's partitions that their coordinator has lost, because its stream was restored, promoted or
 /// deleted. The partitions' leaders do this, since an account without that stream has no coordinator. They also have those
@@ -187,19 +186,20 @@ type Suspects = BTreeMap<TransactionId, (Resolve, Vec<GroupId>)>;
 pub(crate) async fn end_orphans(server: Arc<Server>) {
     loop {
         tokio::time::sleep(ORPHAN_INTERVAL).await;
-        let suspects = suspects(&server);
-        join_all(suspects.iter().map(|(account, suspects)| end_orphans_of(&server, account, suspects))).await;
+        let candidates = candidates(&server);
+        join_all(candidates.iter().map(|(account, candidates)| end_orphans_of(&server, account, candidates)))
+            .await;
     }
 }
 
-fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
+fn candidates(server: &Server) -> BTreeMap<AccountName, Candidates> {
     let (host, now) = (&server.jetstream.host, server.jetstream.server.clock().now());
-    let mut found = BTreeMap::<AccountName, Suspects>::new();
+    let mut found = BTreeMap::<AccountName, Candidates>::new();
     for replica in host.replicas().all() {
         let stream = replica.assignment();
         let Some(log) = Log::open(host, stream.group) else { continue };
         let mut open = log.open_transactions();
-        open.retain(|open| !open.is_aborted && now.since(Timestamp(open.opened_at)) > SUSPECT_AGE);
+        open.retain(|open| !open.is_aborted && now.since(Timestamp(open.opened_at)) > CANDIDATE_AGE);
         if open.is_empty() || !store::is_writable(&log) {
             continue;
         }
@@ -224,8 +224,8 @@ fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
 }
 
 /// Failures are left to the next round.
-async fn end_orphans_of(server: &Server, account: &AccountName, suspects: &Suspects) {
-    for (id, (request, groups)) in suspects {
+async fn end_orphans_of(server: &Server, account: &AccountName, candidates: &Candidates) {
+    for (id, (request, groups)) in candidates {
         let Ok(verdict) = resolve(server, account, request.clone()).await else { return };
         if let Some(verdict) = verdict {
             let end = |group: &GroupId| log::end_transaction(&server.jetstream.host, *group, *id, verdict);

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
@@ -60,9 +59,7 @@ impl Connection {
         if self.session.has_journal() && self.is_persistent() {
             return self.session.append(&self.account.store, changes).await;
         }
-        let wants_journal =
-            self.burst.is_active() && (self.account.store.parts.level)() >= Some(FeatureLevel::V3);
-        self.rewrite_record(if wants_journal { Journal::New } else { Journal::None }).await
+        self.rewrite_record(if self.burst.is_active() { Journal::New } else { Journal::None }).await
     }
 
     /// Stores all subscriptions, if the session outlives its connection.

@@ -1,8 +1,7 @@
 //! The publishes that must be stored before their subscribers get them, and whatever follows those.
 //!
 //! A held message passes three queues, in each of which it may wait for writes. It skips a queue that is empty and has no write for
-//! it, so nothing overtakes it. A message that is [refused](crate::refusal) gets no further, unless only an importer's stream
-//! has refused it.
+//! it, so nothing overtakes it. A message that is [refused](crate::refusal) gets no further.
 //!
 //! | queue | write | why it comes first |
 //! |---|---|---|
@@ -14,6 +13,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use levee_frontend::client::Reservation;
 use levee_protocol::api::PubAck;
 use levee_router::local_client::{Request, Response};
@@ -160,9 +160,6 @@ impl Connection {
             match outcome {
                 Some(Ok(())) if at == STREAMS => self.account.request_failure.clear(),
                 Some(Err(error)) => match Refusal::of(&error) {
-                    Some(refusal) if matches!(&entry, Entry::Confirm(stream, _) if stream.is_importer) => {
-                        self.report(&refusal);
-                    }
                     Some(refusal) => self.held.refusals[at] = Some(refusal),
                     // With QoS 0 a stream may miss a message.
                     None if matches!(entry, Entry::Confirm(_, 0)) => {}
@@ -213,12 +210,13 @@ impl Connection {
 
     #[inline]
     fn stage_from(&mut self, first: usize, request: Option<Request>, then: Then) {
+        let kept_bytes = if let Then::Keep(original, _) = &then { original.payload.len() } else { 0 };
         match self.held.queues[first..].iter_mut().find(|queue| !queue.is_empty()) {
             Some(queue) => {
-                let bytes = request.as_ref().map_or(0, |request| request.payload.len());
+                let bytes = kept_bytes + request.as_ref().map_or(0, |request| request.payload.len());
                 queue.stage_sized(None, Entry::Write(request, then), bytes);
             }
-            None => self.writes.stage(request, then),
+            None => self.writes.stage_sized(request, then, kept_bytes),
         }
     }
 
@@ -228,7 +226,12 @@ impl Connection {
             Next::AwaitRelease(id) => Some(self.session.state_write(&id.to_string(), Vec::new())),
             Next::Publish(_) => None,
         };
-        if Flags::parse(&publish.message.header).qos > 0 {
+        let Message { subject, header, payload, .. } = &publish.message;
+        let qos = Flags::parse(header).qos;
+        if let Some(original) = self.original(qos, subject, || Bytes::copy_from_slice(payload)) {
+            self.stage_from(first, None, Then::Keep(original, refusal.cause.clone()));
+        }
+        if qos > 0 {
             self.stage_from(first, deletion, Then::Refuse(refusal.code));
         }
     }

@@ -6,6 +6,7 @@
 //! | this one | the loop, its timers, and the end of the connection |
 //! | [`handshake`] | CONNECT |
 //! | [`receive`], [`held`] | the client's publishes; those that are stored before they are routed |
+//! | [`refused`] | the publishes that can never be stored |
 //! | [`subscribe`] | SUBSCRIBE and UNSUBSCRIBE |
 //! | [`burst`] | many of them in a row |
 //! | [`retained`] | the retained messages that a subscription brings |
@@ -19,6 +20,7 @@ mod handshake;
 mod held;
 mod output;
 mod receive;
+mod refused;
 mod retained;
 mod shared;
 mod subscribe;
@@ -46,6 +48,7 @@ use self::feed::Feed;
 use self::held::Held;
 use self::output::Output;
 use self::receive::Inbound;
+use self::refused::Original;
 use self::retained::RetainedReads;
 use crate::account::{Account, Accounts, Membership};
 use crate::confirm::check_stored;
@@ -58,7 +61,7 @@ use crate::store::StoreError;
 use crate::subscriptions::Subscriptions;
 use crate::window::Window;
 use crate::writes::Writes;
-use crate::{monitoring, sweep};
+use crate::{monitoring, reaper};
 
 const READ_MIN: usize = 512;
 const READ_MAX: usize = 256 << 10;
@@ -109,7 +112,10 @@ enum Then {
     /// The write stores a message with this QoS, so a refusal ends only that message.
     Stored {
         qos: u8,
+        original: Option<Box<Original>>,
     },
+    /// A message is refused for this cause, and is kept before anything else is acknowledged.
+    Keep(Box<Original>, String),
     /// The next acknowledgment gets this reason code.
     Refuse(u8),
     /// A released QoS 2 message is stored, and the session can drop it.
@@ -162,7 +168,7 @@ impl Connection {
                     !input.is_empty()
                 }
             };
-            self.complete_writes().map_err(|error| self.account.failed(error))?;
+            self.complete_writes().await.map_err(|error| self.account.failed(error))?;
             let has_output = self.deliver().await?;
             self.pull_shared();
             self.extend_ack_wait();
@@ -332,31 +338,50 @@ impl Connection {
         self.session.record.expiry_secs > 0
     }
 
-    fn complete_writes(&mut self) -> Result<(), StoreError> {
+    async fn complete_writes(&mut self) -> Result<(), StoreError> {
         self.advance_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
-            match outcome.map(|response| check_stored(response).map_err(StoreError::from)) {
-                Some(Ok(())) if matches!(then, Then::Send(_)) => self.account.request_failure.clear(),
-                Some(Err(error)) => {
-                    let (Then::Stored { qos }, Some(refusal)) = (&then, Refusal::of(&error)) else {
-                        // Nothing may follow a failed write. The client repeats what is not acknowledged.
-                        (self.held, self.writes) = (Held::new(), Writes::new());
-                        return Err(error);
-                    };
-                    self.report(&refusal);
-                    self.inbound.refusal = (*qos > 0).then_some(refusal.code);
-                }
-                Some(Ok(())) | None => {}
-            }
-            match then {
-                Then::Nothing | Then::Stored { .. } => {}
-                Then::Refuse(code) => self.inbound.refusal = Some(code),
-                Then::Send(ack) => self.send_ack(ack),
-                Then::Complete(id) => self.complete_release(id),
-                Then::SendHeld => self.output.saved(),
+            let outcome = outcome.map(|response| check_stored(response).map_err(StoreError::from));
+            let completed = match self.complete_write(outcome, then) {
+                Ok(Some((original, cause))) => Box::pin(self.keep(&original, &cause)).await,
+                other => other.map(drop),
+            };
+            if completed.is_err() {
+                // Nothing may follow a failed write. The client repeats what is not acknowledged.
+                (self.held, self.writes) = (Held::new(), Writes::new());
+                return completed;
             }
         }
         Ok(())
+    }
+
+    /// Returns the message that has to be kept, if one is refused, and the cause.
+    fn complete_write(
+        &mut self,
+        outcome: Option<Result<(), StoreError>>,
+        then: Then,
+    ) -> Result<Option<(Box<Original>, String)>, StoreError> {
+        match outcome {
+            Some(Ok(())) if matches!(then, Then::Send(_)) => self.account.request_failure.clear(),
+            Some(Err(error)) => {
+                let (Then::Stored { qos, original }, Some(refusal)) = (then, Refusal::of(&error)) else {
+                    return Err(error);
+                };
+                self.report(&refusal);
+                self.inbound.refusal = (qos > 0).then_some(refusal.code);
+                return Ok(original.map(|original| (original, refusal.cause)));
+            }
+            Some(Ok(())) | None => {}
+        }
+        match then {
+            Then::Nothing | Then::Stored { .. } => {}
+            Then::Keep(original, cause) => return Ok(Some((original, cause))),
+            Then::Refuse(code) => self.inbound.refusal = Some(code),
+            Then::Send(ack) => self.send_ack(ack),
+            Then::Complete(id) => self.complete_release(id),
+            Then::SendHeld => self.output.saved(),
+        }
+        Ok(None)
     }
 
     fn stage_window(&mut self, then: Then) {
@@ -399,7 +424,7 @@ impl Connection {
                 }
             };
             timeout_at(due, done).await.map_err(|_| StoreError::timed_out())?;
-            self.complete_writes()?;
+            self.complete_writes().await?;
         }
     }
 
@@ -455,7 +480,7 @@ impl Connection {
         drop(feed);
         session.record.disconnect(account.store.now());
         match session.advance(&account.store).await {
-            Ok(()) => sweep::schedule(&account, session),
+            Ok(()) => reaper::schedule(&account, session),
             Err(error) => {
                 tracing::debug!("failed to save the MQTT session of {:?}: {error}", session.record.client_id);
                 // The server or site that took the session has the will.

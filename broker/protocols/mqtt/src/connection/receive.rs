@@ -1,14 +1,15 @@
 //! Hot path: the client's publishes. Each goes to the router at once, and is acknowledged when all of its writes are
-//! committed. Retained messages and those for a bus are the exceptions: they are [held](super::held) until they are stored.
+//! committed. Retained messages and those for a stream are the exceptions: they are [held](super::held) until they are stored.
 //!
 //! With QoS 2, a session that outlives its connection stores the message under its packet id before PUBREC, publishes it at
 //! PUBREL, and deletes it before PUBCOMP. If a server dies between the last two, the next one publishes it again with the
 //! same message id, and the stream drops the duplicate. Any other session publishes at once, and only remembers the
-//! packet id. A bus gets the message before PUBREC in either case, because PUBCOMP cannot carry a refusal.
+//! packet id. A stream gets the message before PUBREC in either case, because PUBCOMP cannot carry a refusal.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
+use bytes::Bytes;
 use levee_frontend::client::{Offered, Wait};
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;
@@ -16,14 +17,14 @@ use levee_router::local_client::Request;
 use prost::Message as _;
 
 use super::held::{HeldPublish, Next};
+use super::refused::Skipped;
 use super::{Connection, Then};
 use crate::ending::Ending;
 use crate::frontend::Client;
 use crate::headers::{self, Flags};
 use crate::message::{self, Message};
-use crate::packet::publish::{Oversized, Property, Publish};
+use crate::packet::publish::{Property, Publish};
 use crate::packet::{Ack, Frame, Version, kind, reason};
-use crate::refusal::Refusal;
 use crate::topic;
 
 /// Unacknowledged publishes that an MQTT 5 client may have.
@@ -41,7 +42,7 @@ pub(super) struct Inbound {
     unreleased_bytes: usize,
     /// The reason code of the next PUBACK or PUBREC, if a stream has refused its message.
     pub(super) refusal: Option<u8>,
-    oversized: Option<Oversized>,
+    pub(super) skipped: Option<Box<Skipped>>,
     message_ids: u64,
     buffers: Buffers,
 }
@@ -91,7 +92,7 @@ impl Connection {
             if publish.qos == 0 {
                 return Err(ending);
             }
-            self.refuse_oversized(publish.qos, publish.id, bytes);
+            self.refuse_oversized(publish.qos, publish.id, message);
         } else if publish.qos == 2 {
             self.on_qos2(publish.id, message, &flags)?;
         } else {
@@ -102,45 +103,6 @@ impl Connection {
         }
         self.inbound.buffers = buffers;
         Ok(())
-    }
-
-    /// Begins to skip the packet that [`Frame::first`] has refused, if the client would otherwise repeat it for ever. An MQTT 5
-    /// client knows the limit, and the standard demands its disconnection. Returns false if more input is needed first.
-    pub(super) fn begin_skip(&mut self, input: &[u8], refusal: Ending) -> Result<bool, Ending> {
-        if self.version == Version::V5 {
-            return Err(refusal);
-        }
-        self.inbound.oversized = Oversized::parse(input, refusal)?;
-        Ok(self.inbound.oversized.is_some())
-    }
-
-    /// Removes what belongs to a skipped packet from the input.
-    #[inline]
-    pub(super) fn skip(&mut self, input: &mut &[u8]) {
-        let Some(packet) = &mut self.inbound.oversized else { return };
-        let count = packet.unread.min(input.len());
-        *input = &input[count..];
-        packet.unread -= count;
-        if let Some(Oversized { qos, id, payload_bytes, .. }) =
-            self.inbound.oversized.take_if(|packet| packet.unread == 0)
-        {
-            self.refuse_oversized(qos, id, payload_bytes);
-        }
-    }
-
-    #[cold]
-    fn refuse_oversized(&mut self, qos: u8, id: u16, bytes: usize) {
-        let refusal = Refusal::over_max_payload(bytes, self.client.limits().max_payload);
-        self.report(&refusal);
-        let kind = if qos == 1 { kind::PUBACK } else { kind::PUBREC };
-        self.stage(None, Then::Send(Ack { kind, id, code: refusal.code }));
-    }
-
-    /// Notifies the operator of a dropped message.
-    pub(super) fn report(&self, refusal: &Refusal) {
-        let (account, client_id) = (&self.account, &self.session.record.client_id);
-        account.metrics.refused.increment(1);
-        account.refusal.record(&account.store.account, client_id, &refusal.cause);
     }
 
     /// Fills `buffers` with the NATS form of a publish.
@@ -217,7 +179,8 @@ impl Connection {
             let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
             let message = MessageRef { subject: self.client.destination(), ..message };
             for write in message::writes(message, &id, self.account.store.now()) {
-                self.writes.stage(Some(write), Then::Stored { qos: flags.qos });
+                let original = self.original(flags.qos, message.subject, || write.payload.clone());
+                self.writes.stage(Some(write), Then::Stored { qos: flags.qos, original });
             }
         }
     }
@@ -239,7 +202,7 @@ impl Connection {
     }
 
     /// With an id, a write that is in flight when its stream's leader dies is sent again, and stored once.
-    fn next_message_id(&mut self) -> String {
+    pub(super) fn next_message_id(&mut self) -> String {
         self.inbound.message_ids += 1;
         format!("{}.{}.{}", self.account.server, self.session.record.connection, self.inbound.message_ids)
     }
@@ -291,7 +254,8 @@ impl Connection {
     fn store_unreleased(&mut self, id: u16, message: &Message, session_write: Option<Request>) {
         let streams = self.client.confirming_streams(&message.subject);
         if streams.is_empty() {
-            return self.stage(session_write, Then::Stored { qos: 2 });
+            let original = self.original(2, &message.subject, || Bytes::copy_from_slice(&message.payload));
+            return self.stage(session_write, Then::Stored { qos: 2, original });
         }
         let (message, next) = (message.clone(), Next::AwaitRelease(id));
         self.hold(HeldPublish { message, session_write, streams, retained_write: None, next });

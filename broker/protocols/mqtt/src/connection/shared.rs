@@ -104,7 +104,7 @@ impl Memberships {
 
     pub(super) fn on_status(&mut self, number: u64, status: &Received) {
         if let Some(member) = self.members.get_mut(&number)
-            && member.puller().is_some_and(|puller| puller.on_status(status) == Verdict::Suspect)
+            && member.puller().is_some_and(|puller| puller.on_status(status) == Verdict::Stale)
         {
             member.check_at.get_or_insert_with(clock::monotonic);
         }

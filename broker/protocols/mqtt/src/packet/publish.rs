@@ -88,8 +88,9 @@ pub(crate) struct Oversized {
 }
 
 impl Oversized {
-    /// Reads the start of a packet that [`Frame::first`] has refused with `refusal`. `None` until its packet id has arrived.
-    pub(crate) fn parse(input: &[u8], refusal: Ending) -> Result<Option<Self>, Ending> {
+    /// Reads the start of a packet that [`Frame::first`] has refused with `refusal`. Also returns its topic. `None` until its
+    /// packet id has arrived.
+    pub(crate) fn parse(input: &[u8], refusal: Ending) -> Result<Option<(Self, &[u8])>, Ending> {
         let mut reader = ByteReader::new(input);
         let (Some(flags @ kind::PUBLISH..=kind::PUBLISH_LAST), Some(len)) = (reader.u8(), reader.variable())
         else {
@@ -100,7 +101,7 @@ impl Oversized {
         let Some(topic) = reader.binary() else { return Ok(None) };
         let Some(id) = reader.u16_be() else { return Ok(None) };
         let payload_bytes = len.checked_sub(topic.len() + 4).filter(|_| id != 0).ok_or(refusal)?;
-        Ok(Some(Self { qos, id, payload_bytes, unread }))
+        Ok(Some((Self { qos, id, payload_bytes, unread }, topic)))
     }
 }
 

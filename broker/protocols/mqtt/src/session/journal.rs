@@ -29,7 +29,6 @@ pub(crate) struct Changes {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Journal {
     None,
-    /// Needs feature level 3: a server of an earlier release would resume the session without it.
     New,
 }
 

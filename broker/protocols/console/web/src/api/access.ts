@@ -8,7 +8,7 @@ export function readRefusal(session: Session, account?: string): string | undefi
   if (session.access === "anonymous")
     return session.login ? "Log in to do this." : (session.notice ?? "This needs a login.");
   if (account !== undefined && account !== session.account)
-    return session.granted_accounts?.includes(account)
+    return session.granted_accounts.includes(account)
       ? `Switch to the account ${visible(account)} to do this.`
       : `This needs a user of the account ${visible(account)}.`;
   return undefined;
@@ -26,10 +26,10 @@ export function isInSystemAccount({ account, system_account }: Session): boolean
 
 /** The account in which an operator acts by a grant. */
 export function grantedAccount({ account, granted_accounts }: Session): string | undefined {
-  return granted_accounts?.find((granted) => granted === account);
+  return granted_accounts.find((granted) => granted === account);
 }
 
 /** The `account` parameter of a link. The user's own is left out, unless it can switch. */
 export function accountParam(session: Session, account: string): string | undefined {
-  return account === session.account && !session.granted_accounts?.length ? undefined : account;
+  return account === session.account && !session.granted_accounts.length ? undefined : account;
 }

@@ -9,7 +9,7 @@ export interface List<Item> {
   items: Item[];
   /** The server left out the items beyond its limit. */
   partial?: boolean;
-  /** Streams and partitions without a leader, whose items may be missing. */
+  /** Streams and partitions that are down or out of reach, whose items may be missing. */
   unavailable?: string[];
 }
 
@@ -35,15 +35,17 @@ export async function find<Item>(
   params: Params,
   isWanted: (item: Item) => boolean,
   signal?: AbortSignal,
-): Promise<Item | null> {
+): Promise<Item | "unknown" | null> {
   for (let offset = 0; ; offset += LIST_LIMIT_MAX) {
-    const { total, items } = await get<List<Item>>(
-      route,
-      { ...params, offset, limit: LIST_LIMIT_MAX },
-      signal,
-    );
+    const {
+      total,
+      items,
+      unavailable = [],
+    } = await get<List<Item>>(route, { ...params, offset, limit: LIST_LIMIT_MAX }, signal);
     const found = items.find(isWanted);
-    if (found || offset + LIST_LIMIT_MAX >= total) return found ?? null;
+    if (found) return found;
+    if (offset + LIST_LIMIT_MAX < total) continue;
+    return unavailable.length > 0 ? "unknown" : null;
   }
 }
 

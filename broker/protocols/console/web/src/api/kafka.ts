@@ -33,7 +33,9 @@ export interface Group {
   lag: Record<string, Int>;
 }
 
-export function sum(values: Int[]): number {
+/** Unknown if nothing was reported, or if one of the values is. */
+export function sum(values: (Int | null)[]): number | undefined {
+  if (values.length === 0 || values.includes(null)) return undefined;
   return values.reduce<number>((total, value) => total + Number(value), 0);
 }
 

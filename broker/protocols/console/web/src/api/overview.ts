@@ -61,7 +61,6 @@ export interface OverviewReport {
   meta_leader: string | null;
   problems: Problem[];
   problems_total: number;
-  /** A server of an earlier release sends none. */
-  stream_conditions?: { working: number; at_risk: number; down: number };
+  stream_conditions: { working: number; at_risk: number; down: number };
   servers: Server[];
 }

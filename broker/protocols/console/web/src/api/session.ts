@@ -12,9 +12,9 @@ export interface Session {
   user: string | null;
   /** The account in which the pages act. The server sends the user's own. */
   account: string | null;
-  /** The user's own account, if that is the system account. A server of an earlier release sends neither. */
-  system_account?: string | null;
-  granted_accounts?: string[];
+  /** The user's own account, if that is the system account. */
+  system_account: string | null;
+  granted_accounts: string[];
   operator: boolean;
   may_disconnect: boolean;
   login: boolean;
@@ -23,8 +23,7 @@ export interface Session {
   cluster: string | null;
   version: string;
   default_replicas: number;
-  /** A server of an earlier release sends none. */
-  options?: Record<"stream" | "consumer", OptionDefinition[]>;
+  options: Record<"stream" | "consumer", OptionDefinition[]>;
   client_port: number;
   gateway: { port: number; tls: boolean } | null;
 }
@@ -74,13 +73,13 @@ export async function logIn(credentials: Credentials): Promise<void> {
 export function switchAccount(account: string): void {
   const current = session.value;
   if (!current?.system_account) return;
-  if (account !== current.system_account && !current.granted_accounts?.includes(account)) return;
+  if (account !== current.system_account && !current.granted_accounts.includes(account)) return;
   chooseAccount(account);
   show({ ...current, account: current.system_account });
 }
 
 function show(document: Session): void {
-  const next = { ...document, account: pickAccount(document.account, document.granted_accounts ?? []) };
+  const next = { ...document, account: pickAccount(document.account, document.granted_accounts) };
   if (JSON.stringify(next) !== JSON.stringify(session.value)) session.set(next);
 }
 

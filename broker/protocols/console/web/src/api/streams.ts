@@ -79,8 +79,7 @@ export interface Stream {
     error?: string;
   } | null;
   rate: number | null;
-  /** A server of an earlier release sends none. */
-  condition?: Condition;
+  condition: Condition;
   problems: string[];
   /** Only a partitioned stream has these, and a list leaves out the partitions. */
   partition_count?: number;
@@ -125,7 +124,8 @@ export interface Consumer {
   paused?: boolean;
   /** Its sequences are the sums of those in the partitions. */
   spanning: boolean;
-  lag: Int;
+  /** Null if that is not known, such as while its stream is down. */
+  lag: Int | null;
   lag_seconds: number | null;
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
   /** Since its leader's server started. Recent ones are listed as a problem. */

@@ -62,7 +62,7 @@ export function TopBar() {
 }
 
 function Identity({
-  session: { access, user, account, system_account, granted_accounts = [], login, notice },
+  session: { access, user, account, system_account, granted_accounts, login, notice },
 }: {
   session: Session;
 }) {

@@ -9,7 +9,7 @@ export function InOtherAccounts({ what, children }: { what: string; children?: C
   return (
     <div class="card">
       <Empty title={`${what} belong to other accounts`}>
-        {granted_accounts?.length ? (
+        {granted_accounts.length ? (
           "Select an account at the top of the page."
         ) : (
           <>

@@ -44,7 +44,8 @@ export function PagedList<Row>({
       {query.data?.partial && <Notice tone="info">{partialNote}</Notice>}
       {unavailable.length > 0 && (
         <Notice tone="warn">
-          The list may be incomplete, because there is no leader for <Text value={unavailable.join(", ")} />.
+          The list may be incomplete, because these streams are unavailable:{" "}
+          <Text value={unavailable.join(", ")} />.
         </Notice>
       )}
       <Loaded query={query}>
@@ -54,6 +55,8 @@ export function PagedList<Row>({
               <Table {...table} rows={items} sortedBy={sort} />
               <Pager total={total} />
             </>
+          ) : unavailable.length > 0 ? (
+            <Empty title="Unknown" />
           ) : search ? (
             <Empty title={`Nothing matches “${search}”`} />
           ) : (

@@ -97,7 +97,7 @@ export function fieldSettings(
 
 /** Finds the title of an option in the server's table. */
 export function useOptionLabel(scope: "stream" | "consumer"): (key: string) => string | undefined {
-  const options: OptionDefinition[] = useSession().options?.[scope] ?? [];
+  const options: OptionDefinition[] = useSession().options[scope];
   return (wanted) => options.find(({ key }) => key === wanted)?.label;
 }
 

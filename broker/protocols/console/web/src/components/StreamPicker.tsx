@@ -42,7 +42,7 @@ export function StreamPicker({ label, kind, link, details = SUBJECTS, tabs, empt
       cell: (stream) =>
         stream.account === account ? (
           <Clipped value={nameOf(stream)} href={link(nameOf(stream))} />
-        ) : granted_accounts?.includes(stream.account) ? (
+        ) : granted_accounts.includes(stream.account) ? (
           <Clipped
             value={`${nameOf(stream)} (in ${stream.account})`}
             href={link(nameOf(stream)) + queryString({ account: stream.account })}

@@ -37,19 +37,20 @@ function fieldOf<C extends Config>({
   choices,
   meaning,
 }: OptionDefinition): ConfigField<C> {
-  const unset = key === KEEP ? "once an option changes" : "not set";
   return {
     label,
     hint: meaning,
     placeholder: values,
-    options: choices ? { "": unset, ...Object.fromEntries(choices.map((word) => [word, word])) } : undefined,
+    options: choices
+      ? { "": "not set", ...Object.fromEntries(choices.map((word) => [word, word])) }
+      : undefined,
     show: ({ metadata }) => metadata?.[key] ?? "",
     read: (text, { metadata }) =>
       ({ metadata: { ...metadata, [key]: text.trim() || undefined } }) as Partial<C>,
   };
 }
 
-/** The request that creates `config`, so that an application's update keeps its options. */
+/** The request that creates `config`. */
 export function creation<C extends Config>(config: C): C {
   return { ...config, metadata: requested({}, {}, config.metadata ?? {}) };
 }
@@ -65,11 +66,9 @@ function requested(latest: Metadata, before: Metadata, after: Metadata): Metadat
   const changed = Object.keys({ ...before, ...after }).filter(
     (key) => key.startsWith(PREFIX) && before[key] !== after[key],
   );
-  // A standby has the key from its origin, and a cluster lacks it until its upgrade is finalized.
-  const canKeep = metadata[STANDBY] !== "true" && definitions("stream").some(({ key }) => key === KEEP);
-  if (canKeep && changed.length > 0 && !changed.includes(KEEP)) metadata[KEEP] = "true";
-  // The server would keep an option that is only left out.
-  if (latest[KEEP] === "true" || metadata[KEEP] === "true") for (const key of changed) metadata[key] ??= "";
+  // The server would keep an option that is only left out. One of 0.7.0 takes an empty value only beside KEEP.
+  for (const key of changed) metadata[key] ??= "";
+  if (changed.length > 0) metadata[KEEP] ??= "";
   return metadata;
 }
 
@@ -82,5 +81,5 @@ export function lostProtection(scope: Scope, before: Config, after: Config): str
 }
 
 function definitions(scope: Scope): OptionDefinition[] {
-  return session.value?.options?.[scope] ?? [];
+  return session.value?.options[scope] ?? [];
 }

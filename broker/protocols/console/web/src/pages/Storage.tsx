@@ -19,7 +19,6 @@ const POLL_MS = 5_000;
 
 interface Backup {
   now: string;
-  recorded: boolean;
   last: string | null;
 }
 
@@ -57,8 +56,7 @@ export function Storage() {
   );
 }
 
-function Backups({ backup: { now, recorded, last } }: { backup: Backup }) {
-  if (!recorded) return <Empty title="Backups are recorded from feature level 3 on" />;
+function Backups({ backup: { now, last } }: { backup: Backup }) {
   if (last === null)
     return (
       <Empty title="No backup of all accounts has been made">

@@ -26,7 +26,7 @@ export function ConsumerDetail({ stream, name }: { stream: string; name: string 
       signal,
     ),
   );
-  const consumer = query.data;
+  const consumer = query.data === "unknown" ? null : query.data;
   return (
     <Page
       title={name}
@@ -36,10 +36,12 @@ export function ConsumerDetail({ stream, name }: { stream: string; name: string 
     >
       <Loaded query={query}>
         {(consumer) =>
-          consumer ? (
+          consumer === "unknown" ? (
+            <Empty title="Unknown">The stream is unavailable, so its consumers are unknown.</Empty>
+          ) : consumer ? (
             <Details consumer={consumer} />
           ) : (
-            <Empty title="Not found">The stream has no such consumer, or it has no leader.</Empty>
+            <Empty title="Not found">The stream has no such consumer.</Empty>
           )
         }
       </Loaded>
@@ -96,7 +98,7 @@ function Details({ consumer }: { consumer: Consumer }) {
       <HeldBack stream={stream_name} />
       <Figures
         entries={[
-          ["Lag", count(consumer.lag)],
+          ["Lag", count(consumer.lag ?? undefined)],
           ["Lag in time", seconds(consumer.lag_seconds ?? undefined)],
           ["Undelivered", count(consumer.num_pending)],
           ["Unacknowledged", count(consumer.num_ack_pending)],
@@ -132,7 +134,10 @@ function Details({ consumer }: { consumer: Consumer }) {
               ["Oldest unacknowledged", <OldestUnacked key="oldest" consumer={consumer} />],
               !consumer.spanning && ["Delivered up to", position(consumer.delivered)],
               !consumer.spanning && ["Acknowledged up to", position(consumer.ack_floor)],
-              !config.deliver_subject && ["Waiting pull requests", count(consumer.num_waiting)],
+              !config.deliver_subject && [
+                "Waiting pull requests",
+                consumer.lag === null ? NONE : count(consumer.num_waiting),
+              ],
               consumer.paused && ["Paused until", <Time key="until" value={config.pause_until} />],
               ["Created", <Time key="created" value={consumer.created} />],
             ]}

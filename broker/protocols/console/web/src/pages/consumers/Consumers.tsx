@@ -50,7 +50,7 @@ function ConsumerList({ stream }: { stream: string | undefined }) {
         </div>
       ),
     },
-    { title: "Lag", kind: "number", sort: "-lag", cell: ({ lag }) => count(lag) },
+    { title: "Lag", kind: "number", sort: "-lag", cell: ({ lag }) => count(lag ?? undefined) },
     { title: "Lag in time", kind: "number", cell: ({ lag_seconds }) => seconds(lag_seconds ?? undefined) },
     {
       title: "Unacknowledged",

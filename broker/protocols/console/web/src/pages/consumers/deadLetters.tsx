@@ -16,7 +16,7 @@ export function deadLettersLink(session: Session, consumer: Consumer): string | 
   const mayRead =
     session.access === "anonymous" ||
     !readRefusal(session, account) ||
-    session.granted_accounts?.includes(account);
+    session.granted_accounts.includes(account);
   if (!losses?.dead_letters || !dead_letter_stream || !mayRead) return undefined;
   return href(["events", "dead", dead_letter_stream], {
     account: session.access === "anonymous" ? account : accountParam(session, account),

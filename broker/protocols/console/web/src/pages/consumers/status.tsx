@@ -40,6 +40,13 @@ function Progress({
   consumer: Consumer;
 }) {
   const ackLimit = config.max_ack_pending ?? 0;
+  if (lag === null) {
+    return (
+      <Badge tone="warn" title="The leader of its stream has not reported its progress.">
+        Unknown
+      </Badge>
+    );
+  }
   if (paused) return <Badge tone="info">Paused</Badge>;
   if (has_worker === false) {
     return (

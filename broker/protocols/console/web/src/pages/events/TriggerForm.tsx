@@ -62,10 +62,10 @@ const FIELDS: Field[] = [
   },
   {
     label: "During an outage",
-    options: { deadLetter: "Make dead letters", hold: "Hold the events" },
-    show: ({ delivery }) => delivery?.onOutage ?? "deadLetter",
+    options: { hold: "Hold the events", deadLetter: "Make dead letters" },
+    show: ({ delivery }) => delivery?.onOutage ?? "hold",
     read: (text, { delivery }) => ({
-      delivery: { ...delivery, onOutage: text === "hold" ? text : undefined },
+      delivery: { ...delivery, onOutage: text === "deadLetter" ? text : undefined },
     }),
   },
   {

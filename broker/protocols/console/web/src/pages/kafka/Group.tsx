@@ -3,6 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { get, post } from "../../api/client";
+import { sum } from "../../api/kafka";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
 import { Input, Select } from "../../components/Field";
@@ -101,7 +102,7 @@ function Details({ detail: { group, members, positions } }: { detail: Detail }) 
     <>
       <Figures
         entries={[
-          ["Lag", count(positions.reduce((sum, { lag }) => sum + Number(lag), 0))],
+          ["Lag", count(sum(positions.map(({ lag }) => lag)))],
           ["Members", count(members.length)],
           ["Partitions", count(positions.length)],
           ["Protocol", group.protocol],

@@ -89,8 +89,7 @@ export function TopicDetail({ name, view }: { name: string; view: string | undef
 }
 
 function Totals({ topic: { partitions, partition_count } }: { topic: Topic }) {
-  const total = (field: "records" | "bytes") =>
-    partitions.length > 0 ? sum(partitions.map((one) => one[field])) : undefined;
+  const total = (field: "records" | "bytes") => sum(partitions.map((one) => one[field]));
   const isPartial = partitions.length < partition_count;
   return (
     <Figures

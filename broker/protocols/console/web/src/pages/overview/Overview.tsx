@@ -66,7 +66,7 @@ function Totals({ report: { servers, meta_leader, scope, stream_conditions } }: 
     <Figures
       entries={[
         ["Servers online", `${servers.filter(({ online }) => online).length} of ${servers.length}`],
-        stream_conditions && [
+        [
           `Streams${here}`,
           <a key="streams" href={href(["streams"])}>
             {conditionSummary(stream_conditions)}
@@ -91,11 +91,7 @@ function Totals({ report: { servers, meta_leader, scope, stream_conditions } }: 
 }
 
 /** As in the last line of `levee status`. */
-function conditionSummary({
-  working,
-  at_risk,
-  down,
-}: NonNullable<OverviewReport["stream_conditions"]>): string {
+function conditionSummary({ working, at_risk, down }: OverviewReport["stream_conditions"]): string {
   const parts = [
     working > 0 && `${count(working)} working`,
     at_risk > 0 && `${count(at_risk)} at risk`,

@@ -165,8 +165,8 @@ function DrainDialog({ name }: { name: string }) {
         servers.
       </p>
       <p>
-        The server remains in the cluster. Give it the tag <code>!jetstream</code> first, or it may get new
-        replicas.
+        The server remains in the cluster, and gets no new replicas until you run{" "}
+        <code>levee server drain --undo</code> for it.
       </p>
     </FormDialog>
   );

@@ -14,6 +14,7 @@ function rows({ cluster }: Pick<Stream, "cluster">): Row[] {
   const leader: Row[] = cluster?.leader ? [{ name: cluster.leader, role: "Leader", tone: "info" }] : [];
   const followers = (cluster?.replicas ?? []).map((replica): Row => {
     if (replica.offline) return { ...replica, role: "Offline", tone: "bad" };
+    if (!cluster?.leader) return { ...replica, role: "Unknown", tone: "warn" };
     return replica.current
       ? { ...replica, role: "Current", tone: "neutral" }
       : { ...replica, role: "Behind", tone: "warn" };
@@ -45,7 +46,7 @@ const COLUMNS: Column<Row>[] = [
   {
     title: "Lag (entries)",
     kind: "number",
-    cell: ({ role, lag }) => (role === "Leader" ? NONE : count(lag ?? 0)),
+    cell: ({ role, lag }) => count(role === "Current" ? (lag ?? 0) : lag),
   },
   {
     title: "Last contact",

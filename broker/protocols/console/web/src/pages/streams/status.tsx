@@ -10,7 +10,6 @@ export function StreamStatus({
 }: {
   stream: Pick<Stream, "condition" | "problems">;
 }) {
-  if (!condition) return null;
   const title = problems.map(visible).join("\n");
   return (
     <span class="inline">

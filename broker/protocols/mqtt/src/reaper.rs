@@ -1,5 +1,5 @@
 //! Does for sessions what no connection is left to do: publishes delayed wills, deletes expired sessions, and disconnects
-//! the sessions of servers that are gone. Every server with clients of an account sweeps it; conditional writes let one
+//! the sessions of servers that are gone. Every server with clients of an account reaps them; conditional writes let one
 //! of them act.
 
 use std::collections::HashSet;
@@ -16,12 +16,12 @@ use crate::site;
 use crate::store::{SESSIONS, StoreError};
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// With many sessions, the pause after a sweep is this many times as long as its reads.
+/// With many sessions, the pause after a pass is this many times as long as its reads.
 const IDLE_FACTOR: u32 = 50;
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// What is due sooner than this gets a timer of its own, which is more punctual.
 const TIMER_MAX: Duration = Duration::from_secs(60);
-/// A timer keeps its session, with the will and the filters, in memory. An account's further sessions are left to the sweep.
+/// A timer keeps its session, with the will and the filters, in memory. An account's further sessions are left to the reaper.
 pub(crate) const TIMERS_MAX: usize = 256;
 const CONCURRENCY: usize = 64;
 
@@ -39,7 +39,7 @@ pub(crate) fn schedule(account: &Arc<Account>, mut session: Session) {
         let _permit = permit;
         while let Some(wait) = wait(&account, &session) {
             tokio::time::sleep(wait).await;
-            // The client has returned, or else a sweep retries.
+            // The client has returned, or else the reaper retries.
             if session.advance(&account.store).await.is_err() {
                 return;
             }
@@ -48,27 +48,27 @@ pub(crate) fn schedule(account: &Arc<Account>, mut session: Session) {
 }
 
 pub(crate) async fn run(account: Arc<Account>) {
-    let mut sweep =
-        Sweep { account, unreachable: HashSet::new(), unconfirmed: HashSet::new(), reading: Duration::ZERO };
+    let mut reaper =
+        Reaper { account, unreachable: HashSet::new(), unconfirmed: HashSet::new(), reading: Duration::ZERO };
     loop {
-        if let Err(error) = sweep.once().await {
-            tracing::debug!("failed to sweep the MQTT sessions of {}: {error}", sweep.account.store.account);
+        if let Err(error) = reaper.once().await {
+            tracing::debug!("failed to sweep the MQTT sessions of {}: {error}", reaper.account.store.account);
         }
-        tokio::time::sleep((IDLE_FACTOR * sweep.reading).clamp(INTERVAL, INTERVAL_MAX)).await;
+        tokio::time::sleep((IDLE_FACTOR * reaper.reading).clamp(INTERVAL, INTERVAL_MAX)).await;
     }
 }
 
-struct Sweep {
+struct Reaper {
     account: Arc<Account>,
-    /// The servers that the previous sweep could not reach. One is lost if the next can not either.
+    /// The servers that the previous pass could not reach. One is lost if the next can not either.
     unreachable: HashSet<String>,
-    /// The local connections that no record of the previous sweep named. A sweep can miss a record that is being replaced.
+    /// The local connections that no record of the previous pass named. A pass can miss a record that is being replaced.
     unconfirmed: HashSet<u64>,
-    /// The cost of the previous sweep, estimated from its fastest read so that a failover does not count.
+    /// The cost of the previous pass, estimated from its fastest read so that a failover does not count.
     reading: Duration,
 }
 
-impl Sweep {
+impl Reaper {
     async fn once(&mut self) -> Result<(), StoreError> {
         let account = &*self.account;
         let unreachable_before = std::mem::take(&mut self.unreachable);
@@ -108,7 +108,7 @@ impl Sweep {
                 due.push(session);
             }
             let advance = |mut session: Session| async move {
-                // The next sweep retries.
+                // The next pass retries.
                 let _ = session.advance(&account.store).await;
             };
             futures::stream::iter(due).for_each_concurrent(CONCURRENCY, advance).await;
