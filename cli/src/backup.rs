@@ -128,10 +128,10 @@ pub(crate) struct Restore {
     /// Delete the streams that exist before their replacements are filled, if there is no room for both.
     #[arg(long, requires = "overwrite")]
     delete_first: bool,
-    /// Skip the sequences that clients may have seen, also in streams that do not exist. Overwritten streams always do.
+    /// Skip the sequences that clients may have seen. This is the default.
     #[arg(long, conflicts_with = "rename")]
     leave_gap: bool,
-    /// Continue overwritten streams with the sequences after their backups. Restart their clients afterwards.
+    /// Continue with the sequences after the backup, instead of skipping those. Restart the clients afterwards.
     #[arg(long, conflicts_with = "leave_gap")]
     no_gap: bool,
     /// Restore a stream without the damaged parts of its backup, instead of leaving it out.
@@ -262,11 +262,7 @@ impl Restore {
             no_placement: self.no_placement,
             no_resources: self.no_resources,
             delete_first: self.delete_first,
-            gap: match (self.leave_gap, self.no_gap) {
-                (true, _) => restore::Gap::Always,
-                (_, true) => restore::Gap::Never,
-                _ => restore::Gap::WhenOverwriting,
-            },
+            no_gap: self.no_gap,
             skip_damaged: self.skip_damaged,
             yes: self.yes,
             dry_run: self.dry_run,
@@ -313,10 +309,6 @@ impl levee_backup::Progress for Bar {
         if !plan.plan.is_empty() {
             self.progress.note(&report::planned(plan));
         }
-    }
-
-    fn can_ask(&self) -> bool {
-        self.progress.can_ask()
     }
 
     fn ask(&self) -> bool {

@@ -116,7 +116,9 @@ impl Check {
         findings.extend(network::check(&config));
         findings.push(open_files(&config));
         findings.push(clock::check(&config));
-        findings.extend(config.missing_store_marker().map(|cause| Verdict::Failed.of("store", cause)));
+        let refusals =
+            config.missing_store_marker().into_iter().chain(levee_node::passed_over_store(&config));
+        findings.extend(refusals.map(|cause| Verdict::Failed.of("store", cause)));
         findings.extend(config.jetstream.iter().flat_map(disk::check));
         if let Some(settings) = &config.levee.tiering {
             findings.push(tiering::check(settings).await);

@@ -1,10 +1,11 @@
-//! The connection flags of commands that are NATS clients. Their names, variables and precedence are those of the `nats` CLI:
-//! a flag wins over its variable, and both win over the context.
+//! The connection flags of commands that are NATS clients. Their names and variables are those of the `nats` CLI.
+//! A flag wins over the context of `--context`, that wins over the variables, and those win over any other context.
 
 mod account;
 mod context;
 mod diagnosis;
 pub(crate) mod raw;
+pub(crate) mod variables;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

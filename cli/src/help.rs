@@ -74,7 +74,7 @@ const EXAMPLES: &[&str] = &[
     "levee option unset ORDERS sync_site",
     "levee rebalance --dry-run",
     "levee recover --dry-run",
-    "levee redrive DEAD --failed-consumer --filter dead.billing --dry-run",
+    "levee redrive DEAD --filter dead.billing --dry-run",
     "levee reload",
     "levee scrub ORDERS",
     "levee server drain n3",
@@ -105,8 +105,13 @@ const EXAMPLES: &[&str] = &[
 
 /// Parses the command line, or prints the help or the usage error and exits.
 pub(crate) fn parse(words: &[OsString]) -> Arguments {
-    let parsed =
-        command().try_get_matches_from(words).and_then(|matches| Arguments::from_arg_matches(&matches));
+    let parsed = command().try_get_matches_from(words).and_then(|mut matches| {
+        let overruled = connection::variables::overruled(&matches);
+        if !overruled.is_empty() {
+            matches = connection::variables::ignoring(command(), &overruled).try_get_matches_from(words)?;
+        }
+        Arguments::from_arg_matches(&matches)
+    });
     parsed.unwrap_or_else(|error| {
         match error.kind() {
             ErrorKind::DisplayHelp => print(&wrap(&error.to_string())),

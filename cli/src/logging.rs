@@ -131,7 +131,7 @@ fn file_writer(mut file: LogFile, config: Log) -> io::Result<Arc<Writer>> {
             && let Some(message) = file.rotate(now(&config))
         {
             let text = Text { message, ..Text::default() };
-            drop(file.write(&formatted(&config, std::process::id(), (INFO, module_path!()), &text, false)));
+            drop(file.write(&formatted(&config, std::process::id(), INFO, module_path!(), &text, false)));
         }
     })
 }
@@ -200,13 +200,8 @@ impl<S: Subscriber> Layer<S> for Lines {
         let mut text = Text::default();
         event.record(&mut text);
         let (metadata, output) = (event.metadata(), lock(&self.output));
-        let line = formatted(
-            &output.config,
-            self.pid,
-            (level_of(metadata), metadata.target()),
-            &text,
-            output.colors,
-        );
+        let line =
+            formatted(&output.config, self.pid, level_of(metadata), metadata.target(), &text, output.colors);
         let line = if output.config.file.is_none() { with_priority(*metadata.level(), line) } else { line };
         let writer = Arc::clone(&output.writer);
         drop(output);
@@ -214,13 +209,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     }
 }
 
-fn formatted(
-    config: &Log,
-    pid: u32,
-    (level, target): (LevelName, &str),
-    text: &Text,
-    colors: bool,
-) -> String {
+fn formatted(config: &Log, pid: u32, level: LevelName, target: &str, text: &Text, colors: bool) -> String {
     let time = config.time.then(|| now(config));
     match config.format {
         LogFormat::Text => line(pid, time, level, text, colors),

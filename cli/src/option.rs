@@ -3,11 +3,10 @@
 mod list;
 
 use std::fmt;
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
-use levee_client::Client;
+use levee_client::{Client, require_floor};
 use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, keeps};
@@ -17,7 +16,6 @@ use levee_protocol::api::options::{
 use levee_protocol::api::site::{SYNC_SITE_KEY, StatusRequest};
 use levee_protocol::api::stream_metadata::is_topic_config;
 use levee_protocol::api::{StreamConfig, call, leader_tags};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::topic::{PARTITIONS_KEY, configs};
 use serde_json::{Value, json};
@@ -35,8 +33,6 @@ pub(crate) enum Options {
     /// Without a stream, it shows the options that have a value, for all streams and consumers.
     List(list::List),
     /// Set options, and leave the others as they are.
-    ///
-    /// It also sets keep_options, so that an application that updates the stream or consumer does not remove them.
     Set {
         #[command(flatten)]
         owner: Owner,
@@ -46,13 +42,11 @@ pub(crate) enum Options {
         /// Show what would change, or why the server would refuse it. Change nothing.
         #[arg(long)]
         dry_run: bool,
-        /// Do not ask at a terminal before partitions are added.
+        /// Do not ask before partitions are added or compaction is turned on.
         #[arg(short, long)]
         yes: bool,
     },
     /// Remove options, and leave the others as they are.
-    ///
-    /// It also sets keep_options, unless you remove that.
     Unset {
         #[command(flatten)]
         owner: Owner,
@@ -195,17 +189,13 @@ async fn unset(owner: &Owner, names: &[String], mode: Mode) -> anyhow::Result<()
 }
 
 /// Sets the keys, and removes those with empty values.
-async fn change(owner: &Owner, client: &Client, mut changes: Metadata, mode: Mode) -> anyhow::Result<()> {
-    let level = feature_level(client).await?;
-    let can_keep = level >= Some(FeatureLevel::V5);
-    check_level(owner.scope(), &changes, level)?;
-    // Scripts have no terminal, and are not asked. The question comes first, so that the update is not based on an old read.
-    if changes.contains_key(PARTITIONS_KEY) && !mode.dry_run && !mode.yes && std::io::stdin().is_terminal() {
-        let (_, stored) = owner.read(client).await?;
-        if let Some(warning) = partitions_warning(&stored, &changes) {
-            confirm(&format!("{owner} {warning}\nContinue?"), false)?;
-        }
-    }
+async fn change(owner: &Owner, client: &Client, changes: Metadata, mode: Mode) -> anyhow::Result<()> {
+    check_floor(client).await?;
+    // The question comes first, so that the update is not based on an old read.
+    let (_, asked_about) = owner.read(client).await?;
+    let warnings: String =
+        irreversible(&asked_about, &changes).map(|warning| format!("{owner} {warning}\n")).collect();
+    confirm(&format!("{warnings}Continue?"), mode.yes || mode.dry_run || warnings.is_empty())?;
     let (mut config, stored) = owner.read(client).await?;
     let stream: Option<StreamConfig> =
         serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
@@ -214,16 +204,13 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata, mode: Mod
             changes.keys().all(|key| key == leader_tags::KEY),
             "{owner} is a standby, and takes all options but leader_tags from its origin; change them in site {site}"
         );
-    } else if !can_keep {
-        ensure!(!keeps(&changes), "keep_options needs feature level 5; run `levee upgrade finalize`");
-    } else if !keeps(&stored) {
-        changes.entry(KEEP_KEY.to_owned()).or_insert_with(|| "true".to_owned());
     }
     let mut request = stored.clone();
     request.extend(changes.clone());
-    if can_keep && keeps(&request) {
+    if keeps(&request) {
         // The server adds the other options, so a concurrent change of one of them is not undone.
         request.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || changes.contains_key(key));
+        kept_options::ask_to_merge(&mut request);
     } else {
         kept_options::remove_empty(&mut request);
         kept_options::name_removals(&mut request, &stored);
@@ -253,8 +240,8 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata, mode: Mod
         };
         print(&format!("{}\n", printable(&line)));
     }
-    if let Some(warning) = partitions_warning(&stored, &changes).filter(|_| mode.dry_run) {
-        eprintln!("{owner} {warning}");
+    if mode.dry_run {
+        eprint!("{warnings}");
     }
     let has_limits =
         stream.is_some_and(|stream| stream.max_age.0 > 0 || stream.max_bytes > 0 || stream.max_msgs > 0);
@@ -263,16 +250,20 @@ async fn change(owner: &Owner, client: &Client, mut changes: Metadata, mode: Mod
             "The stream's limits still remove old messages, even the last of a key. Change them with `nats stream edit`."
         );
     }
-    if !can_keep {
-        eprintln!(
-            "An update that omits an option still removes it. Set keep_options=true after `levee upgrade finalize`."
-        );
-    }
     Ok(())
 }
 
-/// The rest of a sentence about a stream, if the changes give it more partitions.
-pub(crate) fn partitions_warning(stored: &Metadata, changes: &Metadata) -> Option<String> {
+/// The rest of a sentence about a stream, for each change of its options that cannot be undone.
+pub(crate) fn irreversible(stored: &Metadata, changes: &Metadata) -> impl Iterator<Item = String> {
+    let compacts = |metadata: &Metadata| {
+        metadata.get(CLEANUP_POLICY_KEY).is_some_and(|all| configs::items(all).any(|one| one == "compact"))
+    };
+    let compaction = (compacts(changes) && !compacts(stored))
+        .then(|| "would be compacted, which removes all but the last message of each key.".to_owned());
+    partitions_warning(stored, changes).into_iter().chain(compaction)
+}
+
+fn partitions_warning(stored: &Metadata, changes: &Metadata) -> Option<String> {
     let count = |metadata: &Metadata| metadata.get(PARTITIONS_KEY)?.parse::<u32>().ok();
     let (before, after) = (count(stored).unwrap_or(1), count(changes)?);
     let effect = if before > 1 {
@@ -285,30 +276,13 @@ pub(crate) fn partitions_warning(stored: &Metadata, changes: &Metadata) -> Optio
     })
 }
 
-/// An older server would store a stream's key and ignore it.
-pub(crate) fn check_level(
-    scope: Scope,
-    changes: &Metadata,
-    level: Option<FeatureLevel>,
-) -> anyhow::Result<()> {
-    let added = changes.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(key, _)| scope.find(key));
-    for option in added.filter(|option| option.level > FeatureLevel::V5) {
-        let (name, needed) = (option.name(), option.level.0);
-        ensure!(
-            level >= Some(option.level),
-            "{name} needs feature level {needed}; run `levee upgrade finalize`"
-        );
-    }
-    Ok(())
-}
-
-/// The cluster's feature level, if its release reports that.
-pub(crate) async fn feature_level(client: &Client) -> anyhow::Result<Option<FeatureLevel>> {
-    // Of the responses that any account gets, only this one has the level. The offset skips all streams.
-    let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
+/// A cluster that is too old would store an option and ignore it.
+async fn check_floor(client: &Client) -> anyhow::Result<()> {
+    // Of the responses that any account gets, only this one has the level.
+    let request = StatusRequest::without_streams();
     let status =
         client.call(call::site_status(&request)).await.context("can not read the cluster's feature level")?;
-    Ok(status.feature_level)
+    Ok(require_floor(&status)?)
 }
 
 /// The option with this name or key.

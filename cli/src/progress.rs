@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, bail, ensure};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Time between two lines when stderr is not a terminal.
@@ -96,11 +96,9 @@ impl Progress {
 
     /// Asks about the notes. False if they were not shown, or there is no terminal.
     pub(crate) fn ask(&self, question: &str) -> bool {
-        self.can_ask() && self.bar.suspend(|| ask(question)).unwrap_or(false)
-    }
-
-    pub(crate) fn can_ask(&self) -> bool {
-        self.visibility == Visibility::Shown && std::io::stdin().is_terminal()
+        self.visibility == Visibility::Shown
+            && std::io::stdin().is_terminal()
+            && self.bar.suspend(|| ask(question)).unwrap_or(false)
     }
 
     /// Removes the bar and ends the plain lines. Notes are still printed.
@@ -131,16 +129,28 @@ impl Progress {
     }
 }
 
-/// Succeeds if `--yes` was given or the operator answers yes. Without a terminal, `--yes` is required.
-pub(crate) fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
-    if yes {
-        return Ok(());
+/// Prints what a command is about to do. With `--json`, stdout is reserved for the document, and only a question needs the text.
+pub(crate) fn show_plan(plan: &str, json: bool, will_ask: bool) {
+    if !json {
+        crate::table::print(plan);
+    } else if will_ask {
+        eprint!("{plan}");
     }
-    ensure!(
-        std::io::stdin().is_terminal(),
-        "nothing was changed: there is no terminal to ask for confirmation, so pass --yes"
-    );
-    ensure!(ask(question)?, "nothing was changed");
+}
+
+/// Comes before the first change of a command that removes data or cannot be undone. Succeeds if `--yes` was given or the operator
+/// answers yes.
+pub(crate) fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
+    if yes { Ok(()) } else { require_consent(question).context("nothing was changed") }
+}
+
+/// Succeeds only if the operator answers yes. The question is printed without a terminal too, so that a script's log has it.
+pub(crate) fn require_consent(question: &str) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() {
+        eprintln!("{question}");
+        bail!("there is no terminal to ask for confirmation, so pass --yes");
+    }
+    ensure!(ask(question)?, "it was not confirmed");
     Ok(())
 }
 

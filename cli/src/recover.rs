@@ -28,6 +28,9 @@ pub(crate) struct Recover {
     /// Show what would be lost, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Use the sequences of lost messages again, instead of skipping them. Restart the clients afterwards.
+    #[arg(long)]
+    no_gap: bool,
     /// Do not ask for confirmation.
     #[arg(short, long)]
     yes: bool,
@@ -53,16 +56,14 @@ impl Recover {
 
     async fn recover(&self) -> anyhow::Result<()> {
         let client = self.connection.client("levee recover").await?;
-        let plan = client.call(call::recover_plan()).await?;
-        if !self.json {
-            print(&report::plan(&plan));
-        }
+        let mut plan = client.call(call::recover_plan()).await?;
+        // A server of 0.7.0 would refuse the key.
+        let no_gap = self.no_gap && plan.leaves_gaps;
+        plan.leaves_gaps &= !no_gap;
+        progress::show_plan(&report::plan(&plan), self.json, !self.yes && !self.dry_run);
         if !self.dry_run {
-            if self.json && !self.yes {
-                eprint!("{}", report::plan(&plan));
-            }
             progress::confirm("Recover the cluster? This can't be undone.", self.yes)?;
-            let request = RecoveryRequest { servers: plan.servers.clone() };
+            let request = RecoveryRequest { servers: plan.servers.clone(), no_gap };
             let status = client.call(call::recover_start(&request)).await?;
             self.follow(&client, status).await?;
         }

@@ -49,7 +49,7 @@ impl Reload {
                 );
                 print("Reloaded.\n");
             }
-            // After an upgrade of the package, the new unit must still reload the old server.
+            // The server could not open its socket.
             None => {
                 ensure!(
                     handles_hangup(pid) != Some(false),

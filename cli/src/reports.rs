@@ -47,8 +47,8 @@ async fn collect(
     {
         if message.status == Some(StatusCode::NO_RESPONDERS) {
             bail!(
-                "no server responds to $SYS.REQ.SERVER: connect as a user of the system account, or upgrade the server. If \
-                 NATS_USER is set, it overrides the user of a context"
+                "no server responds to $SYS.REQ.SERVER: connect as a user of the system account. If \
+                 NATS_USER is set, it overrides the user of a context that --context does not name"
             );
         }
         let Response { server, data, .. } = response(&message.payload)?;

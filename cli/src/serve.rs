@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use levee_config::{
     Addresses, Config, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget, Source,
 };
-use levee_node::{Node, Stopped, unmigrated_streams};
+use levee_node::{Node, Stopped, passed_over_store};
 use levee_runtime::tasks::Stop;
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
@@ -27,9 +27,9 @@ use crate::{help, protocols, runtime, systemd};
 /// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Name {
-    /// `levee serve`: streams are on, in `./levee-data`.
+    /// `levee serve`: without a file, JetStream is on.
     Levee,
-    /// `nats-server`: its defaults to the letter.
+    /// `nats-server`: JetStream is off unless it is enabled.
     NatsServer,
 }
 
@@ -109,8 +109,11 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
 /// `-t`. Startup warnings are errors here, as in nats-server.
 fn check(program: &str, config: &Config) -> anyhow::Result<()> {
     // nats-server accepts such a file, so the exit status stays as it is.
-    for message in config.notes.iter().cloned().chain(unmigrated_streams(config)) {
+    for message in &config.notes {
         eprintln!("{program}: {message}");
+    }
+    if let Some(reason) = passed_over_store(config) {
+        bail!("{reason}");
     }
     if !config.warnings.is_empty() {
         bail!("{}", config.warnings.join("\n"));
@@ -131,9 +134,6 @@ fn announce(name: Name, config: &Config) {
     }
     for note in config.notes.iter().chain(&config.open_ports()) {
         tracing::warn!("{note}");
-    }
-    if config.jetstream.as_ref().is_some_and(|jetstream| jetstream.store_dir.is_none()) {
-        tracing::warn!("Temporary storage directory used, data could be lost on system reboot");
     }
 }
 
@@ -438,13 +438,9 @@ fn find_other_process(program: &str) -> anyhow::Result<i32> {
 }
 
 pub(crate) fn usage(name: Name) -> String {
-    let (command, streams, store) = match name {
-        Name::Levee => {
-            ("levee serve", "-js=false                     Turn JetStream off (default: on)", "./levee-data")
-        }
-        Name::NatsServer => {
-            ("nats-server", "-js, --jetstream              Enable JetStream functionality", "<tmp>/nats")
-        }
+    let (command, streams) = match name {
+        Name::Levee => ("levee serve", "on without -c"),
+        Name::NatsServer => ("nats-server", "off"),
     };
     format!(
         "Usage: {command} [options]
@@ -474,8 +470,8 @@ Logging Options:
     -DV                              Debug and trace
 
 JetStream Options:
-    {streams}
-    -sd, --store_dir <dir>           Set the storage directory (default: {store})
+    -js, --jetstream                 Enable JetStream (default: {streams})
+    -sd, --store_dir <dir>           Set the storage directory (default: ~/.local/state/levee)
 
 Authorization Options:
         --user <user>                User required for connections

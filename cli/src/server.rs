@@ -28,12 +28,24 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Server {
     /// Move a server's replicas to other servers. It stays in the cluster.
     ///
-    /// Give it the tag `!jetstream` first, or it may get new replicas. Fails if some replicas have no other server to go to.
-    Drain(Target),
+    /// It gets no new replicas until the drain is undone. Fails if some replicas have no other server to go to.
+    Drain {
+        #[command(flatten)]
+        target: Target,
+        /// Let a drained server get replicas again.
+        #[arg(long, conflicts_with = "dry_run")]
+        undo: bool,
+    },
     /// Remove a server from the cluster permanently, whether it is lost or still running.
     ///
     /// A running server hands over its replicas and exits. It can return only with an empty store directory.
-    Remove(Target),
+    Remove {
+        #[command(flatten)]
+        target: Target,
+        /// Remove it although it has the only copy of a stream.
+        #[arg(long)]
+        lose_streams: bool,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -75,8 +87,9 @@ struct Outcome {
 impl Server {
     pub(crate) fn run(self) -> ExitCode {
         match self {
-            Self::Drain(target) => crate::run("server drain", target.drain()),
-            Self::Remove(target) => crate::run("server remove", target.remove()),
+            Self::Drain { target, undo: false } => crate::run("server drain", target.drain()),
+            Self::Drain { target, undo: true } => crate::run("server drain", target.undo_drain()),
+            Self::Remove { target, lose_streams } => crate::run("server remove", target.remove(lose_streams)),
         }
     }
 }
@@ -92,10 +105,16 @@ impl Target {
         }
         self.change(&client, call::server_evacuate(&self.peer()), &format!("Move the replicas off {name}?"))
             .await?;
-        let remaining = self.load(&client).await?.replicas;
+        let ServerLoad { replicas: remaining, drained, .. } = self.load(&client).await?;
         outcome.remaining_replicas = Some(remaining);
         let moved = count(outcome.replicas.saturating_sub(remaining), "replica");
-        self.finish(&outcome, &format!("{} {moved}.\n", if self.no_wait { "Moving" } else { "Moved" }))?;
+        let verb = if self.no_wait { "Moving" } else { "Moved" };
+        let state = if drained {
+            format!("{name} gets no new ones until `levee server drain {name} --undo`.")
+        } else {
+            format!("{name} may get new ones, because the upgrade is not finalized.")
+        };
+        self.finish(&outcome, &format!("{verb} {moved}. {state}\n"))?;
         ensure!(
             remaining == 0,
             "{name} keeps {}: no other server matches their placement and lacks a replica, or their streams have no quorum",
@@ -104,7 +123,22 @@ impl Target {
         Ok(())
     }
 
-    async fn remove(&self) -> anyhow::Result<()> {
+    async fn undo_drain(&self) -> anyhow::Result<()> {
+        let client = self.connection.client("levee server drain").await?;
+        let (load, name) = (self.load(&client).await?, printable(&self.name));
+        if !load.drained {
+            return self.finish(&self.outcome(load), &format!("{name} is not drained.\n"));
+        }
+        let response =
+            client.call(call::server_evacuate(&ServerPeerRequest { undo: true, ..self.peer() })).await;
+        response.map_err(|error| explain_unavailable(error, "the cluster has no meta leader"))?;
+        self.finish(
+            &self.outcome(load),
+            &format!("{name} gets replicas again. `levee rebalance` moves some to it.\n"),
+        )
+    }
+
+    async fn remove(&self, lose_streams: bool) -> anyhow::Result<()> {
         let client = self.connection.client("levee server remove").await?;
         let mut outcome = self.outcome(self.load(&client).await?);
         let builds = client.call(call::upgrade_status()).await?.servers;
@@ -117,8 +151,8 @@ impl Target {
         if !outcome.online && unreplicated > 0 {
             self.show(&format!(
                 "Without it there is no quorum for {} with fewer than three replicas, and removing it does not change that.\n\
-                 Those with one replica lose their messages: delete them and restore a backup. Those with two need `levee recover`.\n\
-                 `levee status` lists them.\n",
+                 Those with one replica lose their messages, which needs --lose-streams: delete them and restore a backup.\n\
+                 Those with two need `levee recover`. `levee status` lists them.\n",
                 count(unreplicated as u64, "stream")
             ));
         }
@@ -126,7 +160,8 @@ impl Target {
             return self.finish(&outcome, "");
         }
         let question = format!("Remove {name}? It can never rejoin with its store directory.");
-        self.change(&client, call::server_remove(&self.peer()), &question).await?;
+        let request = ServerPeerRequest { lose_streams, ..self.peer() };
+        self.change(&client, call::server_remove(&request), &question).await?;
         self.finish(&outcome, &format!("Removed {name}. A replacement needs an empty store directory.\n"))
     }
 
@@ -153,13 +188,8 @@ impl Target {
         }
     }
 
-    /// With `--json`, stdout is reserved for the document, and only a prompt needs the text.
     fn show(&self, text: &str) {
-        if !self.json {
-            print(text);
-        } else if !self.yes && !self.dry_run {
-            eprint!("{text}");
-        }
+        progress::show_plan(text, self.json, !self.yes && !self.dry_run);
     }
 
     fn finish(&self, outcome: &Outcome, text: &str) -> anyhow::Result<()> {

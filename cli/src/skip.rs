@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::api_error::explain_unavailable;
 use crate::connection::AccountConnection;
-use crate::progress::confirm;
+use crate::progress::{confirm, show_plan};
 
 /// Remove the messages of a stream of which neither a replica nor the object store has a good copy.
 ///
@@ -70,13 +70,9 @@ impl Skip {
 
     async fn skip_in(&self, client: &Client, stream: &str) -> anyhow::Result<SkipResponse> {
         let mut response = Self::request(client, stream, &SkipRequest::default()).await?;
-        if !self.json {
-            print!("{}", Self::describe(stream, &response));
-        }
-        if !self.dry_run && !response.lost.is_empty() {
-            if self.json && !self.yes {
-                eprint!("{}", Self::describe(stream, &response));
-            }
+        let removes = !self.dry_run && !response.lost.is_empty();
+        show_plan(&Self::describe(stream, &response), self.json, removes && !self.yes);
+        if removes {
             confirm("Remove these messages permanently?", self.yes)?;
             response = Self::request(client, stream, &SkipRequest { confirmed: response.lost }).await?;
             match (self.json, response.skipped) {

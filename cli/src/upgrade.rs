@@ -2,21 +2,19 @@
 
 mod hazards;
 
-use std::collections::VecDeque;
 use std::fmt::Write as _;
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
-use async_nats::ServerAddr;
-use levee_client::{Client, Error};
-use levee_protocol::api::upgrade::{ServerBuild, UpgradeStatus};
-use levee_protocol::api::{Call, call};
+use anyhow::ensure;
+use levee_client::Client;
+use levee_protocol::api::call;
+use levee_protocol::api::upgrade::{AutoFinalize, ServerBuild, UpgradeStatus};
+use levee_protocol::time::Timestamp;
 use tokio::time::Instant;
 
 use crate::connection::{Connection, duration};
-use crate::progress::ask;
+use crate::progress::confirm;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -27,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum Upgrade {
     /// Show each server's version, the feature level, and whether the next server may be restarted.
     Status(Status),
-    /// Raise the feature level once all servers are upgraded. After this, no server can be rolled back.
+    /// Raise the feature level now, instead of a day after the last server was upgraded. After this, no server can be rolled back.
     Finalize(Finalize),
 }
 
@@ -47,7 +45,7 @@ pub(crate) struct Status {
 pub(crate) struct Finalize {
     #[command(flatten)]
     connection: Connection,
-    /// Do not ask for confirmation on a terminal.
+    /// Do not ask for confirmation. Required without a terminal.
     #[arg(short, long)]
     yes: bool,
     /// Print JSON.
@@ -103,19 +101,19 @@ impl Status {
 
 impl Finalize {
     async fn run(&self) -> anyhow::Result<()> {
-        // Checked here first: a meta leader that runs the first release would not respond at all.
+        // Checked here too: a meta leader of the previous release sees nothing left to do.
         let (client, status) = fetch_status(&self.connection).await?;
         ensure!(
             status.finalize_blockers.is_empty(),
             "nothing was changed: {}",
             status.finalize_blockers.join("; ")
         );
-        if status.level < status.latest_level && !self.yes && std::io::stdin().is_terminal() {
-            ensure!(confirm(&status)?, "nothing was changed");
-        }
-        let done = call_if_supported(&client, call::upgrade_finalize())
-            .await?
-            .context("the server was rolled back")?;
+        let question = format!(
+            "Raise the feature level from {} to {}? No server can be rolled back afterwards.",
+            status.level, status.latest_level
+        );
+        confirm(&question, self.yes || status.level >= status.latest_level)?;
+        let done = client.call(call::upgrade_finalize()).await?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&done)?);
         } else if done.previous_level < done.level {
@@ -127,47 +125,10 @@ impl Finalize {
     }
 }
 
-fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
-    ask(&format!(
-        "Raise the feature level from {} to {}? No server can be rolled back afterwards.",
-        status.level, status.latest_level
-    ))
-}
-
-/// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
-/// servers that it advertises are tried too.
 async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
-    let mut known = connection.servers()?;
-    let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();
-    let (mut has_first_release, mut failure) = (false, None);
-    while let Some(server) = untried.pop_front() {
-        let response = async {
-            let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
-            let status = call_if_supported(&client, call::upgrade_status()).await?;
-            anyhow::Ok((client, status))
-        };
-        match response.await {
-            Ok((client, Some(status))) => return Ok((client, with_newer_servers(status))),
-            Ok((client, None)) => {
-                has_first_release = true;
-                for url in client.nats().server_info().connect_urls {
-                    let advertised = format!("{}://{url}", server.scheme()).parse();
-                    if let Some(advertised) = advertised.ok().filter(|server| !known.contains(server)) {
-                        untried.push_back(ServerAddr::clone(&advertised));
-                        known.push(advertised);
-                    }
-                }
-            }
-            Err(error) => failure = Some(error),
-        }
-    }
-    Err(match failure {
-        Some(error) if !has_first_release => error,
-        Some(error) => error.context("no upgraded server responds"),
-        None => anyhow!(
-            "no server supports this command yet: upgrade one server first, when /healthz is 200 on all of them"
-        ),
-    })
+    let client = connection.client("levee upgrade").await?;
+    let status = client.call(call::upgrade_status()).await?;
+    Ok((client, with_newer_servers(status)))
 }
 
 /// A server knows only its own newest level. While others support a higher one, it would call the upgrade finalized, or
@@ -180,14 +141,6 @@ fn with_newer_servers(mut status: UpgradeStatus) -> UpgradeStatus {
         status.latest_level = newest;
     }
     status
-}
-
-/// `None` if the server does not have the endpoint.
-async fn call_if_supported<R>(client: &Client, call: Call<R>) -> Result<Option<R>, Error> {
-    match client.call(call).await {
-        Err(Error::NoResponders) => Ok(None),
-        response => response.map(Some),
-    }
 }
 
 fn report(status: &UpgradeStatus) -> String {
@@ -205,6 +158,15 @@ fn report(status: &UpgradeStatus) -> String {
         "done".to_owned()
     };
     let _ = writeln!(text, "Finalize: {}", verdict(&status.finalize_blockers, &ready));
+    let AutoFinalize { finalizes_at, waits_for } = &status.automatic;
+    let time = finalizes_at.map(|at| Timestamp(at.0 - at.0 % 1_000_000_000));
+    match (time, waits_for.join("\n  ")) {
+        (None, reasons) if reasons.is_empty() => Ok(()),
+        (None, reasons) => writeln!(text, "Finalizes by itself: not yet\n  {reasons}"),
+        (Some(time), reasons) if reasons.is_empty() => writeln!(text, "Finalizes by itself: at {time}"),
+        (Some(time), reasons) => writeln!(text, "Finalizes by itself: not before {time}\n  {reasons}"),
+    }
+    .ok();
     text
 }
 

@@ -76,13 +76,14 @@ impl Cluster {
     /// Finds out what the user is. A step that fails for want of a leader is retried for `wait`.
     pub async fn new(client: Client, wait: Duration) -> Result<Self, Error> {
         let prefix = client.prefix().to_owned();
-        let named =
-            prefix.strip_prefix("$JS.").and_then(|rest| rest.split_once('.')).map(|(domain, _)| domain);
-        let connected = named.map(str::to_owned).or_else(|| client.nats().server_info().domain);
-        let mut cluster = Self::over(Arc::new(client), prefix, wait).await?;
-        // The third release does not tell its domain with its contents.
-        if cluster.api.domain.is_empty() {
-            cluster.api.domain = connected.unwrap_or_default();
+        let has_domain = prefix == call::DEFAULT_PREFIX && client.nats().server_info().domain.is_some();
+        let cluster = Self::over(Arc::new(client), prefix, wait).await?;
+        // Without the domain, a backup would miss that streams feed each other.
+        if has_domain && cluster.api.domain.is_empty() {
+            return Err(Error::Refused(
+                "the server is too old for this version's backups; use the `levee backup` of its own release"
+                    .to_owned(),
+            ));
         }
         Ok(cluster)
     }
@@ -91,7 +92,7 @@ impl Cluster {
     pub async fn over(transport: Arc<dyn Transport>, prefix: String, wait: Duration) -> Result<Self, Error> {
         let api = Api { transport, prefix, wait, domain: String::new() };
         let (domain, own) = match api.probe(call::backup_contents()).await {
-            // An ordinary account without JetStream is refused, or gets no response from an earlier release.
+            // An ordinary account without JetStream is refused.
             Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
                 (api.probe(call::backup_accounts()).await?.domain, None)
             }

@@ -294,16 +294,16 @@ impl Run<'_> {
         let streams: Vec<&str> =
             contents.streams.iter().map(String::as_str).filter(|one| !is_excluded(one)).collect();
         let mut cuts = AccountCuts::default();
-        self.cut_all((name, &api), &streams, checkpoints, &mut cuts).await?;
+        self.cut_all(name, &api, &streams, checkpoints, &mut cuts).await?;
         // A stream that has grown since it was listed would be restored without its new partitions.
         let added = added_partitions(&cuts, contents);
         let added: Vec<&str> = added.iter().map(String::as_str).filter(|one| !is_excluded(one)).collect();
-        self.cut_all((name, &api), &added, checkpoints, &mut cuts).await?;
+        self.cut_all(name, &api, &added, checkpoints, &mut cuts).await?;
         let flow = Flow::of(&api.domain, &cuts.nodes, &resources);
         let fed = flow.levels().into_iter().filter(|(_, level)| *level > 0);
         for wave in waves(fed, |(_, level)| *level) {
             let again: Vec<&str> = wave.into_iter().map(|(name, _)| name).collect();
-            self.cut_all((name, &api), &again, checkpoints, &mut cuts).await?;
+            self.cut_all(name, &api, &again, checkpoints, &mut cuts).await?;
         }
         for (stream, reason) in cuts.failed {
             left_out.push(Omission::new(name, &stream, reason));
@@ -346,7 +346,8 @@ impl Run<'_> {
 
     async fn cut_all(
         &self,
-        (account, api): (&str, &Api),
+        account: &str,
+        api: &Api,
         streams: &[&str],
         checkpoints: &BTreeMap<&str, StreamIndex>,
         cuts: &mut AccountCuts,
@@ -395,12 +396,7 @@ impl Run<'_> {
             index => index?,
         };
         let (messages, bytes, config) = (index.head.messages, index.head.bytes, index.config()?);
-        let entry = StreamEntry {
-            name,
-            index: self.repository.put_shared(&index.to_stored()).await?,
-            messages,
-            bytes,
-        };
+        let entry = StreamEntry { name, index: self.repository.put_shared(&index).await?, messages, bytes };
         Ok(Some((entry, Node { config, dead_letters: index.dead_letters })))
     }
 

@@ -26,11 +26,14 @@ pub(crate) struct Beginning {
 impl<'a> Cut<'a> {
     /// Begins the cut `id`, which ends the earlier one of the same `reader`.
     pub(crate) async fn begin(
-        (api, stream): (&'a Api, &'a str),
-        (reader, id): (String, u64),
+        api: &'a Api,
+        stream: &'a str,
+        reader: String,
+        id: u64,
         base: Option<Base>,
     ) -> Result<(Self, Beginning), Error> {
-        let request = ReadRequest { reader, cut: id, page: 0, base, takes_uncommitted: true };
+        let request =
+            ReadRequest { reader, cut: id, page: 0, base, takes_uncommitted: true, takes_sweeps: true };
         let mut cut = Self { api, stream, request };
         let response = cut.next_response().await?;
         let mut page = Page::from_response(&response)?;

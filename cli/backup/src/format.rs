@@ -20,7 +20,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
 use levee_protocol::api::removal_log::RemovalLog;
@@ -150,10 +149,10 @@ pub(crate) struct StreamIndex {
     /// The dead-letter subjects of its consumers.
     #[prost(string, repeated, tag = "6")]
     pub(crate) dead_letters: Vec<String>,
-    /// Only in the stored form, where it stands in for `head`. See [`Self::to_stored`].
+    /// Backups up to release 0.7.0 have the head here if the stream has open transactions, and a placeholder in `head`.
     #[prost(message, optional, boxed, tag = "7")]
     pub(crate) guarded_head: Option<Box<CutHead>>,
-    /// Absent for a standby, and below feature level 7. It is no part, because the prune of an earlier release would delete that.
+    /// Absent for a standby, and in a backup that was made below feature level 7.
     #[prost(message, optional, tag = "8")]
     pub(crate) removals: Option<RemovalLog>,
 }
@@ -352,20 +351,6 @@ impl Part {
 }
 
 impl StreamIndex {
-    /// Earlier releases would restore open records as committed ones, so they get a head that makes them refuse this stream.
-    /// They read the configuration of each cut with another lineage, and print it if it is a string. They can still verify
-    /// and prune the backup, which a higher [`FORMAT`] would end for the whole repository.
-    pub(crate) fn to_stored(&self) -> Self {
-        let mut stored = self.clone();
-        if self.head.uncommitted.is_some() {
-            let config =
-                Bytes::from_static(br#""it has open Kafka transactions, which need a later release""#);
-            let refused = CutHead { config, ..CutHead::default() };
-            stored.guarded_head = Some(Box::new(std::mem::replace(&mut stored.head, refused)));
-        }
-        stored
-    }
-
     /// The parts that it refers to.
     pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
         self.segments.iter().flat_map(Segment::parts).chain(&self.consumers).chain(&self.removed_ids)
@@ -425,25 +410,4 @@ pub(crate) fn within(runs: &Runs, first: u64, last: u64) -> Runs {
 
 pub(crate) fn sequences(runs: &Runs) -> impl Iterator<Item = u64> + '_ {
     runs.iter().flat_map(|(first, last)| first..=last)
-}
-
-#[cfg(test)]
-mod tests {
-    use levee_protocol::feed::Lineage;
-
-    use super::*;
-
-    #[test]
-    fn only_a_stream_with_open_records_is_stored_so_that_earlier_releases_refuse_it() {
-        let (config, lineage) = (Bytes::from_static(b"{}"), Lineage::new("S", Timestamp(1)));
-        let mut index =
-            StreamIndex { head: CutHead { config, lineage, ..CutHead::default() }, ..StreamIndex::default() };
-        assert_eq!(index.to_stored(), index);
-
-        index.head.uncommitted = Some([(1, 2)].into_iter().collect());
-        let stored = index.to_stored();
-
-        assert!(stored.config().is_err_and(|error| error.to_string().contains("open Kafka transactions")));
-        assert_eq!((stored.head.lineage.born, stored.guarded_head), (0, Some(Box::new(index.head))));
-    }
 }

@@ -52,10 +52,6 @@ pub trait Progress: Sync {
     fn note(&self, text: &str);
     /// The plan of a restore, before anything changes.
     fn show(&self, _plan: &restore::Report) {}
-    /// Whether an operator is there to be asked.
-    fn can_ask(&self) -> bool {
-        false
-    }
     /// Whether the operator accepts that plan.
     fn ask(&self) -> bool {
         false

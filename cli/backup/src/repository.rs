@@ -286,7 +286,7 @@ impl Repository {
         self.read(&part.path()).await
     }
 
-    /// Reads what [`StreamIndex::to_stored`] has made of an index.
+    /// Reads an index, with its real head in place of a placeholder.
     pub(crate) async fn index(&self, part: &Part) -> Result<StreamIndex, Error> {
         let mut index: StreamIndex = self.get(part).await?;
         if let Some(head) = index.guarded_head.take() {

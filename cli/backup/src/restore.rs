@@ -72,26 +72,14 @@ pub struct Options {
     pub no_resources: bool,
     /// Delete the streams that are replaced before the new ones are filled.
     pub delete_first: bool,
-    /// Which streams continue after a gap in their sequences.
-    pub gap: Gap,
+    /// Continue with the sequences after the backup, which clients may have seen. A mirror and a copy always do.
+    pub no_gap: bool,
     /// Restore a stream without its damaged parts, instead of leaving it out.
     pub skip_damaged: bool,
     /// Accept the plan's questions.
     pub yes: bool,
     /// Return the plan, and change nothing.
     pub dry_run: bool,
-}
-
-/// Which restored streams skip the sequences that running clients may have seen. A mirror and a copy never do.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum Gap {
-    /// Those that overwrite a stream.
-    #[default]
-    WhenOverwriting,
-    /// All of them.
-    Always,
-    /// None.
-    Never,
 }
 
 struct Run<'a> {
@@ -138,11 +126,9 @@ pub async fn run(
         return Ok(planned);
     }
     progress.show(&planned);
-    // In a script, `--overwrite` itself accepts the loss of live messages, and that sources keep their positions.
-    let confirms_loss = progress.can_ask()
-        && (planned.plan.iter().any(|stream| stream.discarded > 0)
-            || accounts.iter().any(|account| account.plan.affects_sources));
-    let needs_consent = confirms_loss || !planned.questions.is_empty();
+    let needs_consent = !planned.questions.is_empty()
+        || planned.plan.iter().any(|stream| stream.discarded > 0)
+        || accounts.iter().any(|account| account.plan.affects_sources);
     if needs_consent && !(options.yes || progress.ask()) {
         return Ok(planned.declined());
     }
@@ -208,12 +194,7 @@ impl Run<'_> {
             }
             resources => resources?,
         };
-        let target = Target::read(&api, &saved, capacity, self.point.cluster()).await?;
-        if self.options.gap == Gap::Always && !target.can_leave_gap && target.refusal.is_none() {
-            return Err(Error::Refused(
-                "--leave-gap needs feature level 7; run `levee upgrade finalize`".to_owned(),
-            ));
-        }
+        let target = Target::read(&api, &saved, capacity).await?;
         let request = Request {
             options: self.options,
             time: self.point.time(),
@@ -232,7 +213,7 @@ impl Run<'_> {
             let text = "the backup could not read its gateway resources, so they go back to an earlier one";
             plan.questions.push((String::new(), text.to_owned()));
         }
-        let discarded = discards::count((&api, self.repository), &target, &mut plan).await?;
+        let discarded = discards::count(&api, self.repository, &target, &mut plan).await?;
         let passed = passed::notices(&target, &plan, &discarded);
         plan.affects_sources = !passed.is_empty();
         plan.notices.extend(passed);

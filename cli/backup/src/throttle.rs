@@ -1,9 +1,8 @@
 //! The bandwidth limit.
 
 use std::num::NonZeroU64;
-use std::time::Duration;
 
-use levee_runtime::pacer::Pacer;
+use levee_runtime::pacer::{self, Pacer};
 use tokio::time::Instant;
 
 /// Spaces concurrent transfers so that together they keep to a rate.
@@ -19,8 +18,9 @@ impl Throttle {
 
     /// Returns when the earlier transfers are paid for, and one of this size may begin.
     pub(crate) async fn wait(&self, bytes: u64) {
-        let Some(rate) = self.bytes_per_second else { return };
-        let cost = Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
+        let Some(cost) = self.bytes_per_second.and_then(|rate| pacer::cost(bytes, rate.get())) else {
+            return;
+        };
         tokio::time::sleep_until(self.pacer.reserve(cost, Instant::now()) - cost).await;
     }
 }

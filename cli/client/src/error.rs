@@ -18,7 +18,7 @@ pub enum Error {
     /// The request may or may not have been carried out.
     #[error("no response in time{}", if *.needs_system_account { SYSTEM_ACCOUNT_ADVICE } else { "" })]
     TimedOut {
-        /// nats-server and earlier releases ignore this request unless it comes from the system account.
+        /// nats-server ignores this request unless it comes from the system account.
         needs_system_account: bool,
     },
     /// The user's permissions deny this subject.

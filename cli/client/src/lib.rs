@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `error` | the ways in which a request fails |
 //! | `denials` | ends the wait for a request that the user's permissions deny |
+//! | `floor` | the refusal of a cluster that is too old |
 //! | `lists` | lists that take several pages |
 //! | `configs` | configurations as plain JSON, with the fields that Levee does not know |
 //! | `payload` | the largest request that a connection takes |
@@ -23,6 +24,7 @@
 mod configs;
 mod denials;
 mod error;
+mod floor;
 mod lists;
 mod payload;
 mod publish;
@@ -38,12 +40,10 @@ use levee_protocol::api::{Call, Target};
 
 pub use crate::denials::Denials;
 pub use crate::error::Error;
+pub use crate::floor::{BelowFloor, require_floor};
 pub use crate::payload::largest_payload;
 pub use crate::publish::{header_map, pub_ack};
 pub use crate::remedy::with_remedy;
-
-/// The description by which the connectors' bucket is known, whatever its name. It is stored, and must not change.
-pub const CONNECTOR_BUCKET_DESCRIPTION: &str = levee_protocol::api::fsync::CONNECTOR_BUCKET_DESCRIPTION;
 
 /// A connection, and the prefix of its JetStream API. Clones share the connection.
 #[derive(Clone, Debug)]

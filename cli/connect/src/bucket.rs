@@ -1,9 +1,10 @@
 //! The key-value bucket of leases and positions. Every write is a compare-and-set.
 
 use anyhow::{Context as _, bail};
-use async_nats::jetstream::{self, kv};
+use async_nats::jetstream::{self, kv, stream};
 use bytes::Bytes;
-use levee_client::{CONNECTOR_BUCKET_DESCRIPTION, Client};
+use levee_client::Client;
+use levee_protocol::api::bucket::{CONNECTORS_DESCRIPTION, CONNECTORS_KEY};
 use levee_protocol::api::endpoints::Endpoint;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,19 +19,29 @@ pub(crate) async fn open(client: &Client, settings: &Settings) -> anyhow::Result
     if let Ok(store) = open_existing(client, &settings.bucket).await {
         return Ok(store);
     }
-    let config = kv::Config {
-        bucket: settings.bucket.clone(),
-        description: CONNECTOR_BUCKET_DESCRIPTION.to_owned(),
-        history: 1,
-        num_replicas: nats::replicas(client, settings.replicas),
-        ..kv::Config::default()
-    };
     let (jetstream, bucket) = (context(client), &settings.bucket);
-    let info = client.subject(&Endpoint::AccountInfo.target(&[]));
+    // The client's own way to create a bucket takes no metadata.
+    let config = stream::Config {
+        name: format!("KV_{bucket}"),
+        description: Some(CONNECTORS_DESCRIPTION.to_owned()),
+        metadata: [(CONNECTORS_KEY.to_owned(), "true".to_owned())].into(),
+        subjects: vec![format!("$KV.{bucket}.>")],
+        max_messages_per_subject: 1,
+        allow_rollup: true,
+        deny_delete: true,
+        allow_direct: true,
+        discard: stream::DiscardPolicy::New,
+        num_replicas: nats::replicas(client, settings.replicas),
+        ..stream::Config::default()
+    };
     let create = subject(client, Endpoint::StreamCreate, bucket);
-    let store =
-        client.denials().guard(&[info.as_str(), create.as_str()], jetstream.create_key_value(config)).await?;
-    store.with_context(|| format!("open bucket {bucket}"))
+    let created = client.denials().guard(&[create.as_str()], jetstream.create_stream(config)).await?;
+    // Another instance may have created it meanwhile.
+    let opened = open_existing(client, bucket).await;
+    if opened.is_err() {
+        created.with_context(|| format!("open bucket {bucket}"))?;
+    }
+    opened
 }
 
 pub(crate) async fn open_existing(client: &Client, bucket: &str) -> anyhow::Result<kv::Store> {

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use levee_protocol::api::{StreamConfig, call};
 use tokio::time::sleep;
 
-use crate::backoff::Backoff;
 use crate::context::Context;
 use crate::headers::{self, Headers};
 use crate::mapping::Message;
 use crate::nats;
+use crate::supervisor::BACKOFF;
 use crate::writer::{ACK_TIMEOUT, Outcome};
 
 /// The stream of the connectors that have no `dead_letter` subject, and the first token of its subjects.
@@ -40,7 +40,7 @@ pub(crate) async fn store(
     let reason: String = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
     let id = format!("dead:{unique_id}");
     let mut extent = if message.row.is_some() { Extent::WholeWithRow } else { Extent::Whole };
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     let mut may_create_stream = cx.connector.dead_letter.is_none();
     loop {
         cx.ensure_lease()?;
@@ -64,7 +64,7 @@ pub(crate) async fn store(
             (Outcome::Failed(error) | Outcome::TooLarge(error), _) => {
                 cx.status
                     .fail(&anyhow!("publish dead letter {} ({reason}) to {subject}: {error}", message.id));
-                sleep(backoff.next_delay()).await;
+                sleep(backoff.next_jittered()).await;
             }
         }
     }

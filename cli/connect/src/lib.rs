@@ -16,7 +16,6 @@
 //! repeats at most that batch, whose message ids the stream recognizes.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod backoff;
 mod bucket;
 mod config;
 mod context;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use async_nats::jetstream::kv;
 use futures::future::BoxFuture;
+use levee_runtime::backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backoff::Backoff;
 use crate::bucket::{self, Key};
 use crate::config::{Connector, Kind, Settings};
 use crate::context::{Context, stopped};
@@ -19,6 +19,8 @@ use crate::raw::OpenInbox;
 use crate::status::Status;
 use crate::{kafka, postgres, redis_stream};
 
+/// The pauses between the attempts of a connector, and of its writes.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// How long a stopping connector may take to finish its batch.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A failure after this long starts the backoff anew.
@@ -44,15 +46,15 @@ impl Supervisor {
     }
 
     async fn retry<F: Future<Output = anyhow::Result<()>>>(&self, attempt: impl Fn() -> F) {
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let started = Instant::now();
             let Err(error) = attempt().await else { return };
             self.status.fail(&error);
             if started.elapsed() > STABLE_AFTER {
-                backoff = Backoff::default();
+                backoff = BACKOFF;
             }
-            if timeout(backoff.next_delay(), stopped(&self.stopping)).await.is_ok() {
+            if timeout(backoff.next_jittered(), stopped(&self.stopping)).await.is_ok() {
                 return;
             }
         }

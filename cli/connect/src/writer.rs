@@ -4,9 +4,6 @@
 //! behind it. So the messages of a partition are sent as a chain, in which each has its predecessor's id in
 //! `Nats-Expected-Last-Msg-Id`. The head of a chain has no condition, and is sent only when all before it are acknowledged.
 //! Whatever is lost, delayed or repeated, and by whichever instance, the stream then has a prefix of each partition.
-//!
-//! Below feature level 6, another publisher's message also breaks a chain. That costs a round trip, and the rest is sent as a new
-//! chain (broker/design/connectors.md).
 
 mod layout;
 
@@ -21,13 +18,14 @@ use levee_client::{Error, header_map, pub_ack};
 use levee_protocol::api::call::PubAckResponse;
 use levee_protocol::api::code;
 use levee_protocol::ids::Seq;
+use levee_runtime::backoff::Backoff;
 use tokio::time::{sleep, timeout};
 
 use self::layout::Layout;
-use crate::backoff::Backoff;
 use crate::context::Context;
 use crate::dead_letters;
 use crate::mapping::Message;
+use crate::supervisor::BACKOFF;
 
 /// A batch is full at either limit.
 pub(crate) const BATCH_MESSAGES_MAX: usize = 4096;
@@ -59,7 +57,7 @@ impl Batch {
     pub(crate) fn new(messages: Vec<Message>) -> Self {
         let unsaved = messages.len();
         let lanes = if messages.is_empty() { Vec::new() } else { vec![messages.into()] };
-        Self { lanes, is_arranged: false, unsaved, has_failed: false, backoff: Backoff::default() }
+        Self { lanes, is_arranged: false, unsaved, has_failed: false, backoff: BACKOFF }
     }
 
     fn arrange(&mut self, layout: &Layout) {
@@ -133,7 +131,7 @@ impl<'a> Writer<'a> {
                 return Ok(Some(batch.next_offsets()));
             }
             if batch.has_failed {
-                sleep(batch.backoff.next_delay()).await;
+                sleep(batch.backoff.next_jittered()).await;
             }
             self.cx.ensure_lease()?;
             let failure = self.round(batch).await?;

@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use levee_protocol::api::site::inventory::{Inventory, RangeDigest};
+use levee_protocol::api::site::inventory::Inventory;
 
 /// The inventory of a standby, and that of its origin in the same ranges, which was taken afterwards.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Comparison {
         if self.standby.last_seq > self.origin.last_seq {
             return Some(self.ends());
         }
-        self.find(&self.standby, self.standby.messages, Ordering::is_lt)
+        self.find(&self.standby, Ordering::is_lt)
     }
 
     /// Any difference, for a standby that has drained its fenced origin.
@@ -33,29 +33,19 @@ impl Comparison {
         if self.standby.last_seq != self.origin.last_seq {
             return Some(self.ends());
         }
-        self.find(&self.standby, self.standby.messages, Ordering::is_ne)
+        self.find(&self.standby, Ordering::is_ne)
     }
 
     /// The removals that the standby still lacks in a later inventory of the same ranges.
     #[must_use]
     pub fn surplus(&self, later: &Inventory) -> Option<String> {
-        self.find(later, later.messages.saturating_sub(later.messages_after), Ordering::is_gt)
+        self.find(later, Ordering::is_gt)
     }
 
-    /// Describes the first range in which the standby has a wrong count, or other messages. It has `messages` in all ranges.
-    fn find(&self, standby: &Inventory, messages: u64, is_wrong: fn(Ordering) -> bool) -> Option<String> {
-        let origin = &self.origin;
-        let has_digests = [&self.standby, standby, origin].iter().all(|one| !one.ranges.is_empty());
-        let pairs: Vec<(RangeDigest, RangeDigest)> = if has_digests {
-            standby.ranges.iter().copied().zip(origin.ranges.iter().copied()).collect()
-        } else {
-            // An earlier release reports only counts.
-            let whole =
-                |messages| RangeDigest { last: self.standby.last_seq, messages, ..RangeDigest::default() };
-            vec![(whole(messages), whole(origin.messages.saturating_sub(origin.messages_after)))]
-        };
+    /// Describes the first range in which the standby has a wrong count, or other messages.
+    fn find(&self, standby: &Inventory, is_wrong: fn(Ordering) -> bool) -> Option<String> {
         let mut first = 1;
-        for (own, other) in pairs {
+        for (own, other) in standby.ranges.iter().zip(&self.origin.ranges) {
             let (last, has, wanted) = (own.last, own.messages, other.messages);
             if is_wrong(has.cmp(&wanted)) {
                 return Some(format!(
@@ -83,6 +73,8 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::api::site::inventory::RangeDigest;
+
     use super::*;
 
     /// Ranges of ten sequences, each with its count, digest and time.
@@ -113,24 +105,6 @@ mod tests {
                 findings(inventory(standby), inventory([(5, 1, 1), (5, 2, 2)])),
                 expected,
                 "{standby:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn an_earlier_release_is_compared_by_its_count_up_to_the_standbys_end() {
-        for ((last_seq, messages, messages_after), expected) in [
-            ((20, 10, 0), [false, false, false]),
-            ((23, 13, 3), [false, false, true]),
-            ((23, 14, 3), [true, false, true]),
-            ((19, 10, 0), [true, false, true]),
-        ] {
-            let origin = Inventory { last_seq, messages, messages_after, ..Inventory::default() };
-
-            assert_eq!(
-                findings(inventory([(5, 1, 1), (5, 2, 2)]), origin),
-                expected,
-                "{messages} up to {last_seq}"
             );
         }
     }

@@ -142,7 +142,7 @@ impl Evidence<'_> {
         });
         let misdirected =
             topology.misdirected_readers(promoted, self.here).into_iter().map(Conflict::warning);
-        cuts.chain(misdirected).chain(topology.zero_loss_gaps(promoted)).collect()
+        cuts.chain(misdirected).chain(topology.zero_loss_conflicts(promoted)).collect()
     }
 
     /// The request with which a stream's origin counts the messages that a promotion would not keep. `None` if it can not.
@@ -175,10 +175,14 @@ impl Evidence<'_> {
             None => {}
         }
         let lag = standby.origins.first();
-        let stopped = lag.filter(|lag| self.there.is_some() && !lag.connected).map(|lag| {
-            let cause = if lag.error.is_empty() { "it is disconnected" } else { &lag.error };
-            format!("it does not follow its origin: {cause}")
-        });
+        let stopped =
+            lag.filter(|lag| self.there.is_some() && (!lag.connected || lag.is_long())).map(|lag| {
+                if lag.connected {
+                    return format!("it is {} s behind its origin", lag.time.to_std().as_secs());
+                }
+                let cause = if lag.error.is_empty() { "it is disconnected" } else { &lag.error };
+                format!("it does not follow its origin: {cause}")
+            });
         let details = self.standbys.streams.get(name).unwrap_or(standby);
         let loss = AcknowledgedLoss::of(details, self.here.name());
         let mut row = match (blockers, stopped) {
@@ -247,7 +251,7 @@ impl Evidence<'_> {
             |name: &str, verdict, detail: &str| (name.to_owned(), ConsumerRow::new(name, verdict, detail));
         let copied = consumer_names(standby);
         let mut rows = BTreeMap::new();
-        // Only if the standby's list is complete: it may be cut short, and an earlier release has none.
+        // Only if the standby's list is complete: it may be cut short.
         if copied.len() == standby.consumers && copied.len() < SURVEY_ITEMS_MAX {
             let at_origin = self.origins.streams.get(&standby.stream).map(consumer_names).unwrap_or_default();
             rows.extend(

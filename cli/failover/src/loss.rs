@@ -27,10 +27,7 @@ impl AcknowledgedLoss {
     pub fn of(standby: &Replication, site: &str) -> Self {
         let follows = standby.role == Role::Standby && standby.origin_loss.is_none();
         let confirms = standby.origin_config.as_ref().is_some_and(|origin| origin.sync_site() == Some(site));
-        // Below feature level 4, a standby knows only the lag that it has last seen.
-        let has_no_lag = standby.promotion_seq.is_none()
-            && standby.origins.first().is_some_and(|lag| lag.last_contact.is_some() && lag.messages == 0);
-        let is_whole = !standby.seeding && (standby.has_caught_up || has_no_lag);
+        let is_whole = !standby.seeding && standby.has_caught_up;
         match (follows, confirms) {
             (true, _) if standby.is_drained && !standby.seeding => Self::None,
             (true, true) if is_whole => Self::NoneInZeroLossMode,

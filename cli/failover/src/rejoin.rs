@@ -68,11 +68,10 @@ impl<'a> Plan<'a> {
             None if has_taken_over && awaits_promotion(name, here, there) => Work::Impossible(format!(
                 "neither site accepts writes; run `levee site switchover` in {from} first"
             )),
-            None => work(here.streams.get(name), there.streams.get(name), (here.name(), from)),
+            None => work(here.streams.get(name), there.streams.get(name), here.name(), from),
         };
         // If one partition rejoins, the server decides about all, including those that only one site has.
-        let rejoining =
-            selected.iter().filter(|name| here.shares_roles() && work_of(name) == Work::Do(Step::Rejoin));
+        let rejoining = selected.iter().filter(|name| work_of(name) == Work::Do(Step::Rejoin));
         let wholes: BTreeSet<&str> = rejoining.filter_map(|name| here.partition_of(name)).collect();
         let covered = expand(wholes.iter().copied(), &[here, there]);
         let mut steps: Vec<_> = wholes.into_iter().map(|whole| (whole, Step::Rejoin)).collect();
@@ -133,7 +132,7 @@ fn partitioning_clash(name: &str, here: &SiteView, there: &SiteView) -> Option<S
     ))
 }
 
-fn work(local: Option<&Replication>, remote: Option<&Replication>, (here, from): (&str, &str)) -> Work {
+fn work(local: Option<&Replication>, remote: Option<&Replication>, here: &str, from: &str) -> Work {
     let Some(remote) = remote else {
         let advice = if local.is_some() {
             "; save what you need of it and delete it here too, or keep it with `levee site promote`"
@@ -183,7 +182,7 @@ mod tests {
         for (epoch, advice) in [(1, "promote` in west"), (3, "promote` in east")] {
             let (local, remote) =
                 (stream(Role::Standby, "west", epoch, "a"), stream(Role::Standby, "east", 2, "a"));
-            let found = work(Some(&local), Some(&remote), ("east", "west"));
+            let found = work(Some(&local), Some(&remote), "east", "west");
             assert!(matches!(&found, Work::Impossible(why) if why.contains(advice)), "{found:?}");
         }
     }
@@ -191,13 +190,13 @@ mod tests {
     #[test]
     fn only_an_older_copy_of_the_promoted_stream_rejoins() {
         let promoted = stream(Role::Origin, "", 2, "a");
-        let work_of = |local: Replication| work(Some(&local), Some(&promoted), ("east", "west"));
+        let work_of = |local: Replication| work(Some(&local), Some(&promoted), "east", "west");
 
         assert_eq!(work_of(stream(Role::Fenced, "west", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Origin, "", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Standby, "north", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Standby, "west", 2, "a")), Work::Do(Step::Rejoin));
-        assert_eq!(work(None, Some(&promoted), ("east", "west")), Work::Do(Step::Protect));
+        assert_eq!(work(None, Some(&promoted), "east", "west"), Work::Do(Step::Protect));
         assert!(matches!(work_of(stream(Role::Origin, "", 1, "b")), Work::Impossible(_)));
         assert!(matches!(work_of(stream(Role::Mirror, "west", 1, "b")), Work::NotApplicable(_)));
         assert!(matches!(work_of(stream(Role::Origin, "", 3, "a")), Work::Impossible(_)));

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{Conflict, ConflictKind, DIVERGED_FROM_KEY, Replication, Role};
 use levee_protocol::api::{RetentionPolicy, StreamConfig};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::{self, Edge, EdgeKind, Graph, Node, OutsideEdge, Reading, Trigger};
 use levee_protocol::topic::GROUPS_STREAM;
 
@@ -144,12 +143,7 @@ impl Topology {
             let remedy = match reader.role {
                 Role::Standby | Role::Fenced => continue,
                 Role::Mirror => "create that mirror again without `external`",
-                Role::Origin if here.status.feature_level >= Some(FeatureLevel::V5) => {
-                    "remove `external` from that source, which keeps its position"
-                }
-                Role::Origin => {
-                    "replace that source's `external` with the `opt_start_seq` of its next message"
-                }
+                Role::Origin => "remove `external` from that source, which keeps its position",
             };
             for origin in reader
                 .origins
@@ -177,7 +171,7 @@ impl Topology {
 
     /// Warnings about what zero-loss mode does not cover between the streams `promoted`.
     #[must_use]
-    pub fn zero_loss_gaps(&self, promoted: &BTreeSet<&str>) -> Vec<Conflict> {
+    pub fn zero_loss_conflicts(&self, promoted: &BTreeSet<&str>) -> Vec<Conflict> {
         let warning = |edge: &Edge, reason: &str| {
             Conflict::new(&edge.to, ConflictKind::Split, format!("{edge}, {reason}")).warning()
         };

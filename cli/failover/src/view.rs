@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{Replication, SiteStatus};
-use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::{PartitionName, is_or_partition_of};
+use levee_protocol::topic::PartitionName;
 
 /// One account in one site.
 #[derive(Debug)]
@@ -53,12 +52,6 @@ impl SiteView {
         self.status.links.iter().any(|link| link.site == site && link.connected)
     }
 
-    /// Whether a change of one partition's role changes those of the others.
-    #[must_use]
-    pub(crate) fn shares_roles(&self) -> bool {
-        self.status.feature_level >= Some(FeatureLevel::V4)
-    }
-
     /// The stream of which this one is a partition.
     #[must_use]
     pub fn partition_of(&self, name: &str) -> Option<&str> {
@@ -71,20 +64,19 @@ impl SiteView {
         self.partition_of(name).unwrap_or(name)
     }
 
-    /// The partitions of a stream. An earlier release reports only their names.
+    /// The partitions of a stream.
     pub fn partitions<'a>(&'a self, whole: &'a str) -> impl Iterator<Item = &'a Replication> {
-        let goes_by_name = !self.shares_roles() && !self.streams.contains_key(whole);
         let later = self.streams.range(PartitionName::prefix(whole)..).map(|(_, stream)| stream);
-        later.take_while(move |stream| stream.stream.starts_with(whole)).filter(move |stream| {
-            stream.partition_of == whole || (goes_by_name && is_or_partition_of(&stream.stream, whole))
-        })
+        later
+            .take_while(move |stream| stream.stream.starts_with(whole))
+            .filter(move |stream| stream.partition_of == whole)
     }
 
     /// Whether this is a partition other than the first. It is promoted with that, and its own request only confirms it.
     #[must_use]
     pub(crate) fn is_later_partition(&self, name: &str) -> bool {
         let first = self.partition_of(name).and_then(|whole| self.partitions(whole).next());
-        self.shares_roles() && first.is_some_and(|first| first.stream != name)
+        first.is_some_and(|first| first.stream != name)
     }
 
     /// How many streams these are, if partitions count together.
@@ -112,11 +104,7 @@ pub fn expand<'a>(names: impl Iterator<Item = &'a str>, sites: &[&'a SiteView]) 
 #[cfg(test)]
 impl SiteView {
     pub(crate) fn of(site: &str, streams: impl IntoIterator<Item = Replication>) -> Self {
-        let status = SiteStatus {
-            site: site.to_owned(),
-            feature_level: Some(FeatureLevel::V4),
-            ..SiteStatus::default()
-        };
+        let status = SiteStatus { site: site.to_owned(), ..SiteStatus::default() };
         Self { status, streams: streams.into_iter().map(|stream| (stream.stream.clone(), stream)).collect() }
     }
 }

@@ -7,13 +7,14 @@ use super::plan::Step;
 /// Notes what a real run would do.
 pub(super) fn predict(step: &mut Step, takes_over: bool) {
     if let Some(reason) = suspension(&step.status) {
-        step.is_changed = true;
+        step.is_changed |= takes_over;
         step.notes.push(format!("it is suspended: {reason}"));
     }
-    if let Some(author) = step.status["author"].as_str().filter(|author| !author.is_empty())
-        && (step.is_changed || takes_over)
-    {
+    let Some(author) = step.status["author"].as_str().filter(|author| !author.is_empty()) else { return };
+    if takes_over {
         step.notes.push(format!("the user who applies this becomes its author, which is now {author:?}"));
+    } else if step.is_changed {
+        step.notes.push(format!("it keeps its author {author:?}"));
     }
 }
 
@@ -27,15 +28,18 @@ pub(super) fn compare(step: &mut Step, status: &Value) {
             .push(format!("its author was {before:?}, and it now works with the permissions of {after:?}"));
     }
     let Some(reason) = suspension(&step.status) else { return };
-    step.is_changed |= suspension(status).is_none();
+    let stays = suspension(status).is_some() && status["author"] == step.status["author"];
+    step.is_changed |= !stays;
     // A schedule shows its author only while it is suspended.
     if let Some(before) = step.status["author"].as_str().filter(|_| status.is_null()) {
         step.notes.push(format!("its author was {before:?}, and it now works with your permissions"));
     }
-    let verb = if step.is_changed { "was" } else { "stays" };
-    step.notes.push(format!("it {verb} suspended: {reason}"));
+    step.notes.push(match stays {
+        true => format!("it stays suspended: {reason}; --take-over makes you its author"),
+        false => format!("it was suspended: {reason}"),
+    });
 }
 
-pub(super) fn suspension(status: &Value) -> Option<&str> {
+fn suspension(status: &Value) -> Option<&str> {
     status["reason"].as_str().filter(|_| status["state"] == "suspended")
 }

@@ -11,8 +11,8 @@ use levee_events::resource::Bus;
 use levee_gateway::bus_streams;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::site::StatusRequest;
-use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
-use levee_protocol::api::{ApiError, StreamConfig, call};
+use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
+use levee_protocol::api::{StreamConfig, call, replicas};
 use levee_protocol::subject;
 use serde_json::{Map, Value, json};
 
@@ -65,7 +65,7 @@ impl Export {
         } else {
             eprintln!("levee export: this server has no event gateway, so buses and hooks are left out");
         }
-        let (streams, buckets) = sections(all);
+        let (streams, buckets) = sections(all, client.nats().server_info().cluster.is_some());
         let mut file = Value::Object(Map::new());
         for (section, members) in
             [("streams", streams), ("buckets", buckets), ("buses", buses), ("hooks", hooks)]
@@ -135,11 +135,7 @@ fn whole_of(config: &Value) -> Option<String> {
 async fn consumers(client: &Client, stream: &str) -> anyhow::Result<Map<String, Value>> {
     // MQTT's consumers are the sessions of its clients.
     let listed = if stream == MQTT_MESSAGES { Ok(Vec::new()) } else { client.consumer_configs(stream).await };
-    let listed = match listed {
-        // Below feature level 4, only partitions have consumers.
-        Err(error) if error.has_code(ApiError::stream_is_partitioned(stream).err_code) => Vec::new(),
-        listed => listed.with_context(|| format!("list the consumers of stream {stream}"))?,
-    };
+    let listed = listed.with_context(|| format!("list the consumers of stream {stream}"))?;
     let mut consumers = Map::new();
     for config in &listed {
         let name = config["durable_name"].as_str().filter(|name| !name.starts_with(TRIGGER_PREFIX));
@@ -180,7 +176,7 @@ async fn buses(
             nest(spec, children, members(client, &format!("/v1/buses/{name}/{children}")).await?);
         }
         nest(spec, "schedules", schedule::all(client, name, &bus).await?);
-        for created in created_by((name, &bus), spec, replicas) {
+        for created in created_by(name, &bus, spec, replicas) {
             let stream = created["name"].as_str().unwrap_or_default();
             if streams.get(stream).is_some_and(|found| found.is_implied_by(&created, name, &dead_letters)) {
                 streams.remove(stream);
@@ -193,7 +189,7 @@ async fn buses(
 /// The replicas that a bus gives its stream here if it sets none. `None` if the user may not ask, and every bus then sets them.
 async fn default_replicas(client: &Client) -> Option<i32> {
     let status = client.call(call::site_status(&StatusRequest::default())).await.ok()?;
-    Some(bus_streams::default_replicas(status.servers))
+    Some(replicas::default_count(status.servers))
 }
 
 /// Copies an operator's edits of a bus's own stream into the bus, because applying the bus would undo them.
@@ -209,7 +205,7 @@ fn follow_stream(spec: &mut Value, bus: &Bus, config: &StreamConfig, default_rep
 }
 
 /// The configurations of the streams that applying a bus with its children creates.
-fn created_by((name, bus): (&str, &Bus), spec: &Value, replicas: i32) -> Vec<Value> {
+fn created_by(name: &str, bus: &Bus, spec: &Value, replicas: i32) -> Vec<Value> {
     let mut created = Vec::new();
     if bus.spec.stream.is_none() {
         let mut events = bus_streams::events(name, bus, replicas);
@@ -217,7 +213,7 @@ fn created_by((name, bus): (&str, &Bus), spec: &Value, replicas: i32) -> Vec<Val
         let mut events = json!(events);
         if spec.get("schedules").is_some() {
             created.push(events.clone());
-            // As it is below feature level 6.
+            // As it is with schedules that are messages.
             schedule::allow(&mut events, name);
         }
         created.push(events);
@@ -245,19 +241,27 @@ impl Stream {
 }
 
 /// The sections `streams` and `buckets`.
-fn sections(all: BTreeMap<String, Stream>) -> (Map<String, Value>, Map<String, Value>) {
+fn sections(all: BTreeMap<String, Stream>, is_cluster: bool) -> (Map<String, Value>, Map<String, Value>) {
     let (mut streams, mut buckets) = (Map::new(), Map::new());
     for (name, Stream { mut config, consumers, is_of_bus }) in all {
+        // In a cluster, a stream without a count gets more than one replica.
+        let names_one = is_cluster && config["num_replicas"] == 1;
+        let with_count = |mut settings: Value| {
+            if names_one {
+                settings["replicas"] = 1.into();
+            }
+            settings
+        };
         if let Some((bucket, settings)) = jetstream::as_bucket(&config).filter(|_| consumers.is_empty()) {
-            buckets.insert(bucket, settings);
+            buckets.insert(bucket, with_count(settings));
             continue;
         }
         if is_of_bus {
             config["max_age"] = 0.into();
         }
-        let mut settings = jetstream::shown(&Target::Stream(name.clone()), &config);
+        let mut settings = with_count(jetstream::shown(&Target::Stream(name.clone()), &config));
         nest(&mut settings, "consumers", consumers);
-        let is_mqtts = [MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS].contains(&name.as_str());
+        let is_mqtts = [MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS].contains(&name.as_str());
         let mut keys = settings.as_object().into_iter().flat_map(Map::keys);
         let limits_sessions =
             settings.get("max_consumers").is_some_and(|max| *max != levee_mqtt::CONSUMERS_DEFAULT);

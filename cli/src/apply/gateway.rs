@@ -41,26 +41,21 @@ pub(super) async fn bus(client: &Client, name: &str) -> anyhow::Result<Bus> {
     Ok(Bus::from_json(name, &spec)?)
 }
 
-/// Fails if the server would refuse the sinks of a trigger. Returns whether the server has this check.
-pub(super) async fn check_sinks(client: &Client, trigger: &Value) -> anyhow::Result<bool> {
-    let refusal = match send(client, "GET", CHECK_SINKS, trigger).await? {
-        Some(Response { status: 404, .. }) => return Ok(false),
-        response => accepted(response)?,
-    };
+/// Fails if the server would refuse the sinks of a trigger.
+pub(super) async fn check_sinks(client: &Client, trigger: &Value) -> anyhow::Result<()> {
+    let refusal = accepted(send(client, "GET", CHECK_SINKS, trigger).await?)?;
     let text = |key: &str| refusal[key].as_str().unwrap_or_default().to_owned();
     if refusal.is_null() {
-        Ok(true)
+        Ok(())
     } else {
         Err(Invalid { pointer: text("pointer"), detail: text("detail") }.into())
     }
 }
 
-/// Whether the `attempts` of a bus were written apart from its other settings. `None` if the server's release does not record that.
-pub(super) async fn has_separate_attempts(client: &Client, bus: &str) -> anyhow::Result<Option<bool>> {
-    match send(client, "GET", SEPARATE_ATTEMPTS, &serde_json::json!({ "bus": bus })).await? {
-        Some(Response { status: 404, .. }) => Ok(None),
-        response => Ok(accepted(response)?.as_bool()),
-    }
+/// Whether the `attempts` of a bus were written apart from its other settings.
+pub(super) async fn has_separate_attempts(client: &Client, bus: &str) -> anyhow::Result<bool> {
+    let response = send(client, "GET", SEPARATE_ATTEMPTS, &serde_json::json!({ "bus": bus })).await?;
+    Ok(accepted(response)? == true)
 }
 
 pub(super) async fn put(client: &Client, path: &str, spec: &Value) -> anyhow::Result<()> {

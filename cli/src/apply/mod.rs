@@ -15,7 +15,6 @@ mod secret;
 mod spelling;
 mod units;
 
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -50,11 +49,10 @@ pub(crate) struct Apply {
     /// Replace the schemas of event types even if they reject events that were valid.
     #[arg(long)]
     force: bool,
-    /// Become the author of the triggers, hooks and schedules that neither change nor are suspended, too. They then work with
-    /// your permissions.
+    /// Become the author of the triggers, hooks and schedules. They then work with your permissions.
     #[arg(long)]
     take_over: bool,
-    /// Do not ask at a terminal before a transform or a schema is removed, or `options` adds partitions.
+    /// Do not ask before messages, a transform or a schema are removed, or before a change that cannot be undone.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -132,9 +130,9 @@ impl Apply {
     async fn apply(self) -> anyhow::Result<()> {
         let wanted = file::read(&self.files)?;
         let client = self.connection.client("levee apply").await?;
-        let flags = Flags { dry_run: self.dry_run, force: self.force, take_over: self.take_over };
+        let flags = Flags { dry_run: self.dry_run, force: self.force };
         // Everything is planned before anything is changed.
-        let (mut plan, mut steps) = (Plan::new(&client, flags).await, Vec::new());
+        let (mut plan, mut steps) = (Plan::new(&client, flags).await?, Vec::new());
         let mut planned = Ok(());
         for (target, described) in &wanted {
             match Self::plan(&mut plan, target, described).await {
@@ -176,23 +174,20 @@ impl Apply {
         plan.add(target, kept.as_ref().unwrap_or(spec)).await
     }
 
-    /// Scripts have no terminal, and are not asked.
     fn confirm_irreversible<'a>(
         &self,
         steps: impl Iterator<Item = (&'a Target, &'a Step)>,
     ) -> anyhow::Result<()> {
         let mut lines = String::new();
         for (target, step) in steps {
-            lines.extend(
-                options::partitions_warning(target, step).map(|warning| format!("{target} {warning}\n")),
-            );
+            lines.extend(step.losses.iter().map(|loss| format!("{target} {loss}\n")));
             let safeguards = target.dropped(step).into_iter().filter(Dropped::is_safeguard);
             lines.extend(
                 safeguards
                     .map(|setting| format!("{target} would lose {}\n", printable(&setting.to_string()))),
             );
         }
-        confirm(&format!("{lines}Continue?"), self.yes || lines.is_empty() || !std::io::stdin().is_terminal())
+        confirm(&format!("{lines}Continue?"), self.yes || lines.is_empty())
     }
 
     /// The lines that are printed for a target.
@@ -229,19 +224,12 @@ impl Apply {
             Target::Schedule { bus, name } => Some(schedule::path(bus, name)),
             _ => target.path(),
         };
-        // Another file may have created the bus since the plan was made, and a server of an earlier release would reset it.
-        if step.before.is_none()
-            && target.is_only_named(entry)
-            && gateway::get(client, path.as_deref().unwrap_or_default()).await?.is_some()
-        {
-            return Ok(());
-        }
         let query = self.query(target, entry, step);
         match (&step.request, target, &path) {
             (None, ..) => {}
             (Some(spec), Target::Schedule { bus, name }, _) => {
                 step.is_changed |=
-                    schedule::write(client, (bus, name), &Schedule::parse(spec)?, &query).await?;
+                    schedule::write(client, bus, name, &Schedule::parse(spec)?, &query).await?;
             }
             (Some(spec), _, Some(path)) => gateway::put(client, &format!("{path}{query}"), spec).await?,
             (Some(spec), _, None) => jetstream::write(client, target, spec).await?,
@@ -254,7 +242,7 @@ impl Apply {
 
     /// Only the server can compare secrets and users, and merge a bus with one that was written since the plan.
     fn query(&self, target: &Target, entry: &Value, step: &Step) -> String {
-        let keep_author = !self.take_over && author::suspension(&step.status).is_none();
+        let keep_author = !self.take_over;
         match target {
             Target::Bus(_) => KeptParts::of_entry(entry).query(),
             Target::Type { .. } if self.force => "?force=true".to_owned(),
@@ -272,8 +260,8 @@ pub(crate) async fn try_metadata(
     consumer: Option<&str>,
     metadata: &Metadata,
 ) -> anyhow::Result<()> {
-    let options = Flags { dry_run: true, force: false, take_over: false };
-    let (mut plan, mut target) = (Plan::new(client, options).await, Target::Stream(stream.to_owned()));
+    let options = Flags { dry_run: true, force: false };
+    let (mut plan, mut target) = (Plan::new(client, options).await?, Target::Stream(stream.to_owned()));
     if let Some(name) = consumer {
         plan.add(&target, &json!({})).await?;
         target = Target::Consumer { stream: stream.to_owned(), name: name.to_owned() };

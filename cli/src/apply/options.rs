@@ -1,16 +1,12 @@
-//! `options:` in a file. Like `levee option set`, it leaves the other options alone, and turns `keep_options` on.
+//! `options:` in a file. Like `levee option set`, it leaves the other options alone.
 
-use levee_client::Client;
 use levee_events::Invalid;
 use levee_protocol::api::envelope::metadata_value;
 use levee_protocol::api::kept_options::Metadata;
-use levee_protocol::api::options::{KEEP_KEY, Scope};
-use levee_protocol::api::site::STANDBY_KEY;
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::options::Scope;
 use serde_json::Value;
 
 use super::Target;
-use super::plan::Step;
 use crate::option;
 
 pub(super) const KEY: &str = "options";
@@ -41,33 +37,9 @@ pub(super) fn read(target: &Target, spec: &Value) -> Result<Metadata, Invalid> {
 
 /// Adds options to a configuration.
 pub(super) fn set(config: &mut Value, options: Metadata) {
-    if options.is_empty() {
-        return;
-    }
-    let metadata = &mut config["metadata"];
     for (key, value) in options {
-        metadata[key] = value.into();
+        config["metadata"][key] = value.into();
     }
-    // A standby takes this from its origin.
-    if metadata[KEEP_KEY].is_null() && metadata[STANDBY_KEY] != "true" {
-        metadata[KEEP_KEY] = "true".into();
-    }
-}
-
-/// Refuses options that the servers would ignore. Reading the level takes a permission, so only the newer options do that.
-pub(super) async fn check_level(client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
-    let (scope, options) = (scope(target), read(target, spec)?);
-    if options.keys().filter_map(|key| scope.find(key)).all(|option| option.level <= FeatureLevel::V5) {
-        return Ok(());
-    }
-    option::check_level(scope, &options, option::feature_level(client).await?)
-}
-
-/// What to confirm if the options of a step add partitions to a stream that exists.
-pub(super) fn partitions_warning(target: &Target, step: &Step) -> Option<String> {
-    let stored: Metadata =
-        serde_json::from_value(step.before.as_ref()?["metadata"].clone()).unwrap_or_default();
-    option::partitions_warning(&stored, &read(target, step.request.as_ref()?).ok()?)
 }
 
 fn scope(target: &Target) -> Scope {

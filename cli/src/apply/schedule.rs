@@ -1,5 +1,5 @@
-//! Events on a timer. A schedule is a resource of the gateway. Below feature level 6 it is a message schedule in its bus's
-//! stream instead, which stays in effect until it is applied at that level.
+//! Events on a timer. A schedule is a resource of the gateway. If its bus's stream takes no further consumer, it is a message
+//! schedule in that stream instead. So are those from below feature level 6, until they are applied again.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -57,14 +57,14 @@ pub(super) async fn all(client: &Client, name: &str, bus: &Bus) -> anyhow::Resul
 /// Writes a schedule, unless it is stored already. Returns whether it is new as a resource or as a message.
 pub(super) async fn write(
     client: &Client,
-    (bus_name, name): (&str, &str),
+    bus_name: &str,
+    name: &str,
     schedule: &Schedule,
     query: &str,
 ) -> anyhow::Result<bool> {
     match gateway::send_put(client, &format!("{}{query}", path(bus_name, name)), &json!(schedule)).await? {
-        // The release or the feature level is too low, or the stream takes no further consumer.
-        Some(refusal)
-            if refusal.status == 404 || (refusal.status == 400 && refusal.body["err_code"].is_u64()) => {}
+        // The stream takes no further consumer.
+        Some(refusal) if refusal.status == 400 && refusal.body["err_code"].is_u64() => {}
         Some(created) if created.status == 201 => return Ok(true),
         response => return gateway::accepted(response).map(|_| false),
     }

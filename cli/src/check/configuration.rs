@@ -1,7 +1,6 @@
 //! Findings about a configuration that loads: its warnings, its files, and ports without authentication or TLS.
 
 use levee_config::Config;
-use levee_node::unmigrated_streams;
 
 use super::{Finding, Verdict, files};
 
@@ -14,7 +13,6 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
         .map_or_else(|| "no file; the defaults apply".to_owned(), |file| format!("{} is valid", file.path));
     let mut findings = vec![Verdict::Ok.of(CHECK, valid)];
     findings.extend(check_settings(config));
-    findings.extend(unmigrated_streams(config).map(|remark| Verdict::Warning.of(CHECK, remark)));
     // Only a warning, because a service manager may create the directories.
     findings.extend(files::faults(config).into_iter().map(|fault| Verdict::Warning.of(CHECK, fault)));
     findings
@@ -26,10 +24,5 @@ pub(super) fn check_settings(config: &Config) -> Vec<Finding> {
     let mut findings: Vec<Finding> = remarks.map(|remark| Verdict::Warning.of(CHECK, remark)).collect();
     findings.extend(config.open_ports().into_iter().map(|detail| Verdict::Warning.of("security", detail)));
     findings.extend(config.unencrypted_passwords().map(|detail| Verdict::Warning.of("security", detail)));
-    if config.levee.links.as_ref().is_some_and(|links| links.promote_by_update) {
-        let detail = "an application that updates its streams here promotes their standbys, which can undo a failover; \
-                      set `levee.links.promote_by_update: false`";
-        findings.push(Verdict::Warning.of(CHECK, detail));
-    }
     findings
 }

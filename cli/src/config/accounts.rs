@@ -69,7 +69,7 @@ pub(super) fn remove_account(dir: &mut ClusterDir, name: &str) -> anyhow::Result
     account.users.iter().for_each(|login| contexts::delete(dir, &login.user));
     Ok(Change::of(format!(
         "Removed the account {name} and its users.\n\
-         Streams that it still has keep their disk space, so delete them before you go on."
+         The servers refuse to reload while it has streams, so delete those before you go on."
     )))
 }
 

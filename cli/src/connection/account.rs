@@ -63,14 +63,14 @@ impl Connection {
             .map_or_else(|| name.to_owned(), |account| format!("{name} {NAME_MARKER}{account}"))
     }
 
-    /// Earlier releases and nats-server ignore the name, and the command would then change the user's own account.
+    /// nats-server ignores the name, and the command would then change the user's own account.
     pub(super) async fn confirm_account(&self, client: &Client) -> anyhow::Result<()> {
         let Some(account) = &self.account else { return Ok(()) };
         let response = client.request("$SYS.REQ.USER.INFO".to_owned(), Bytes::new()).await;
         let info: Value = serde_json::from_slice(&response.context("confirm --account")?)?;
         ensure!(
             info["data"]["account"] == account.as_str(),
-            "the server does not support --account: upgrade it, or connect as a user of {account}"
+            "the server does not support --account: connect as a user of {account}"
         );
         Ok(())
     }

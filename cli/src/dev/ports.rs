@@ -20,10 +20,7 @@ pub(super) struct Ports {
     pub(super) http: u16,
     pub(super) cluster: u16,
     pub(super) gateway: u16,
-    /// An earlier release that is still running reports none.
-    #[serde(default)]
     pub(super) kafka: u16,
-    #[serde(default)]
     pub(super) mqtt: u16,
 }
 

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Timestamp;
 use tokio::time::{Instant, sleep};
 
@@ -53,10 +52,6 @@ pub(super) async fn migrate(options: Migrate, report: &mut Report) -> anyhow::Re
     let source = Cluster::new(&options)?;
     let target = Side::connect("target", (*options.target).clone()).await?;
     let status = plan::target_status(&target).await?;
-    ensure!(
-        status.feature_level >= Some(FeatureLevel::V3),
-        "topics need feature level 3 on the target; see `levee upgrade status`"
-    );
     let sides =
         KafkaSides { source, target, servers: status.servers, options, partitions: RefCell::default() };
     let began = Instant::now();
@@ -89,8 +84,10 @@ impl KafkaSides {
             );
         }
         let rows = futures::stream::iter(&all).map(async |seen| {
-            let (mut row, source) = (seen.row(), (&seen.info.config, &seen.lineage));
-            plan::examine_target((target, *servers), options, source, &mut row).await.map(|()| row)
+            let mut row = seen.row();
+            plan::examine_target(target, *servers, options, &seen.info.config, &seen.lineage, &mut row)
+                .await
+                .map(|()| row)
         });
         report.streams = rows.buffered(CONCURRENCY).try_collect().await?;
         let (max_payload, topics) =

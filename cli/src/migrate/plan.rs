@@ -93,11 +93,9 @@ pub(super) async fn check_promotion(
 ) -> anyhow::Result<()> {
     let mut promoted = promoted_config(&target_config(options, source), source, None);
     validate_restored(&mut promoted, &ServerLimits::default()).context("Levee refuses its configuration")?;
-    // A target below feature level 4 names the partitions, and a later one their stream.
-    let is_sibling = |name: &str| source.partition().is_some_and(|own| is_or_partition_of(name, own.stream));
     for subject in &source.subjects {
         let names = target.stream_names(Some(subject)).await?;
-        if let Some(other) = names.iter().find(|name| **name != source.name && !is_sibling(name)) {
+        if let Some(other) = names.iter().find(|name| !source.is_named(name)) {
             bail!("its subject {subject:?} overlaps with stream {other} on the target");
         }
     }
@@ -182,7 +180,7 @@ async fn examine(
     let consumers =
         if info.state.consumer_count > 0 { sides.source.consumers(name).await? } else { Vec::new() };
     let mut stream = StreamReport::of(&info, consumers.iter().filter(|consumer| is_copied(consumer)).count());
-    examine_target((&sides.target, servers), &sides.options, (&info.config, &lineage(&info)), &mut stream)
+    examine_target(&sides.target, servers, &sides.options, &info.config, &lineage(&info), &mut stream)
         .await?;
 
     let mut warnings =
@@ -218,16 +216,20 @@ async fn examine(
 }
 
 pub(super) async fn target_status(target: &Side) -> anyhow::Result<SiteStatus> {
-    target.call(call::site_status(&StatusRequest::default())).await.context(
-        "the target must be a Levee cluster of this release, and the user must be in an account with JetStream",
-    )
+    let status = target.call(call::site_status(&StatusRequest::default())).await;
+    let status = status
+        .context("the target must be a Levee cluster, and the user must be in an account with JetStream")?;
+    levee_client::require_floor(&status).context("the target")?;
+    Ok(status)
 }
 
 /// Completes a stream's row with what the target, which has this many servers, holds or would refuse.
 pub(super) async fn examine_target(
-    (target, servers): (&Side, usize),
+    target: &Side,
+    servers: usize,
     options: &Migrate,
-    (config, lineage): (&StreamConfig, &Lineage),
+    config: &StreamConfig,
+    lineage: &Lineage,
     stream: &mut StreamReport,
 ) -> anyhow::Result<()> {
     let checked = async {

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 
 use levee_client::Client;
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
-use levee_protocol::api::kept_options::{Metadata, keeps, options_of};
+use levee_protocol::api::kept_options::{Metadata, options_of};
 use levee_protocol::api::options::{INTERNAL, Scope};
 use levee_protocol::api::stream_metadata::is_topic_config;
-use levee_protocol::api::{ConsumerConfig, StreamConfig, call};
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::{ConsumerConfig, call};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Owner, feature_level, name_of};
+use super::{Owner, name_of};
 use crate::connection::AccountConnection;
 use crate::table::{self, NONE, print};
 
@@ -63,7 +62,7 @@ async fn of_one(owner: &Owner) -> anyhow::Result<(Vec<Row>, String)> {
     let (config, metadata) = owner.read(&client).await?;
     let settings = if owner.consumer.is_some() {
         let defaults = match client.call(call::stream_info(&owner.stream)).await {
-            Ok(info) => defaults_of(&client, &info.config, &mut None).await,
+            Ok(info) => ConsumerDefaults::of(&info.config),
             // A user may be permitted to read only its consumer.
             Err(error) => {
                 eprintln!("The stream's defaults are left out, because it can not be read: {error}");
@@ -79,20 +78,16 @@ async fn of_one(owner: &Owner) -> anyhow::Result<(Vec<Row>, String)> {
         [Some(row.name.as_str()), row.value.as_deref(), row.source, row.values.as_deref(), Some(row.meaning)]
             .map(cell)
     });
-    let mut text = table::render(["OPTION", "VALUE", "SOURCE", "TAKES", "MEANING"], lines);
-    if !keeps(&metadata) && !options_of(&metadata).is_empty() {
-        text +=
-            "\nAn update that omits these options removes them. To prevent that, set keep_options=true.\n";
-    }
+    let text = table::render(["OPTION", "VALUE", "SOURCE", "TAKES", "MEANING"], lines);
     Ok((rows, text))
 }
 
 async fn of_all(client: &Client) -> anyhow::Result<(Vec<Row>, String)> {
-    let (mut all, mut has_level) = (Vec::new(), None);
+    let mut all = Vec::new();
     let is_set = |row: &Row| row.value.is_some();
     for info in client.streams().await? {
         let stream = info.config;
-        let defaults = defaults_of(client, &stream, &mut has_level).await;
+        let defaults = ConsumerDefaults::of(&stream);
         // Servers list partitions. What these have in common appears once, under the name of their stream.
         let (whole, is_first) = (stream.whole_name(), stream.partition().is_none_or(|own| own.index == 0));
         if is_first {
@@ -125,19 +120,6 @@ async fn of_all(client: &Client) -> anyhow::Result<(Vec<Row>, String)> {
     });
     let text = table::render(["STREAM", "CONSUMER", "OPTION", "VALUE", "SOURCE"], lines);
     Ok((all, text))
-}
-
-/// A restore or a promotion can bring defaults to a cluster whose feature level ignores them. `has_level` caches that check.
-async fn defaults_of(
-    client: &Client,
-    stream: &StreamConfig,
-    has_level: &mut Option<bool>,
-) -> Option<ConsumerDefaults> {
-    let defaults = ConsumerDefaults::of(stream)?;
-    if has_level.is_none() {
-        *has_level = Some(!feature_level(client).await.is_ok_and(|level| level < Some(FeatureLevel::V6)));
-    }
-    (*has_level == Some(true)).then_some(defaults)
 }
 
 fn of_stream(metadata: &Metadata) -> Settings {

@@ -20,5 +20,5 @@ pub(super) async fn start(client: &Client, next: &ReplicaMove) -> anyhow::Result
 }
 
 fn explain(error: levee_client::Error) -> anyhow::Error {
-    explain_unavailable(error, "the cluster has no meta leader, or that server needs an upgrade")
+    explain_unavailable(error, "the cluster has no meta leader")
 }

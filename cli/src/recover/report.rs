@@ -24,6 +24,11 @@ pub(super) fn plan(plan: &RecoveryPlan) -> String {
     );
     if plan.streams_recoverable > 0 {
         text.push_str("Consumers of recovered streams may deliver acknowledged messages again.\n");
+        text.push_str(if plan.leaves_gaps {
+            "These streams continue after a gap, so that no sequence of a lost message is used again.\n"
+        } else {
+            "These streams use the sequences of lost messages again; restart their clients afterwards.\n"
+        });
     }
     if let Some(source) = &plan.meta_source {
         let source = printable(source);
@@ -45,9 +50,7 @@ pub(super) fn plan(plan: &RecoveryPlan) -> String {
         text.push_str("Lost servers can never return. If one can still be started, start it instead.\n");
     }
     if plan.finalizes_upgrade {
-        text.push_str(
-            "The feature level rises to 2: no server can be rolled back to version 0.1.0 afterwards.\n",
-        );
+        text.push_str("The feature level rises to that of 0.7.0: no server can go back to an older version afterwards.\n");
     }
     if plan.resumes {
         text.push_str("An earlier recovery was interrupted. This one completes it.\n");

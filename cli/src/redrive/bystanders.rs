@@ -1,21 +1,21 @@
-//! Names the consumers that get a published message although they did not fail on it, and asks at a terminal.
+//! Names the consumers that get a published message although they did not fail on it, and asks first.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail};
 use levee_client::Client;
 use levee_protocol::api::{ConsumerInfo, RetentionPolicy, StreamConfig};
 use levee_stream_handle::redrive::DeadLetter;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::Redrive;
 use crate::{progress, table};
-
-const QUESTION: &str = "Publish anyway?";
 
 pub(super) struct Bystanders {
     client: Client,
     asks: bool,
+    /// `--republish` already says that other consumers get the messages.
+    is_republish: bool,
     /// By stream or partition, the consumers that have not been named yet.
     unnamed: BTreeMap<String, Vec<ConsumerInfo>>,
     /// The earlier warnings. The partitions of a stream usually have the same consumers.
@@ -23,11 +23,11 @@ pub(super) struct Bystanders {
 }
 
 impl Bystanders {
-    /// Without a terminal nothing is asked, because scripts rely on that.
-    pub(super) fn new(client: Client, may_ask: bool) -> Self {
+    pub(super) fn new(client: Client, options: &Redrive) -> Self {
         Self {
             client,
-            asks: may_ask && std::io::stdin().is_terminal(),
+            asks: !options.yes && !options.dry_run,
+            is_republish: options.republish,
             unnamed: BTreeMap::new(),
             given: Vec::new(),
         }
@@ -40,12 +40,13 @@ impl Bystanders {
         origin: &StreamConfig,
     ) -> anyhow::Result<()> {
         let stream = origin.whole_name();
+        let question = (!self.is_republish).then_some("Publish anyway?");
         if letter.trigger().is_some() {
             let warning = format!(
                 "Some originals are gone or cannot be returned to their trigger, so their dead letters are published to {stream}. \
                  Other triggers skip them, but its Kafka groups, subscribers and readers get those events again."
             );
-            self.warn(warning, QUESTION).await?;
+            self.warn(warning, question).await?;
         }
         if origin.retention == RetentionPolicy::WorkQueue {
             return Ok(());
@@ -58,7 +59,7 @@ impl Bystanders {
                     format!(
                         "Other consumers of {stream} may get messages again; listing them failed: {error}"
                     ),
-                    QUESTION,
+                    question,
                 )
                 .await?;
             }
@@ -70,37 +71,34 @@ impl Bystanders {
         if names.is_empty() {
             return Ok(());
         }
-        let advice = if letter.return_call(Some(origin), false).is_some() {
-            " (--failed-consumer avoids that)"
-        } else {
-            ""
-        };
         self.warn(
-            format!("These consumers of {stream} also get messages again{advice}: {}", names.join(", ")),
-            QUESTION,
+            format!("These consumers of {stream} also get messages again: {}", names.join(", ")),
+            question,
         )
         .await
     }
 
-    /// Prints a warning once, and asks at a terminal. Fails if the operator declines.
-    pub(super) async fn warn(&mut self, warning: String, question: &'static str) -> anyhow::Result<()> {
+    /// Prints a warning once, and asks the question. Fails unless the operator agrees.
+    pub(super) async fn warn(
+        &mut self,
+        warning: String,
+        question: Option<&'static str>,
+    ) -> anyhow::Result<()> {
         if self.given.contains(&warning) {
             return Ok(());
         }
         eprintln!("{}", table::printable(&warning));
         self.given.push(warning);
-        if !self.asks {
-            return Ok(());
-        }
+        let Some(question) = question.filter(|_| self.asks) else { return Ok(()) };
         // On its own thread, so that the connection stays alive and a signal still ends the command.
         let (mut interrupt, mut terminate) =
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let (sender, answer) = tokio::sync::oneshot::channel();
-        std::thread::spawn(move || sender.send(progress::ask(question)));
+        std::thread::spawn(move || sender.send(progress::require_consent(question)));
         tokio::select! {
             _ = interrupt.recv() => bail!("interrupted"),
             _ = terminate.recv() => bail!("interrupted"),
-            answer = answer => ensure!(answer??, "it was not published"),
+            answer = answer => answer?.context("it was not redriven")?,
         }
         Ok(())
     }

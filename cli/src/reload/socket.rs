@@ -24,14 +24,8 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
-    Reloaded {
-        variables: Variables,
-        #[serde(default)]
-        warnings: Vec<String>,
-    },
-    Failed {
-        cause: String,
-    },
+    Reloaded { variables: Variables, warnings: Vec<String> },
+    Failed { cause: String },
 }
 
 /// The server's end.
@@ -67,7 +61,7 @@ impl ReloadSocket {
 pub(crate) struct Requester(UnixStream);
 
 impl Requester {
-    /// Returns the command's values of the variables. There are none if it was interrupted, or is of an earlier release.
+    /// Returns the command's values of the variables. There are none if it was interrupted.
     pub(crate) async fn respond(mut self, outcome: &Outcome) -> Variables {
         let (response, mut reply) = (serde_json::to_vec(outcome).expect("plain data encodes"), Vec::new());
         let exchange = async {
@@ -95,7 +89,7 @@ pub(super) async fn request(pid: Pid) -> anyhow::Result<Option<Outcome>> {
         .context("the server has stopped")?;
     let outcome = serde_json::from_slice::<Outcome>(&response).ok();
     if let Some(Outcome::Reloaded { variables, .. }) = &outcome {
-        // A server of an earlier release has closed the socket.
+        // The reload is done, even if the server has stopped waiting for this.
         let _ = stream.write_all(&serde_json::to_vec(&inputs::own_values(variables))?).await;
     }
     outcome.map(Some).context("the server gave no response; run this as its user, or as root")

@@ -58,8 +58,11 @@ impl Watch {
                             fault = self.certificate_fault(config, &used);
                             problems.set_certificate_fault(fault.clone());
                         }
-                        let missing = config.missing_store_marker().or_else(|| files::faults(config).pop());
-                        missing.or_else(|| network::foreign_address(config))
+                        config
+                            .missing_store_marker()
+                            .or_else(|| levee_node::passed_over_store(config))
+                            .or_else(|| files::faults(config).pop())
+                            .or_else(|| network::foreign_address(config))
                     }
                     Err(error) => (!used.is_inconclusive()).then(|| error.clone()),
                 };

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use levee_client::{Client, Error};
+use levee_client::{Client, Error, require_floor};
 use levee_failover::SiteView;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::{Protection, StatusPage};
 use levee_protocol::api::site::{
     InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected,
 };
-use levee_protocol::api::{ApiError, Call, Target, call, code};
-use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::api::{Call, Target, call, code};
 use tokio::time::Instant;
 
 use crate::api_error;
@@ -40,6 +39,8 @@ pub(super) struct Snapshot {
     pub(super) without_standby: Vec<Unprotected>,
     /// Its standbys that were origins in zero-loss mode, and whose own origins have not returned to that mode.
     pub(super) left_zero_loss: Vec<String>,
+    /// Its streams whose zero-loss mode a restore has ended, each with the site that it named.
+    pub(super) suspended_zero_loss: BTreeMap<String, String>,
     view: SiteView,
 }
 
@@ -58,20 +59,27 @@ impl Snapshot {
         Self::read(self.api.at(site)).await
     }
 
+    /// Fails for a site that is too old for this version.
     pub(super) async fn read(api: Api) -> Result<Self> {
         let (mut streams, mut unprotected, mut offset) = (BTreeMap::new(), Vec::new(), 0);
         let (mut triggers, mut without_standby, mut left_zero_loss) = (Vec::new(), Vec::new(), Vec::new());
+        let mut suspended_zero_loss = BTreeMap::new();
         loop {
-            let StatusPage { mut status, protection, without_standby: lacking, left_zero_loss: left } =
-                api.call(call::site_status_page(&StatusRequest { offset, triggers: offset == 0 })).await?;
-            // From that level on, a standby records the loss of its origin only if the other site confirms it.
-            let confirms_losses = status.feature_level >= Some(FeatureLevel::V7);
+            let StatusPage {
+                mut status,
+                protection,
+                without_standby: lacking,
+                left_zero_loss: left,
+                suspended_zero_loss: suspended,
+            } = api.call(call::site_status_page(&StatusRequest { offset, triggers: offset == 0 })).await?;
+            require_floor(&status)?;
             for stream in status.streams.drain(..) {
-                let (recorded, mut stream) = (stream.origin_loss, completed(stream));
-                stream.origin_loss = stream.origin_loss.filter(|_| recorded.is_some() || !confirms_losses);
+                // A loss counts only once it is recorded, for which the other site has to confirm it.
+                let stream = if stream.origin_loss.is_some() { with_learned_loss(stream) } else { stream };
                 streams.insert(stream.stream.clone(), stream);
             }
             left_zero_loss.extend(left);
+            suspended_zero_loss.extend(suspended);
             unprotected.append(&mut status.unprotected);
             triggers.append(&mut status.triggers);
             without_standby.extend(lacking);
@@ -79,20 +87,28 @@ impl Snapshot {
             if offset >= status.total {
                 let status = SiteStatus { unprotected, triggers, ..status };
                 let view = SiteView { status, streams };
-                return Ok(Self { api, protection, without_standby, left_zero_loss, view });
+                return Ok(Self {
+                    api,
+                    protection,
+                    without_standby,
+                    left_zero_loss,
+                    suspended_zero_loss,
+                    view,
+                });
             }
         }
     }
 
     /// The same site for an account without JetStream.
     pub(super) fn without_streams(&self, api: Api) -> Self {
-        let SiteStatus { site, feature_level, links, .. } = self.status.clone();
-        let status = SiteStatus { site, feature_level, links, ..SiteStatus::default() };
+        let SiteStatus { site, links, .. } = self.status.clone();
+        let status = SiteStatus { site, links, ..SiteStatus::default() };
         Self {
             api,
             protection: Protection::default(),
             without_standby: Vec::new(),
             left_zero_loss: Vec::new(),
+            suspended_zero_loss: BTreeMap::new(),
             view: SiteView { status, streams: BTreeMap::new() },
         }
     }
@@ -122,9 +138,8 @@ impl Snapshot {
     }
 }
 
-/// Adds what an earlier release does not report, and what a standby has learned and not recorded yet.
-fn completed(mut stream: Replication) -> Replication {
-    stream.is_lag_lower_bound = !(stream.origins.is_empty() || stream.is_drained);
+/// Adds what a standby has learned about its origin and not recorded yet.
+fn with_learned_loss(mut stream: Replication) -> Replication {
     let refusal = stream.origins.first().filter(|_| stream.role == Role::Standby);
     stream.origin_loss = refusal.and_then(|lag| OriginLoss::of_refusal(&lag.error)).or(stream.origin_loss);
     stream
@@ -167,7 +182,7 @@ impl Api {
     }
 
     pub(super) async fn info_with(&self, stream: &str, request: &InfoRequest) -> Result<Replication> {
-        self.call(call::site_info(stream, request)).await.map(completed)
+        self.call(call::site_info(stream, request)).await.map(with_learned_loss)
     }
 
     /// Fails unless the user may update the stream, which a change of its role needs. The server does not respond to a
@@ -188,15 +203,6 @@ impl Api {
     /// account.
     pub(super) fn gateway_client(&self) -> Option<&Client> {
         self.account.is_empty().then_some(&self.client)
-    }
-
-    /// Like [`Self::call`], for an endpoint that an earlier release lacks.
-    pub(super) async fn call_if_supported<R>(&self, call: Call<R>) -> Result<Option<R>> {
-        match self.call(call).await {
-            Err(error) if matches!(error.downcast_ref::<Error>(), Some(Error::NoResponders)) => Ok(None),
-            Err(error) if api_error::of(&error).is_some_and(ApiError::is_remote_endpoint_missing) => Ok(None),
-            response => response.map(Some),
-        }
     }
 
     /// Sends an idempotent request. It is retried through elections and reconnects for as long as `--timeout`, and at least
@@ -242,6 +248,8 @@ fn is_transient(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::api::ApiError;
+
     use super::*;
 
     #[test]

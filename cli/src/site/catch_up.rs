@@ -7,15 +7,15 @@ use futures::StreamExt as _;
 use levee_failover::copies::has_reached;
 use levee_protocol::api::site::{OriginLoss, Replication, Role};
 use levee_protocol::feed::gap;
+use levee_runtime::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::site::api::{Api, Snapshot};
 use crate::site::report::{Outcome, Row};
 use crate::site::{CONCURRENCY, Options};
 
-/// The pause between two polls grows from the first to the longest.
-const POLL_PAUSE: Duration = Duration::from_millis(10);
-const POLL_PAUSE_MAX: Duration = Duration::from_millis(400);
+/// The pauses between polls. They grow slowly, because a switchover lasts until the poll that succeeds.
+const PAUSES: Backoff = Backoff::with_factor(Duration::from_millis(10), Duration::from_millis(400), 1.5);
 
 /// Waits until the standby of each row has reached the state that its origin had when the command began. Live traffic therefore
 /// can not keep the command waiting. Failed and skipped rows are passed through.
@@ -56,7 +56,7 @@ pub(super) async fn poll(
     stream: &str,
     mut is_ready: impl FnMut(&Replication) -> bool,
 ) -> Result<Replication> {
-    let (mut last_seq, mut moved_at, mut pause) = (0, Instant::now(), POLL_PAUSE);
+    let (mut last_seq, mut moved_at, mut pauses) = (0, Instant::now(), PAUSES);
     loop {
         let state = api.info(stream).await?;
         if is_ready(&state) {
@@ -80,7 +80,6 @@ pub(super) async fn poll(
                 moved_at.elapsed().as_secs()
             );
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 3 / 2).min(POLL_PAUSE_MAX);
+        tokio::time::sleep(pauses.next_delay()).await;
     }
 }

@@ -8,7 +8,6 @@ use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Conflict, Confl
 use levee_protocol::api::{StreamConfig, call};
 
 use crate::site::api::Snapshot;
-use crate::site::clients;
 use crate::site::resources::Resources;
 
 /// Half of the default limit of a message.
@@ -22,8 +21,6 @@ pub(super) struct Findings {
     pub(super) notes: Vec<String>,
     /// By stream, the settings that a promotion changes.
     differences: BTreeMap<String, Vec<String>>,
-    /// Whether an update promotes a standby in the site that was asked.
-    promotes_by_update: bool,
 }
 
 /// The change of role that is checked.
@@ -100,19 +97,7 @@ impl Findings {
         failover: Failover,
     ) -> Result<Self> {
         let requests = pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) });
-        let mut findings = Self::collect(there, requests).await?;
-        findings.warn_of_updates(there.name(), "undo a failover that leaves its clients there");
-        Ok(findings)
-    }
-
-    /// Adds a note if an update promotes a standby in `site`, which has made these findings.
-    pub(super) fn warn_of_updates(&mut self, site: &str, effect: &str) {
-        if self.promotes_by_update {
-            self.notes.push(format!(
-                "Warning: an application that updates its streams in {site} would {effect}. Run `levee site protect` in the site \
-                 with the standbys, or set `levee.links.promote_by_update: false` in {site}."
-            ));
-        }
+        Self::collect(there, requests).await
     }
 
     /// Adds a note for each stream whose settings will differ in `site`.
@@ -125,19 +110,11 @@ impl Findings {
     async fn collect(at: &Snapshot, requests: impl IntoIterator<Item = CheckRequest>) -> Result<Self> {
         let mut findings = Self::default();
         for request in requests {
-            let checked = at.api.call_if_supported(call::site_outlook(&request)).await;
-            let Some(Outlook { conflicts, differences, promote_by_update }) =
-                checked.with_context(|| format!("check the streams in {}", at.name()))?
-            else {
-                findings.notes.push(format!(
-                    "Site {} runs an earlier release, which can not check for conflicts.",
-                    at.name()
-                ));
-                break;
-            };
+            let checked = at.api.call(call::site_outlook(&request)).await;
+            let Outlook { conflicts, differences } =
+                checked.with_context(|| format!("check the streams in {}", at.name()))?;
             conflicts.into_iter().for_each(|conflict| findings.add(conflict));
             findings.differences.extend(differences);
-            findings.promotes_by_update |= promote_by_update && !clients::are_tied(at, &request.from).await;
         }
         Ok(findings)
     }

@@ -8,7 +8,6 @@ use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use levee_protocol::api::call;
 use levee_protocol::api::site::clients::{ClientsStatus, Detail, Home, HomeState, MoveRequest};
-use levee_protocol::feature_level::FeatureLevel;
 use serde_json::json;
 
 use crate::connection::AccountConnection;
@@ -53,7 +52,6 @@ impl Clients {
                 (*from == site) != (*to == site),
                 "this is site {site}: name it with either --from or --to"
             );
-            require_level(&sites[0])?;
             let other = if *to == site { from } else { to };
             sites = self.connect(Some(other)).await?;
         }
@@ -95,14 +93,14 @@ impl Clients {
             let mut say = |text: String| plan.push(accounts::note(here.account(), &text));
             if let Some((from, to)) = self.from.as_ref().zip(self.to.as_ref()) {
                 say(format!("{from} will send the clients away, and only {to} will admit them."));
-                moves::left_behind(here, (from, to), |_| false).into_iter().for_each(say);
-                requests.push((here, request(HomeState::Moved, (from, to), true)));
+                moves::left_behind(here, from, to, |_| false).into_iter().for_each(say);
+                requests.push((here, request(HomeState::Moved, from, to, true)));
             } else if self.anywhere
                 && let Some(home) = read(here, Detail::Home).await?.home
             {
                 say("Every site will admit the clients.".to_owned());
                 let other = home.sites().find(|site| *site != here.name()).unwrap_or_default();
-                requests.push((here, request(HomeState::Anywhere, (other, here.name()), true)));
+                requests.push((here, request(HomeState::Anywhere, other, here.name(), true)));
             }
         }
         if self.dry_run {
@@ -172,12 +170,6 @@ fn describe(home: &Home, here: &Snapshot) -> Option<String> {
     }
 }
 
-/// Whether the clients were given to one site, after which no update promotes a standby of `other`.
-pub(super) async fn are_tied(here: &Snapshot, other: &str) -> bool {
-    let home = read(here, Detail::Home).await.ok().and_then(|status| status.home);
-    home.is_some_and(|home| home.state != HomeState::Anywhere && home.names(other))
-}
-
 /// Whether only the site `other` admits the clients.
 pub(super) async fn belong_to(other: &str, here: &Snapshot) -> Result<bool> {
     let home = read(here, Detail::Home).await?.home;
@@ -185,24 +177,11 @@ pub(super) async fn belong_to(other: &str, here: &Snapshot) -> Result<bool> {
         .is_some_and(|home| home.state == HomeState::Moved && home.site == other && home.names(here.name())))
 }
 
-pub(super) fn require_level(site: &Snapshot) -> Result<()> {
-    ensure!(
-        site.status.feature_level >= Some(FeatureLevel::V6),
-        "moving clients needs feature level 6: upgrade site {}, and run `levee upgrade finalize` there. Until then, \
-         --all acts on the streams alone",
-        site.name()
-    );
-    Ok(())
-}
-
 pub(super) async fn read(site: &Snapshot, detail: Detail) -> Result<ClientsStatus> {
-    if require_level(site).is_err() {
-        return Ok(ClientsStatus::default());
-    }
     site.api.call(call::site_clients(detail)).await
 }
 
-fn request(clients: HomeState, (from, to): (&str, &str), confirm: bool) -> MoveRequest {
+fn request(clients: HomeState, from: &str, to: &str, confirm: bool) -> MoveRequest {
     MoveRequest { clients, from: from.to_owned(), to: to.to_owned(), confirm }
 }
 

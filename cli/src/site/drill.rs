@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use futures::StreamExt as _;
+use levee_client::BelowFloor;
 use levee_failover::copies::is_standby_of;
 use levee_failover::drill::{Evidence, StreamRow, Verdict, promotable};
 use levee_failover::view::expand;
@@ -100,6 +101,8 @@ impl Rehearsal<'_> {
         let mut report = Report::new(here.name(), from);
         let (there, resources) = tokio::join!(self.read_other_site(here), resources::check(&here.api, from));
         if let Err(error) = &there {
+            // Such a site is not lost, and still takes writes that no standby gets.
+            ensure!(!error.is::<BelowFloor>(), "{error}");
             let note = format!(
                 "{from} can not be read, so its unprotected streams are unknown and lags are lower bounds: {error:#}"
             );
@@ -134,7 +137,7 @@ impl Rehearsal<'_> {
         let patterns = exclusions::of_rule(here, from)?;
         let is_excluded = |name: &str| {
             named.is_empty()
-                && there.as_ref().is_some_and(|there| exclusions::leaves_out(&patterns, (here, there), name))
+                && there.as_ref().is_some_and(|there| exclusions::leaves_out(&patterns, here, there, name))
         };
         let rows = futures::stream::iter(names)
             .map(|name| row(name, &evidence, &findings, there.as_ref()))
@@ -196,7 +199,6 @@ async fn gather<'a>(
     );
     let (mut findings, mut origins) = (findings?, Topology::default());
     findings.note_differences(here.name());
-    findings.warn_of_updates(here.name(), "promote their standbys");
     if let Some(there) = there {
         origins =
             topology::read(there, from, there.streams.values().filter(|stream| stream.role != Role::Standby))

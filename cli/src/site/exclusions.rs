@@ -24,7 +24,7 @@ pub(super) fn of_failover(here: &Snapshot, there: &Snapshot) -> Result<Exclusion
 }
 
 /// Whether a stream is left out. One that has a copy in both sites fails over like any other.
-pub(super) fn leaves_out(patterns: &Exclusions, (here, there): (&Snapshot, &Snapshot), name: &str) -> bool {
+pub(super) fn leaves_out(patterns: &Exclusions, here: &Snapshot, there: &Snapshot, name: &str) -> bool {
     // Copies of a partitioned stream may differ in their partitions.
     let mut local = here.streams.get(name).into_iter().chain(here.partitions(there.whole_name(name)));
     patterns.contains(name)
@@ -41,8 +41,8 @@ pub(super) fn skipped(name: &str) -> LeftOut {
 }
 
 /// Keeps what is wrong with such streams, such as a namesake here, from failing a command.
-pub(super) fn excuse(patterns: &Exclusions, sites: (&Snapshot, &Snapshot), left_out: &mut [LeftOut]) {
-    for one in left_out.iter_mut().filter(|one| leaves_out(patterns, sites, &one.stream)) {
+pub(super) fn excuse(patterns: &Exclusions, here: &Snapshot, there: &Snapshot, left_out: &mut [LeftOut]) {
+    for one in left_out.iter_mut().filter(|one| leaves_out(patterns, here, there, &one.stream)) {
         *one = skipped(&one.stream);
     }
 }

@@ -39,7 +39,6 @@ use crate::connection::AccountConnection;
 use crate::progress::{self, Progress, Unit, Visibility};
 use crate::site::accounts::{Accounts, Scope};
 use crate::site::report::Report;
-use crate::table;
 
 /// Streams that are worked on at a time.
 const CONCURRENCY: usize = 128;
@@ -92,22 +91,25 @@ pub(crate) struct Options {
     /// The other site, once [`Self::connect`] has found it.
     #[arg(skip)]
     from: String,
-    /// Whether no flag selects streams. Such a command covers all that the user may manage, and the clients too.
+    /// Whether no flag selects streams. Such a command covers all that the user may manage.
     #[arg(skip)]
     is_bare: bool,
     /// A stream to act on, with all its partitions; may be repeated. A bucket is the stream KV_<bucket>, an object store OBJ_<store>.
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
-    /// Act only on the streams of the account. Unlike a command without flags, this does not include the clients.
+    /// Act only on the account of the user, with all its streams and its clients.
     #[arg(long, conflicts_with = "streams")]
     all: bool,
     /// Like --all, in every account that the link lists. Needs a user of the system account.
     #[arg(long, conflicts_with = "streams")]
     all_accounts: bool,
+    /// Act on the streams alone, and move no clients. Use it if both sites have clients of one account.
+    #[arg(long)]
+    keep_clients: bool,
     /// Show what would be done, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation. Required without a terminal, except by protect with a selection.
+    /// Do not ask for confirmation. Required without a terminal, except by protect with --stream or --keep-clients.
     #[arg(short, long)]
     yes: bool,
     /// Print JSON.
@@ -120,6 +122,11 @@ pub(crate) struct Options {
 impl Options {
     fn selects_all(&self) -> bool {
         self.all || self.all_accounts
+    }
+
+    /// Whether the clients go with the streams.
+    fn includes_clients(&self) -> bool {
+        self.selects_all() && !self.keep_clients
     }
 
     /// The state of this site in each account that the command acts on, and a report to add theirs to. It fills in what the flags
@@ -144,11 +151,7 @@ impl Options {
 
     /// Shows the plan, and then asks the question unless this is a dry run.
     fn confirm(&self, plan: &str, question: &str) -> anyhow::Result<()> {
-        if !self.json {
-            table::print(&format!("{plan}\n"));
-        } else if !self.yes && !self.dry_run {
-            eprintln!("{plan}");
-        }
+        progress::show_plan(&format!("{plan}\n"), self.json, !self.yes && !self.dry_run);
         progress::confirm(question, self.yes || self.dry_run)
     }
 
@@ -168,9 +171,14 @@ impl Options {
 
     /// A command to suggest next, for the same streams.
     fn suggest(&self, verb: &str) -> String {
+        let flag = if self.keep_clients && matches!(verb, "switchover" | "promote") {
+            " --keep-clients"
+        } else {
+            ""
+        };
         self.streams
             .iter()
-            .fold(format!("levee site {verb}"), |command, name| format!("{command} --stream {name}"))
+            .fold(format!("levee site {verb}{flag}"), |command, name| format!("{command} --stream {name}"))
     }
 }
 

@@ -10,7 +10,7 @@ use levee_protocol::api::call;
 use levee_protocol::api::site::{OriginLoss, Replication};
 
 use crate::site::CONCURRENCY;
-use crate::site::api::{Snapshot, is_refusal};
+use crate::site::api::Snapshot;
 
 /// By what the other site has now, whatever the standby remembers.
 pub(super) fn loss(stream: &Replication, there: &Snapshot) -> Option<OriginLoss> {
@@ -23,12 +23,7 @@ pub(super) fn loss(stream: &Replication, there: &Snapshot) -> Option<OriginLoss>
 
 /// Whether the other site remembers deleting a standby's origin.
 pub(super) async fn is_on_record(here: &Snapshot, standby: &str) -> Result<bool> {
-    match here.api.call(call::site_deletion(standby)).await {
-        Ok(deletion) => Ok(deletion.is_on_record()),
-        // An earlier release does not know the request.
-        Err(error) if is_refusal(&error) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(here.api.call(call::site_deletion(standby)).await?.is_on_record())
 }
 
 /// The standbys whose origins the other site has lost without a record of deleting them. Each may be the only copy.
@@ -47,7 +42,8 @@ pub(super) async fn forgotten<'a>(here: &'a Snapshot, there: &Snapshot) -> Resul
 
 /// Fails those of the selected streams, in place of advice that takes them for deleted.
 pub(super) async fn fail_forgotten(
-    (here, there): (&Snapshot, &Snapshot),
+    here: &Snapshot,
+    there: &Snapshot,
     selection: Selection<'_>,
     left_out: &mut Vec<LeftOut>,
 ) -> Result<()> {

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
+use levee_client::BelowFloor;
 use levee_failover::copies::is_standby_of;
 use levee_failover::loss::{AcknowledgedLoss, torn_transactions};
 use levee_failover::promote::{Included, follows};
 use levee_failover::topology::Rank;
 use levee_protocol::api::call;
 use levee_protocol::api::site::{ConflictKind, PromoteRequest, Promoted, Replication, Role, SetAside};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::waves;
 
 use crate::site::accounts::Accounts;
@@ -30,9 +30,9 @@ const SET_ASIDE_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Promote {
-    /// With a selection, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away,
-    /// once it is reachable. Implies --leave-gap.
-    #[arg(long)]
+    /// With --stream, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away,
+    /// once it is reachable.
+    #[arg(long, overrides_with = "keep_clients")]
     move_clients: bool,
     /// Also promote the standbys of streams that were deleted or created again in the other site.
     #[arg(long)]
@@ -40,9 +40,12 @@ pub(crate) struct Promote {
     /// Also promote standbys that are still rejoining, and have only a part of their messages.
     #[arg(long)]
     include_seeding: bool,
-    /// Skip the sequences that the other site may have used, so that running clients miss no new message. Buckets always do.
+    /// Skip the sequences that the other site may have used, so that running clients miss no new message. This is the default.
     #[arg(long)]
     leave_gap: bool,
+    /// Use those sequences again, except in buckets. Restart the clients afterwards.
+    #[arg(long, conflicts_with = "leave_gap")]
+    no_gap: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -76,11 +79,6 @@ impl Promote {
         if !sites.iter().flat_map(|here| here.streams.values()).any(|stream| follows(stream, from)) {
             sites[0].check_remote(from)?;
         }
-        // An earlier release would ignore the request, and promote.
-        ensure!(
-            !self.leave_gap || sites[0].status.feature_level >= Some(FeatureLevel::V6),
-            "--leave-gap needs feature level 6; upgrade this site, and run `levee upgrade finalize`"
-        );
         let include_deleted = self.include_deleted || self.ask_about_deleted(&sites)?;
         let plans = futures::stream::iter(&sites).map(|here| self.plan(here, include_deleted));
         let plans: Vec<Plan<'_>> = plans.buffered(accounts::CONCURRENCY).collect().await;
@@ -130,14 +128,11 @@ impl Promote {
         let has = |loss| standbys.iter().any(|standby| standby.loss == loss);
         let is_zero_loss =
             has(AcknowledgedLoss::NoneInZeroLossMode) && !has(AcknowledgedLoss::PossibleInZeroLossMode);
-        let leaves_gap = self.leave_gap || self.move_clients || options.is_bare;
         let (mut promoted, mut set_aside) = (Vec::new(), Vec::new());
         let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
-                // Clients that follow keep their sequences.
-                let leaves_gap = leaves_gap || clients.contains(standby.here.account());
-                let outcome = promote(&standby, options, leaves_gap).await;
+                let outcome = promote(&standby, options, !self.no_gap).await;
                 (standby, outcome)
             });
             for (Standby { here, state, loss, .. }, (row, result)) in results.await {
@@ -183,12 +178,16 @@ impl Promote {
         for Plan { here, standbys, left_behind, report, .. } in plans {
             let takes_over = !standbys.is_empty() || report.has(Outcome::Unchanged);
             if takes_over || options.selects_all() {
-                let is_asked = options.is_bare || (self.move_clients && takes_over);
+                let is_asked = options.includes_clients() || (self.move_clients && takes_over);
                 candidates.push(Candidate { here, is_asked, takes_over, left_behind: left_behind.clone() });
             }
         }
-        let candidate =
-            |here| Candidate { here, is_asked: options.is_bare, takes_over: false, left_behind: None };
+        let candidate = |here| Candidate {
+            here,
+            is_asked: options.includes_clients(),
+            takes_over: false,
+            left_behind: None,
+        };
         candidates.extend(without_jetstream.iter().map(candidate));
         Moves::new(candidates, options).await
     }
@@ -224,15 +223,22 @@ impl Promote {
         let (options, from) = (&self.options, self.options.from.as_str());
         let included = Included { deleted: include_deleted, seeding: self.include_seeding };
         let mut selected = levee_failover::promote::Plan::new(here, from, options.selected(), included);
-        if selected.needs_other_site()
-            && let Ok(there) = here.of_remote(from).await
-        {
-            let count = selected.streams.len();
-            selected.refuse_taken_over(&there);
-            // The clients would follow the other fenced streams, away from those that have moved.
-            if options.is_bare && selected.streams.len() < count {
-                let reason =
-                    format!("{from} has taken over other streams; finish with `levee site switchover` there");
+        if selected.needs_other_site() {
+            let refusal = match here.of_remote(from).await {
+                Ok(there) => {
+                    let count = selected.streams.len();
+                    selected.refuse_taken_over(&there);
+                    // The clients would follow the other fenced streams, away from those that have moved.
+                    (options.includes_clients() && selected.streams.len() < count).then(|| {
+                        format!(
+                            "{from} has taken over other streams; finish with `levee site switchover` there"
+                        )
+                    })
+                }
+                // A site that is too old is not lost, and may have taken over.
+                Err(error) => error.downcast_ref::<BelowFloor>().map(BelowFloor::to_string),
+            };
+            if let Some(reason) = refusal {
                 selected.refuse(|stream| (stream.role == Role::Fenced).then(|| reason.clone()));
             }
         }
@@ -258,8 +264,10 @@ impl Promote {
         let mut report = Report::new(here.name(), options);
         report.streams.extend(selected.left_out.iter().map(|stream| Row::left_out(stream, here)));
         let moving = selected.names();
-        for conflict in
-            topology.misdirected_readers(&moving, here).into_iter().chain(topology.zero_loss_gaps(&moving))
+        for conflict in topology
+            .misdirected_readers(&moving, here)
+            .into_iter()
+            .chain(topology.zero_loss_conflicts(&moving))
         {
             findings.add(conflict.warning());
         }
@@ -268,7 +276,7 @@ impl Promote {
             here.account(),
             cuts.iter().map(|cut| format!("Warning: {}, and {} is not promoted.", cut.edge, cut.staying)),
         );
-        let left_behind = moves::left_behind(here, (from, here.name()), |name| moving.contains(name));
+        let left_behind = moves::left_behind(here, from, here.name(), |name| moving.contains(name));
         report.add_findings(here.account(), &findings);
         report.add_resources(
             here.account(),

@@ -12,7 +12,6 @@ use levee_protocol::api::site::{
     ConflictKind, InfoRequest, ProtectRule, Replication, Role, may_protect, standby_config,
 };
 use levee_protocol::api::{StreamInfoRequest, call, code};
-use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
 use crate::site::accounts::Accounts;
@@ -46,10 +45,8 @@ impl Protect {
     pub(super) async fn run(&mut self) -> Result<()> {
         let (Accounts { snapshots: sites, without_jetstream, .. }, mut report) =
             self.options.connect().await?;
-        let exclude = self.exclusions(Ok(Exclusions::default()))?;
-        exclude.check()?;
-        require_level(&sites[0], &exclude)?;
-        if self.options.is_bare && !self.stop {
+        self.exclusions(Ok(Exclusions::default()))?.check()?;
+        if self.options.includes_clients() && !self.stop {
             report.notes.push(self.confirm_and_tie(&sites, &without_jetstream).await?);
         }
         self.in_accounts(&sites, &mut report).await?;
@@ -61,8 +58,7 @@ impl Protect {
         report.finish(&self.options)
     }
 
-    /// Shows the plan, asks, and ties the clients to the other site. That comes first, so that no update promotes a new standby.
-    /// Returns a note.
+    /// Shows the plan, asks, and ties the clients to the other site. Returns a note.
     async fn confirm_and_tie(&self, sites: &[Snapshot], without_jetstream: &[Snapshot]) -> Result<String> {
         let (options, from, site) = (&self.options, self.options.from.as_str(), sites[0].name());
         sites[0].check_remote(from)?;
@@ -126,7 +122,7 @@ impl Protect {
 
     /// Returns a note.
     async fn set_later_accounts(&self, here: &Snapshot) -> Result<String> {
-        if has_policies(here) && !self.options.dry_run {
+        if !self.options.dry_run {
             let before = here.protection.later_accounts.iter().find(|one| one.rule.from == self.options.from);
             let Policy { rule, exclude } = before.cloned().unwrap_or_default();
             let readable = here.protection.require_readable(&RecordKind::LaterAccounts, &self.options.from);
@@ -135,11 +131,10 @@ impl Protect {
                 .call(call::site_later_accounts(self.policy(rule.replicas, readable.map(|()| exclude))?))
                 .await?;
         }
-        let state = match (self.stop, has_policies(here)) {
+        let state = match (self.stop, self.options.dry_run) {
             (true, _) => "are not protected",
-            (false, false) => "are not protected, unless you run this again at feature level 6",
-            (false, true) if self.options.dry_run => "would be protected too",
-            (false, true) => "are protected too",
+            (false, true) => "would be protected too",
+            (false, false) => "are protected too",
         };
         Ok(format!("Accounts that the link lists later {state}."))
     }
@@ -164,7 +159,7 @@ impl Protect {
         } else {
             Exclusions::default()
         };
-        let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
+        let is_excluded = |name: &str| exclusions::leaves_out(&patterns, here, &there, name);
         let replaced = if options.selects_all() && !is_excluded(MQTT_SESSIONS) {
             resources::replace_mqtt_streams(&here.api, from, options.dry_run).await
         } else {
@@ -173,8 +168,8 @@ impl Protect {
         let Plan { selected: mut names, mut missing, mut left_out } =
             Plan::new(here, &there, options.selected(), &replaced);
         names.retain(|name| !is_excluded(name));
-        orphans::fail_forgotten((here, &there), options.selected(), &mut left_out).await?;
-        exclusions::excuse(&patterns, (here, &there), &mut left_out);
+        orphans::fail_forgotten(here, &there, options.selected(), &mut left_out).await?;
+        exclusions::excuse(&patterns, here, &there, &mut left_out);
         left_out.extend(missing.extract_if(.., |name| is_excluded(name)).map(exclusions::skipped));
         let mut standbys: Vec<Row> = left_out.iter().map(|stream| Row::left_out(stream, here)).collect();
         let create = async |name: &str| {
@@ -258,24 +253,8 @@ impl Protect {
     }
 }
 
-fn has_policies(site: &Snapshot) -> bool {
-    site.status.feature_level >= Some(FeatureLevel::V6)
-}
-
-fn require_level(site: &Snapshot, exclude: &Exclusions) -> Result<()> {
-    ensure!(
-        exclude.0.is_empty() || has_policies(site),
-        "excluding streams needs feature level 6 in {}; upgrade it, and run `levee upgrade finalize`",
-        site.name()
-    );
-    Ok(())
-}
-
 async fn set_policy(site: &Snapshot, policy: Policy) -> Result<()> {
-    require_level(site, &policy.exclude)?;
-    site.api
-        .call(if has_policies(site) { call::site_policy(&policy) } else { call::site_protect(&policy.rule) })
-        .await
+    site.api.call(call::site_policy(&policy)).await
 }
 
 /// Whether `protect --all` covers the streams that `origin` creates, with standbys in `standby`.

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use indicatif::HumanBytes;
 use levee_protocol::api::site::OriginLoss;
-use levee_protocol::api::{ApiError, call, code};
+use levee_protocol::api::{call, code};
 
 use crate::site::Options;
 use crate::site::api::Snapshot;
@@ -46,10 +46,6 @@ impl Prune {
         let question = format!("Delete {count}, and with that the last copy of these messages?");
         options.confirm(&table::render(["ACCOUNT", "STREAM", "TO DELETE"], rows), &question)?;
         let delete = async |row: Row| match here.api.call(call::site_prune(&row.stream, from)).await {
-            Err(error) if api_error::has_code(&error, ApiError::not_empty_request().err_code) => row
-                .failed_because(
-                    "this site's release cannot verify that, so upgrade it or use `nats stream rm`",
-                ),
             // A request that was retried finds its work done.
             Err(error) if !api_error::has_code(&error, code::STREAM_NOT_FOUND) => row.failed_later(&error),
             Ok(()) | Err(_) => row.carried_out(),

@@ -42,7 +42,7 @@ impl Rejoin {
             !report.streams.is_empty(),
             "site {from} is the origin of no stream in {scope}; run this command in the site that is to follow"
         );
-        if self.completes() && !options.all_accounts {
+        if self.republishes() {
             republish::offer(&sites[0], options, &mut report).await;
         } else {
             report.note_divergence(sites[0].name());
@@ -62,7 +62,12 @@ impl Rejoin {
 
     /// Whether the command goes on to what needs standbys that have caught up.
     const fn completes(&self) -> bool {
-        self.options.is_bare && !self.no_wait && !self.options.dry_run
+        !self.no_wait && !self.options.dry_run
+    }
+
+    /// Whether the command offers to publish the diverged messages again.
+    const fn republishes(&self) -> bool {
+        self.completes() && self.options.is_bare && !self.options.all_accounts
     }
 
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
@@ -76,9 +81,9 @@ impl Rejoin {
             Plan::replacing(here, &there, options.selected(), &namesakes);
         if options.selects_all() {
             let patterns = exclusions::of_failover(here, &there)?;
-            let is_excluded = |name: &str| exclusions::leaves_out(&patterns, (here, &there), name);
+            let is_excluded = |name: &str| exclusions::leaves_out(&patterns, here, &there, name);
             names.retain(|name| !is_excluded(name));
-            exclusions::excuse(&patterns, (here, &there), &mut left_out);
+            exclusions::excuse(&patterns, here, &there, &mut left_out);
             left_out.extend(
                 work.extract_if(.., |(name, _)| is_excluded(name)).map(|(name, _)| exclusions::skipped(name)),
             );
@@ -93,8 +98,7 @@ impl Rejoin {
             .collect();
         report.note(here.account(), warnings.iter().cloned());
 
-        let mut zero_loss = zero_loss::ended(here, &there, &names);
-        zero_loss.retain(|_| options.is_bare);
+        let zero_loss = zero_loss::ended(here, &there, &names);
         let zero_loss_plan = listed(zero_loss.iter().copied()).map(|names| {
             if self.no_wait {
                 format!("Zero-loss mode stays off for {names}, until you run this command without --no-wait.")
@@ -109,7 +113,7 @@ impl Rejoin {
             Step::Rejoin => {
                 let parts = namesakes.iter().filter(|part| **part == name || here.whole_name(part) == name);
                 let parts: Vec<_> = parts.map(|part| &here.streams[*part]).collect();
-                replace((here, &there), name, &parts, dry_run).await
+                replace(here, &there, name, &parts, dry_run).await
             }
         };
         let mut planned =
@@ -117,7 +121,7 @@ impl Rejoin {
         standbys.extend(planned.extract_if(.., |row| row.result == Outcome::Unchanged));
         standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
         // Otherwise the offer to republish names them.
-        if !self.completes() || options.all_accounts {
+        if !self.republishes() {
             report
                 .note(here.account(), standbys.iter().flat_map(|row| earlier_divergence(here, &row.stream)));
         }
@@ -151,7 +155,7 @@ impl Rejoin {
         }
         report.streams.extend(standbys);
         if self.completes() {
-            let note = zero_loss::restore((here, &there), zero_loss, &mut report.streams, options).await;
+            let note = zero_loss::restore(here, &there, zero_loss, &mut report.streams, options).await;
             report.note(here.account(), note);
         }
         if !options.dry_run {
@@ -189,7 +193,8 @@ fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
 
 /// Has a stream rejoin, of which `namesakes` are no copies of those in the other site. The server sets those aside once they are fenced.
 async fn replace(
-    (here, there): (&Snapshot, &Snapshot),
+    here: &Snapshot,
+    there: &Snapshot,
     name: &str,
     namesakes: &[&Replication],
     dry_run: bool,
@@ -230,16 +235,16 @@ async fn replace(
 async fn rejoin(here: &Snapshot, there: &Snapshot, name: &str, dry_run: bool) -> Row {
     let request = RejoinRequest { from: there.name().to_owned(), dry_run };
     match here.api.call(call::site_rejoin(name, &request)).await {
-        Ok(rejoined) if rejoined.partitions.is_empty() => row(name, &rejoined, (here, there), dry_run),
+        Ok(rejoined) if rejoined.partitions.is_empty() => row(name, &rejoined, here, there, dry_run),
         Ok(Rejoined { partitions, .. }) => {
-            let rows = partitions.iter().map(|(name, rejoined)| row(name, rejoined, (here, there), dry_run));
+            let rows = partitions.iter().map(|(name, rejoined)| row(name, rejoined, here, there, dry_run));
             Row::of_partitions(name, rows.collect())
         }
         Err(error) => Row::failed(name, &error),
     }
 }
 
-fn row(name: &str, rejoined: &Rejoined, (here, there): (&Snapshot, &Snapshot), dry_run: bool) -> Row {
+fn row(name: &str, rejoined: &Rejoined, here: &Snapshot, there: &Snapshot, dry_run: bool) -> Row {
     let from = there.name();
     if !rejoined.changed {
         return Row::new(name, Outcome::Unchanged, format!("standby of {from}"));

@@ -8,8 +8,10 @@ mod transfer;
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
+use levee_broker_core::with_connector_mark;
 use levee_protocol::api::site::{DIVERGED_FROM_KEY, Replication, Role, diverged_name};
 use levee_protocol::api::{RetentionPolicy, StreamInfo, call};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::PartitionName;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -80,7 +82,7 @@ impl Republish {
             }
         }
         if !plans.is_empty() {
-            self.carry_out(&plans, (here, &local), &mut report).await?;
+            self.carry_out(&plans, here, &local, &mut report).await?;
         } else if report.streams.is_empty() {
             report.notes.push(
                 "No diverged messages were found. A fenced stream sets them aside when it rejoins."
@@ -122,7 +124,8 @@ impl Republish {
     async fn carry_out(
         &self,
         plans: &[Plan<'_>],
-        (here, side): (&Snapshot, &Side),
+        here: &Snapshot,
+        side: &Side,
         report: &mut Report,
     ) -> Result<()> {
         let question =
@@ -130,7 +133,7 @@ impl Republish {
         self.options.confirm(&describe(plans), &question)?;
         let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         for plan in plans {
-            let mut transfer = Transfer::new(self, (here, side), plan, Route::Direct);
+            let mut transfer = Transfer::new(self, here, side, plan, Route::Direct);
             let result = transfer.run(&mut signals).await;
             let outcome = if self.options.dry_run { Outcome::Planned } else { Outcome::Done };
             let row = Row::new(&plan.target.config.name, outcome, transfer.summary());
@@ -163,7 +166,8 @@ impl<'a> Plan<'a> {
             anyhow::bail!("it takes no writes here; run this command in {}", stream.site);
         }
         let target = here.api.call(call::stream_info(name)).await?;
-        rules::check_stream(&target.config)?;
+        let level = here.status.feature_level.unwrap_or(FeatureLevel::FLOOR);
+        rules::check_stream(&with_connector_mark(&target.config, level))?;
         for Diverged { site, info, former, .. } in &sources {
             let is_seed =
                 site.streams.get(*former).is_some_and(|stream| stream.seeding || !stream.error.is_empty());

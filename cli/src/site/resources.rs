@@ -33,24 +33,17 @@ pub(super) struct Resources {
 pub(super) async fn check(here: &Api, from: &str) -> Resources {
     let unknown = |why: String| Some(format!("The gateway resources of {from} could not be checked: {why}."));
     match read(here, from).await {
-        Ok(Some((rows, why))) => {
-            Resources { rows, warning: if why.is_empty() { None } else { unknown(why) } }
-        }
-        Ok(None) => {
-            Resources { rows: Vec::new(), warning: unknown("the server runs an earlier release".to_owned()) }
-        }
+        Ok((rows, why)) => Resources { rows, warning: if why.is_empty() { None } else { unknown(why) } },
         Err(error) => Resources { rows: Vec::new(), warning: unknown(format!("{error:#}")) },
     }
 }
 
-/// The rows and the server's warning. `None` from a server without the endpoint.
-async fn read(here: &Api, from: &str) -> Result<Option<(Vec<ResourceStatus>, String)>> {
+/// The rows and the server's warning.
+async fn read(here: &Api, from: &str) -> Result<(Vec<ResourceStatus>, String)> {
     let (mut rows, mut total, mut progressed) = (Vec::new(), 0, Instant::now());
     loop {
         let request = ResourcesRequest { from: from.to_owned(), offset: rows.len() };
-        let Some(page) = here.call_if_supported(call::site_resources(&request)).await? else {
-            return Ok(None);
-        };
+        let page = here.call(call::site_resources(&request)).await?;
         if std::mem::replace(&mut total, page.total) != page.total {
             progressed = Instant::now();
         }
@@ -61,7 +54,7 @@ async fn read(here: &Api, from: &str) -> Result<Option<(Vec<ResourceStatus>, Str
         let is_last = page.resources.is_empty() || rows.len() + page.resources.len() >= page.total;
         rows.extend(page.resources);
         if is_last {
-            return Ok(Some((rows, page.warning)));
+            return Ok((rows, page.warning));
         }
     }
 }
@@ -152,8 +145,8 @@ pub(super) async fn replace_mqtt_streams(
     dry_run: bool,
 ) -> BTreeMap<String, Result<(), String>> {
     let request = ReplaceMqttRequest { from: from.to_owned(), dry_run };
-    let replaced = here.call_if_supported(call::site_mqtt(&request)).await;
-    let MqttReplaced { deleted, kept, conflict } = replaced.ok().flatten().unwrap_or_default();
+    let replaced = here.call(call::site_mqtt(&request)).await;
+    let MqttReplaced { deleted, kept, conflict } = replaced.unwrap_or_default();
     let deleted = deleted.into_iter().map(|stream| (stream, Ok(())));
     deleted.chain(kept.into_iter().map(|stream| (stream, Err(conflict.clone())))).collect()
 }

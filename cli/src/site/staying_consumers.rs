@@ -5,42 +5,35 @@ use std::collections::BTreeSet;
 use anyhow::{Result, anyhow};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::{ConsumerConfig, NamesRequest, call};
-use levee_protocol::feature_level::FeatureLevel;
 
 use crate::site::CONCURRENCY;
 use crate::site::api::Snapshot;
 
 /// Names the consumers of these streams or partitions of the origin's site that would be lost.
 pub(super) async fn warning(there: &Snapshot, streams: impl Iterator<Item = &str>) -> Option<String> {
-    let (from, level) = (there.name(), there.status.feature_level.unwrap_or(FeatureLevel::V1));
+    let from = there.name();
     let streams: BTreeSet<&str> =
         streams.filter(|name| there.streams.contains_key(*name)).map(|name| there.whole_name(name)).collect();
-    let lists =
-        futures::stream::iter(streams).map(|stream| staying(there, stream, level)).buffered(CONCURRENCY);
+    let lists = futures::stream::iter(streams).map(|stream| staying(there, stream)).buffered(CONCURRENCY);
     // Streams without a leader are retried, and a warning must not hold up a failover for long.
     let listed = tokio::time::timeout(there.api.timeout(), lists.try_concat()).await;
     let consumers = match listed.unwrap_or_else(|_| Err(anyhow!("their lists did not arrive in time"))) {
         Ok(consumers) => consumers,
         Err(error) => return Some(format!("Which consumers stay behind in {from} is unknown: {error:#}")),
     };
-    let remedy = if level >= FeatureLevel::V7 {
-        "a durable name or an inactive threshold above 5 s"
-    } else {
-        "a durable name"
-    };
     (!consumers.is_empty()).then(|| {
         format!(
             "Warning: these consumers stay behind in {from}, and their clients must create them again: {}. A consumer moves if \
-             it has {remedy}.",
+             it has a durable name or an inactive threshold above 5 s.",
             consumers.join(", ")
         )
     })
 }
 
-async fn staying(there: &Snapshot, stream: &str, level: FeatureLevel) -> Result<Vec<String>> {
+async fn staying(there: &Snapshot, stream: &str) -> Result<Vec<String>> {
     // Libraries create ordered consumers again by themselves, and so do mirrors and sources.
     let stays = |config: &ConsumerConfig| {
-        !(config.is_carried(level) || config.is_disposable() || config.direct || config.sourcing)
+        !(config.is_lasting() || config.is_disposable() || config.direct || config.sourcing)
     };
     let (mut names, mut offset) = (Vec::new(), 0);
     loop {

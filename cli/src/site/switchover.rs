@@ -14,20 +14,19 @@ use futures::future::join_all;
 use levee_failover::copies::{has_moved, is_standby_of};
 use levee_failover::switchover::swapped;
 use levee_protocol::api::site::{ConflictKind, Role};
-use levee_protocol::feature_level::FeatureLevel;
 
 use self::plan::{Plan, Stage};
 use crate::site::accounts::Accounts;
 use crate::site::api::{Snapshot, is_refusal};
 use crate::site::clients::moves::{self, Candidate, Moves};
 use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, clients, exclusions, loss, protect, resources};
+use crate::site::{Options, accounts, catch_up, exclusions, loss, protect, resources};
 use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Switchover {
-    /// With a selection, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away.
-    #[arg(long)]
+    /// With --stream, move the clients too: the other site sends the account's NATS, Kafka and MQTT clients away, and turns new ones away.
+    #[arg(long, overrides_with = "keep_clients")]
     move_clients: bool,
     /// Move the selected streams even if they exchange messages with streams that stay. Those messages may be lost.
     #[arg(long)]
@@ -129,27 +128,24 @@ impl Switchover {
         let (options, from) = (&self.options, self.options.from.as_str());
         let (mut candidates, mut staying) = (Vec::new(), Vec::new());
         for plan @ Plan { here, there, .. } in plans {
-            let is_asked = options.is_bare || (self.move_clients && plan.takes_over());
+            let is_asked = options.includes_clients() || (self.move_clients && plan.takes_over());
             let excluded = exclusions::of_rule(here, from).unwrap_or_default();
             if !plan.takes_over() && there.own_streams().any(|name| !excluded.contains(name)) {
                 let note =
                     format!("The clients stay in {from}, because none of their streams has a standby here.");
                 staying.extend(is_asked.then(|| accounts::note(here.account(), &note)));
             } else if plan.takes_over() || options.selects_all() {
-                if is_asked {
-                    clients::require_level(there)?;
-                }
-                let left_behind = moves::left_behind(there, (from, here.name()), |name| plan.moves(name));
+                let left_behind = moves::left_behind(there, from, here.name(), |name| plan.moves(name));
                 candidates.push(Candidate { here, is_asked, takes_over: plan.takes_over(), left_behind });
             }
         }
-        if plans.iter().all(|plan| plan.there.status.feature_level >= Some(FeatureLevel::V7)) {
-            let candidate =
-                |here| Candidate { here, is_asked: options.is_bare, takes_over: false, left_behind: None };
-            candidates.extend(without_jetstream.iter().map(candidate));
-        } else if let Some(names) = moves::listed(without_jetstream.iter().map(Snapshot::account)) {
-            staying.push(format!("The clients of {names} stay, because {from} is below feature level 7."));
-        }
+        let candidate = |here| Candidate {
+            here,
+            is_asked: options.includes_clients(),
+            takes_over: false,
+            left_behind: None,
+        };
+        candidates.extend(without_jetstream.iter().map(candidate));
         let mut moves = Moves::new(candidates, options).await?;
         moves.warnings.extend(staying);
         Ok(moves)

@@ -1,22 +1,24 @@
-//! Turns zero-loss mode on again in a rejoin, after an unplanned promotion has ended it.
+//! Turns zero-loss mode on again in a rejoin, after an unplanned promotion or a restore has ended it.
 
 use std::collections::BTreeSet;
 
 use levee_protocol::api::call;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::site::rejoin::SyncRequest;
-use levee_protocol::feature_level::FeatureLevel;
 
 use crate::site::Options;
 use crate::site::api::Snapshot;
 use crate::site::clients::moves::listed;
 use crate::site::report::{Outcome, Row};
 
-/// Those of the streams and partitions `names` that were in that mode here, and are not in the site that took over. Partitions count as
+/// Those of the streams and partitions `names` that were in that mode, and are not in the site that has their origins. Partitions count as
 /// their whole stream.
 pub(super) fn ended<'a>(here: &Snapshot, there: &'a Snapshot, names: &BTreeSet<&str>) -> BTreeSet<&'a str> {
     let former_origins = here.streams.values().filter(|stream| stream.sync_site == there.name());
-    let had_it = former_origins.map(|stream| &stream.stream).chain(&here.left_zero_loss);
+    let restored_here = here.suspended_zero_loss.iter().filter(|(_, site)| *site == there.name());
+    let restored_there = there.suspended_zero_loss.iter().filter(|(_, site)| *site == here.name());
+    let restored = restored_here.chain(restored_there).map(|(name, _)| name);
+    let had_it = former_origins.map(|stream| &stream.stream).chain(&here.left_zero_loss).chain(restored);
     let origins =
         had_it.filter(|name| names.contains(name.as_str())).filter_map(|name| there.streams.get(name));
     let lacking = origins.filter(|origin| origin.role == Role::Origin && origin.sync_site.is_empty());
@@ -26,21 +28,16 @@ pub(super) fn ended<'a>(here: &Snapshot, there: &'a Snapshot, names: &BTreeSet<&
 /// Turns the mode on where all rows of a stream have caught up, because its publishes would fail before that. Fails the rows of a
 /// stream for which that does not work, and returns a note.
 pub(super) async fn restore(
-    (here, there): (&Snapshot, &Snapshot),
+    here: &Snapshot,
+    there: &Snapshot,
     mut streams: BTreeSet<&str>,
     rows: &mut [Row],
     options: &Options,
 ) -> Option<String> {
-    let (site, from) = (here.name(), there.name());
     for row in rows.iter().filter(|row| matches!(row.result, Outcome::Failed | Outcome::Skipped)) {
         streams.remove(there.whole_name(&row.stream));
     }
-    if there.status.feature_level < Some(FeatureLevel::V7) {
-        return listed(streams.into_iter()).map(|names| {
-            format!("{from} is below feature level 7, so run `levee option set STREAM sync_site={site}` there for {names}.")
-        });
-    }
-    let request = SyncRequest { site: site.to_owned() };
+    let request = SyncRequest { site: here.name().to_owned() };
     let turn_on = async |name| (name, there.api.call(call::site_sync(name, &request)).await);
     let mut restored = Vec::new();
     for (name, result) in options.for_each("Restoring zero-loss mode", Vec::from_iter(streams), turn_on).await

@@ -1,9 +1,10 @@
-//! The reports of one server, and its problems.
+//! The reports of one server, as the view of the cluster takes them.
 
 use levee_kafka_wire::report as kafka;
 use levee_reports::healthz::Healthz;
-use levee_reports::jsz::Jsz;
-use levee_reports::problemz::{Affected, Problem, Problemz, inferred, kinds};
+use levee_reports::jsz::{Jsz, OfflineStream};
+use levee_reports::problemz::{Affected, Problemz, inferred, kinds};
+use levee_reports::view::{Reports, Stream};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -27,44 +28,49 @@ impl<'a> Observation<'a> {
         Self { server, jsz: parse(jsz, &mut failures), healthz: parse(healthz, &mut failures), failures }
     }
 
-    /// The server's own list or, if it has none, what its other reports show.
-    pub(super) fn problemz(&self) -> Problemz {
-        let mut report = self.healthz.problemz.clone().unwrap_or_else(|| Problemz {
-            meta_leader: self.jsz.meta_cluster.as_ref().and_then(|meta| meta.leader.clone()),
-            problems: self.inferred_problems(),
-            ..Problemz::default()
-        });
-        if !self.failures.is_empty() {
-            let server = Affected::server(&self.server.name);
-            report.problems.push(kinds::SERVER_UNHEALTHY.of(server, self.failures.join("; ")));
-        }
-        report
-    }
-
     pub(super) fn kafka(&self) -> Option<kafka::Report> {
         levee_reports::decode(self.jsz.protocols.get(kafka::KEY)?.clone()).ok()
     }
 
-    fn inferred_problems(&self) -> Vec<Problem> {
+    pub(super) fn add_to(&self, reports: &mut Reports) {
         let name = &self.server.name;
-        let checks = self.healthz.errors.iter();
-        let mut found: Vec<Problem> = checks.map(|failure| inferred::failed_check(name, failure)).collect();
+        reports.reached.insert(name.clone());
+        if let Some(meta) = &self.jsz.meta_cluster {
+            let peers = meta.replicas.iter().map(|peer| &peer.name);
+            reports.members.extend(meta.voters.iter().chain(peers).chain([name]).cloned());
+        }
         for account in self.jsz.account_details.iter().flatten() {
-            for stream in account.stream_detail.iter().flatten() {
-                let Some(cluster) = stream.cluster.as_ref().filter(|cluster| cluster.leader == *name) else {
-                    continue;
-                };
-                let replica = inferred::Replica {
-                    stream: Affected::stream(&account.name, &stream.name),
-                    is_leader: true,
-                    config: stream.config.as_ref(),
-                    cluster,
-                    origins: stream.mirror.iter().chain(&stream.sources).collect(),
-                };
-                found.extend(replica.problems());
+            for replica in account.stream_detail.iter().flatten() {
+                reports.streams.push(Stream::reported(&account.name, name, replica.clone()));
+            }
+            for OfflineStream { name, servers } in &account.offline_streams {
+                reports.streams.push(Stream::unreported(&account.name, name, servers.iter().cloned()));
             }
         }
-        found
+        let (mut list, lists) = match &self.healthz.problemz {
+            Some(own) => (own.clone(), &mut reports.lists),
+            None => (self.substitute(), &mut reports.substitutes),
+        };
+        if !self.failures.is_empty() {
+            list.problems.push(kinds::SERVER_UNHEALTHY.of(Affected::server(name), self.failures.join("; ")));
+        }
+        lists.push(list);
+    }
+
+    /// What the other reports show of a server without a list of problems.
+    fn substitute(&self) -> Problemz {
+        let name = &self.server.name;
+        Problemz {
+            server_name: name.clone(),
+            meta_leader: self.jsz.meta_cluster.as_ref().and_then(|meta| meta.leader.clone()),
+            problems: self
+                .healthz
+                .errors
+                .iter()
+                .map(|failure| inferred::failed_check(name, failure))
+                .collect(),
+            ..Problemz::default()
+        }
     }
 }
 

@@ -13,7 +13,6 @@ use crate::connection::Connection;
 use crate::reports::discover;
 use crate::table::printable;
 
-/// A server of an early release never responds.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints nothing if the reports are unavailable, because the verdict needs no permission to read them.

@@ -101,7 +101,7 @@ impl Capture<'_> {
             (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
         let base = base_of(&self.state.index, group);
         let (mut cut, Beginning { head, removals, page }) =
-            Cut::begin((self.api, self.stream), (repository.reader(), id), base).await?;
+            Cut::begin(self.api, self.stream, repository.reader(), id, base).await?;
         let earlier = std::mem::take(&mut self.state.index);
         let (terms, earlier_terms) = (Terms::among(&head.sources), Terms::among(&earlier.head.sources));
         if page.continues_base && terms.divergence(&earlier_terms, earlier.through).is_some() {

@@ -1,12 +1,10 @@
 //! Renames a key-value bucket or an object store. Its clients derive all subjects from its name, so a copy needs other ones.
 
-use levee_protocol::api::StreamConfig;
+use levee_protocol::api::{BucketKind, StreamConfig};
 use levee_protocol::feed::ConsumerState;
 use serde_json::Value;
 
-/// How the stream's name and its subjects begin, for each kind.
-const KINDS: [(&str, &str); 2] = [("KV_", "$KV."), ("OBJ_", OBJECTS)];
-const OBJECTS: &str = "$O.";
+const OBJECTS: &str = BucketKind::ObjectStore.subject_prefix();
 
 /// The two names of a bucket.
 #[derive(Clone)]
@@ -20,13 +18,13 @@ pub(super) struct Renaming {
 impl Renaming {
     /// For a copy called `name`. `None` if the stream is no bucket. The error is the prefix that `name` would need.
     pub(super) fn of(config: &StreamConfig, name: &str) -> Option<Result<Self, &'static str>> {
-        KINDS.into_iter().find_map(|(prefix, root)| {
-            // The mirror of a bucket has no subjects.
-            let is_bucket = config.subjects.iter().all(|subject| subject.starts_with(root));
-            let old = config.name.strip_prefix(prefix).filter(|_| is_bucket)?.to_owned();
-            let new = name.strip_prefix(prefix).filter(|new| !new.is_empty()).ok_or(prefix);
-            Some(new.map(|new| Self { root, old, new: new.to_owned() }))
-        })
+        let kind = BucketKind::of_name(&config.name)?;
+        let (prefix, root) = (kind.name_prefix(), kind.subject_prefix());
+        // The mirror of a bucket has no subjects.
+        let is_bucket = config.subjects.iter().all(|subject| subject.starts_with(root));
+        let old = config.name.strip_prefix(prefix).filter(|_| is_bucket)?.to_owned();
+        let new = name.strip_prefix(prefix).filter(|new| !new.is_empty()).ok_or(prefix);
+        Some(new.map(|new| Self { root, old, new: new.to_owned() }))
     }
 
     /// Gives the copy its subjects, and room for the longer name in each of its messages, so that a full bucket loses none.

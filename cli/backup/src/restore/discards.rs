@@ -29,7 +29,8 @@ struct Discarded {
 
 /// The count for each stream that is replaced. Adds a question to the plan if a stream's lineage proves wrong.
 pub(super) async fn count(
-    (api, repository): (&Api, &Repository),
+    api: &Api,
+    repository: &Repository,
     target: &Target,
     plan: &mut Plan,
 ) -> Result<BTreeMap<String, u64>, Error> {
@@ -37,7 +38,7 @@ pub(super) async fn count(
     let replaced =
         planned.replaced().into_iter().flat_map(|unit| target.named(unit).map(move |old| (unit, old)));
     let counts = futures::stream::iter(replaced)
-        .map(async |(unit, old)| of_stream((api, repository), old, planned).await.map(|count| (unit, count)));
+        .map(async |(unit, old)| of_stream(api, repository, old, planned).await.map(|count| (unit, count)));
     for (unit, count) in counts.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
         *sums.entry(unit.to_owned()).or_default() += count.messages;
         unexplained.extend(count.is_unexplained.then(|| unit.to_owned()));
@@ -52,7 +53,8 @@ pub(super) async fn count(
 }
 
 async fn of_stream(
-    (api, repository): (&Api, &Repository),
+    api: &Api,
+    repository: &Repository,
     old: &Existing,
     plan: &Plan,
 ) -> Result<Discarded, Error> {

@@ -29,7 +29,7 @@ fn operations(lineage: &Lineage) -> impl Iterator<Item = Operation<'_>> {
 
 /// The lineage with the mark of a restore to the time `at`. `replaced` is the epoch of the stream that it replaces, or 0.
 /// `lost_at` is the present time if the cluster no longer has the saved stream.
-pub(super) fn marked(saved: &Saved, at: i64, (replaced, lost_at): (u64, Option<i64>)) -> Lineage {
+pub(super) fn marked(saved: &Saved, at: i64, replaced: u64, lost_at: Option<i64>) -> Lineage {
     let mut lineage = saved.cut.head.lineage.clone();
     // No position depends on the number. But Kafka's clients know a history only by it, and ignore one that is lower than
     // they have seen. The last epoch of a lost stream is unknown, so its age in seconds stands in: that exceeds its
@@ -162,7 +162,7 @@ mod tests {
     }
 
     /// Restored at the time `at` from a backup of the time `to`.
-    fn restored(parent: &Lineage, (to, at): (i64, i64), after_seq: u64) -> Lineage {
+    fn restored(parent: &Lineage, to: i64, at: i64, after_seq: u64) -> Lineage {
         let mut lineage = promoted(&promoted(parent, to, after_seq), at, after_seq);
         lineage.promotions.iter_mut().rev().take(2).for_each(|promotion| promotion.is_rollback = true);
         lineage
@@ -175,8 +175,8 @@ mod tests {
     #[test]
     fn the_history_of_a_time_is_the_last_that_had_begun() {
         let (old, again) = (first(10), first(50));
-        let (moved, back) = (promoted(&old, 30, 5), restored(&old, (20, 70), 3));
-        let (skewed, twice) = (promoted(&moved, 25, 6), restored(&back, (75, 90), 4));
+        let (moved, back) = (promoted(&old, 30, 5), restored(&old, 20, 70, 3));
+        let (skewed, twice) = (promoted(&moved, 25, 6), restored(&back, 75, 90, 4));
 
         for (before, after, time, expected) in [
             (&old, &moved, 5, None),
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn a_history_continues_only_from_a_state_that_it_had() {
         let old = first(10);
-        let (moved, back) = (promoted(&old, 70, 100), restored(&old, (20, 70), 100));
+        let (moved, back) = (promoted(&old, 70, 100), restored(&old, 20, 70, 100));
 
         for (cut, finished, lineage, continues, shared) in [
             (cut(&old, 100, 100), 60, &moved, true, 100),

@@ -33,7 +33,7 @@ impl Point {
         };
         let mut histories: BTreeMap<String, Vec<Entry<'_>>> = BTreeMap::new();
         for (backup, manifest) in self.manifests.iter().enumerate() {
-            for entry in entries_in(manifest, backup, (account, family)) {
+            for entry in entries_in(manifest, backup, account, family) {
                 histories.entry(history_of(&entry)).or_default().push(entry);
             }
         }
@@ -46,7 +46,7 @@ impl Point {
             }
             let mut found = match manifest.get_or_try_init(|| repository.manifest(id)).await {
                 Err(Error::Damaged { .. }) => continue,
-                manifest => entries_in(manifest?, backup, (account, family)),
+                manifest => entries_in(manifest?, backup, account, family),
             };
             found.retain(|entry| {
                 self.is_after_time(account, entry) && histories.get(&history_of(entry)).is_none_or(is_open)
@@ -79,11 +79,7 @@ impl Point {
     }
 }
 
-fn entries_in<'a>(
-    manifest: &'a Manifest,
-    backup: usize,
-    (account, family): (&str, &'a str),
-) -> Vec<Entry<'a>> {
+fn entries_in<'a>(manifest: &'a Manifest, backup: usize, account: &str, family: &'a str) -> Vec<Entry<'a>> {
     let streams = manifest.account(account).into_iter().flat_map(|streams| streams.family(family));
     streams.map(|stream| Entry { backup, manifest, stream }).collect()
 }

@@ -343,9 +343,15 @@ impl Planner<'_> {
         let name = saved.config.name.clone();
         let old = self.target.named(saved.unit()).filter_map(|old| old.state.as_ref().ok());
         let is_lost = self.target.lineage(&name).is_none_or(|live| !histories::is_of(&saved.cut.head, live));
-        let epochs = (old.map(|old| old.epoch).max().unwrap_or(0), is_lost.then_some(self.request.now));
         let begun = self.target.lineage(&name).filter(|_| is_begun).cloned();
-        let lineage = begun.unwrap_or_else(|| histories::marked(&saved, self.request.time, epochs));
+        let lineage = begun.unwrap_or_else(|| {
+            histories::marked(
+                &saved,
+                self.request.time,
+                old.map(|old| old.epoch).max().unwrap_or(0),
+                is_lost.then_some(self.request.now),
+            )
+        });
         let reads_afar = saved.config.origins().any(|origin| !origin.is_near(&self.target.domain));
         let home = self.target.home_for(&name, &lineage).filter(|_| reads_afar);
         let predecessor = self.target.named(saved.unit()).next().map(|old| old.config.name.clone());
@@ -417,10 +423,6 @@ impl Planner<'_> {
             (None, Room::WithoutReplaced(limit)) => {
                 Some(format!("its {limit} leaves no room for the old and the new streams at once"))
             }
-            (None, Room::ForBoth) if !self.target.can_replace => Some(
-                "below feature level 4, servers cannot fill a stream beside the one that it replaces"
-                    .to_owned(),
-            ),
             (None, Room::ForBoth) => replacing.iter().find_map(|name| {
                 let staged = staged_name(name);
                 let is_taken =
@@ -541,7 +543,9 @@ impl Planner<'_> {
                 ));
             }
             if let Some(site) = saved.config.sync_site() {
-                note(format!("zero-loss mode is off until you set it again for site {site}"));
+                note(format!(
+                    "zero-loss mode is off until `levee site rejoin` has linked it with site {site} again"
+                ));
             }
         }
         notices.extend(transaction_notices(&plan, request.options.until.is_some()));

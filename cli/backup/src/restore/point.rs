@@ -106,11 +106,6 @@ impl Point {
         &self.manifests[0]
     }
 
-    /// The uid of the cluster that the last of the backups is of.
-    pub(super) fn cluster(&self) -> &str {
-        self.manifests.last().map_or("", |last| &last.cluster)
-    }
-
     /// The moment that the restore goes back to. It marks the lineage of each restored stream.
     pub(super) fn time(&self) -> i64 {
         self.until.unwrap_or_else(|| self.first().finished)
@@ -175,10 +170,16 @@ impl Point {
         let sources: Vec<_> =
             sources.map(|index| (index, histories::shared_seq(&index.head, &lineage))).collect();
         let starting_at = async |start: usize| {
-            let mut saved = combine(&cuts[state], &cuts[start..], (&lineage, &uncommitted), &backups)?;
+            let mut saved = combine(&cuts[state], &cuts[start..], &lineage, &uncommitted, &backups)?;
             saved.replace_damaged(repository, &sources, self.skips_damaged).await?;
             if self.skips_damaged {
                 saved.skip_damaged(repository).await?;
+            }
+            let mut from = 1;
+            for Cut { index, .. } in &cuts[start..] {
+                let to = histories::shared_seq(&index.head, &lineage);
+                saved.leave_out_purged(repository, index, from..=to).await?;
+                from = from.max(to + 1);
             }
             saved.count(repository).await.map(|()| saved)
         };
@@ -373,7 +374,8 @@ async fn uncommitted(repository: &Repository, cuts: &[Cut], lineage: &Lineage) -
 fn combine(
     state: &Cut,
     cuts: &[Cut],
-    (lineage, uncommitted): (&Lineage, &Runs),
+    lineage: &Lineage,
+    uncommitted: &Runs,
     backups: &Backups,
 ) -> Result<Saved, Error> {
     let (mut pieces, mut last_seq, mut terms) = (Vec::new(), 0, Terms::default());
@@ -382,7 +384,7 @@ fn combine(
         let added = index.segments.iter().filter(|segment| segment.first.max(from) <= segment.last.min(to));
         pieces.extend(added.map(|segment| {
             let uncommitted = format::within(uncommitted, segment.first, segment.last);
-            Piece { segment: segment.clone(), from, to, uncommitted, removed: Runs::default() }
+            Piece { segment: segment.clone(), from, to, uncommitted, ..Piece::default() }
         }));
         if to > last_seq {
             (last_seq, terms) = (to, Terms::among(&index.head.sources));

@@ -84,9 +84,11 @@ impl Saved {
     /// The sequences after its base, apart from gaps, and how many of them have a message in no backup.
     pub(super) fn sequences_after_base(&self) -> (u64, u64) {
         let head = &self.cut.head;
-        let skipped = gap::skipped(&head.lineage, self.last_seq, (head.last_seq, self.last_seq));
+        let skipped = gap::skipped(&head.lineage, self.last_seq, head.last_seq, self.last_seq);
         let sequences = self.last_seq.saturating_sub(head.last_seq + skipped);
-        let added = (self.messages + self.removed.count).checked_sub(head.messages);
+        let of_base = self.pieces.iter().filter(|piece| piece.from <= head.last_seq);
+        let purged: u64 = of_base.map(|piece| piece.purged.count()).sum();
+        let added = (self.messages + self.removed.count + purged).checked_sub(head.messages);
         (sequences, added.map_or(0, |added| sequences.saturating_sub(added)))
     }
 
@@ -275,21 +277,23 @@ impl Replay {
     }
 }
 
-/// The messages of a piece that the cut after the time lacks.
+/// The messages of a piece that the cut after the time lacks, or has only until its sweeps remove them.
 async fn in_doubt_of(piece: &Piece, repository: &Repository, evidence: &Evidence<'_>) -> Result<Runs, Error> {
     let own = &piece.segment;
     let (segments, shared) =
         evidence.after.map_or((&[][..], 0), |(after, shared)| (&after.segments[..], shared));
     let later = &segments[segments.partition_point(|segment| segment.last < own.first)..];
+    let sweeps = evidence.after.map_or(&[][..], |(after, _)| &after.head.sweeps[..]);
+    let purged = piece.taken_by(sweeps, repository).await?;
     if own.last <= shared && later.first() == Some(own) {
-        return Ok(Runs::default());
+        return Ok(purged);
     }
     let mut in_doubt = piece.among(&repository.live(own).await?);
     for segment in later.iter().take_while(|segment| segment.first <= own.last) {
         let live = readable(repository.live(segment).await)?.unwrap_or_default();
         in_doubt = in_doubt.without(&format::within(&live, 0, shared));
     }
-    Ok(in_doubt)
+    Ok(in_doubt.iter().chain(purged.iter()).collect())
 }
 
 /// Whether a removal takes all sequences in its range.

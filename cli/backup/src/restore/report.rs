@@ -182,7 +182,7 @@ impl Report {
             self.left_out.push(Omission::new(
                 "",
                 "",
-                "nothing was changed, because the plan was not confirmed",
+                "nothing was changed, because the plan was not confirmed; pass --yes to accept it",
             ));
         }
         self.notices.clear();

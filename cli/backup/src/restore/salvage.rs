@@ -70,7 +70,7 @@ impl Piece {
         let others = segments.filter(|segment| segment.data != self.segment.data);
         let copies = others.map(|segment| {
             let uncommitted = format::within(&self.uncommitted, segment.first, segment.last);
-            Self { segment: segment.clone(), from, to, uncommitted, removed: Runs::default() }
+            Self { segment: segment.clone(), from, to, uncommitted, ..Self::default() }
         });
         copies.collect()
     }

@@ -1,13 +1,14 @@
 //! One stream as the backups have it.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
 use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::site::terms::Terms;
-use levee_protocol::api::site::{SYNC_SITE_KEY, localized};
+use levee_protocol::api::site::{SUSPENDED_SYNC_SITE_KEY, SYNC_SITE_KEY, localized};
 use levee_protocol::api::{PublishIntent, RetentionPolicy, StreamConfig};
-use levee_protocol::feed::{Lineage, Runs, SourcePosition};
+use levee_protocol::feed::{Lineage, Runs, SourcePosition, Sweep};
 use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{CONFIG_PREFIX, KEY_RULE_KEY};
@@ -92,13 +93,15 @@ pub(super) struct Backups {
 }
 
 /// The live and committed messages of a segment within a range of sequences.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Piece {
     pub(super) segment: Segment,
     pub(super) from: u64,
     pub(super) to: u64,
     /// Those that no backup shows as committed.
     pub(super) uncommitted: Runs,
+    /// Those that a purge or a rollup had taken at their cut, and that its sweep had yet to remove.
+    pub(super) purged: Runs,
     /// Those that were removed before the time.
     pub(super) removed: Runs,
 }
@@ -184,7 +187,10 @@ impl Saved {
             config.subjects.sort();
             let mut metadata = std::mem::take(&mut config.metadata);
             metadata.retain(|key, _| {
-                !key.starts_with('_') && key != SYNC_SITE_KEY && !(is_split && key == KEY_RULE_KEY)
+                !key.starts_with('_')
+                    && key != SYNC_SITE_KEY
+                    && key != SUSPENDED_SYNC_SITE_KEY
+                    && !(is_split && key == KEY_RULE_KEY)
             });
             let mut fields = json!(config).as_object().cloned().unwrap_or_default();
             fields.extend(metadata.into_iter().map(|(key, value)| (format!("metadata {key}"), value.into())));
@@ -235,6 +241,19 @@ impl Saved {
                 self.trim(0, seq - 1);
                 return self.count(repository).await;
             }
+        }
+        Ok(())
+    }
+
+    /// Leaves out what the sweeps of `cut` had taken, among the sequences that this cut supplies.
+    pub(super) async fn leave_out_purged(
+        &mut self,
+        repository: &Repository,
+        cut: &StreamIndex,
+        own: RangeInclusive<u64>,
+    ) -> Result<(), Error> {
+        for piece in self.pieces.iter_mut().filter(|piece| own.contains(&piece.from)) {
+            piece.purged = piece.taken_by(&cut.head.sweeps, repository).await?;
         }
         Ok(())
     }
@@ -322,7 +341,19 @@ impl Saved {
 impl Piece {
     /// Its sequences, given the live ones of its segment.
     pub(super) fn among(&self, live: &Runs) -> Runs {
-        format::within(live, self.from, self.to).without(&self.uncommitted).without(&self.removed)
+        let committed = format::within(live, self.from, self.to).without(&self.uncommitted);
+        committed.without(&self.purged).without(&self.removed)
+    }
+
+    /// Its sequences whose messages these sweeps have taken. Reads its segment if they reach into that.
+    pub(super) async fn taken_by(&self, sweeps: &[Sweep], repository: &Repository) -> Result<Runs, Error> {
+        if sweeps.iter().all(|sweep| sweep.last < self.segment.first.max(self.from)) {
+            return Ok(Runs::default());
+        }
+        let (batches, live) = self.read(repository).await?;
+        let taken = records(&batches, &live)
+            .filter(|(seq, record)| sweeps.iter().any(|sweep| sweep.has_taken(*seq, record.subject)));
+        Ok(taken.map(|(seq, _)| (seq, seq)).collect())
     }
 
     /// The messages of its segment, and its own sequences.
@@ -332,8 +363,9 @@ impl Piece {
     }
 
     async fn count(&self, repository: &Repository) -> Result<u64, Error> {
-        let Self { segment, from, to, uncommitted, removed } = self;
-        if *from <= segment.first && segment.last <= *to && uncommitted.is_empty() && removed.is_empty() {
+        let Self { segment, from, to, uncommitted, purged, removed } = self;
+        let has_all = [uncommitted, purged, removed].into_iter().all(Runs::is_empty);
+        if *from <= segment.first && segment.last <= *to && has_all {
             return Ok(segment.messages);
         }
         Ok(self.among(&repository.live(segment).await?).count())

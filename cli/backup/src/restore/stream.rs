@@ -42,7 +42,7 @@ impl Run<'_> {
         self.progress.expect(saved.messages.saturating_sub(import.state.messages));
         import.messages().await?;
         let left_out = import.consumers().await?;
-        check_count(step, &step.standby, (import.state.messages, import.state.last_seq))?;
+        check_count(step, &step.standby, import.state.messages, import.state.last_seq)?;
         if let Some(end) = step.gap_end {
             import.flush(end).await?;
         }
@@ -53,10 +53,10 @@ impl Run<'_> {
     /// Returns the group that has passed the check.
     pub(super) async fn check_staged(api: &Api, step: &Step) -> Result<GroupId, Error> {
         let state = survey(api, &step.standby).await?;
-        if state.lineage.as_ref() != Some(&step.lineage) {
+        if state.lineage.as_ref().is_none_or(|own| !own.has_history_of(&step.lineage)) {
             return Err(Error::Refused("another restore is writing to it".to_owned()));
         }
-        check_count(step, &step.standby, (state.messages, state.last_seq))?;
+        check_count(step, &step.standby, state.messages, state.last_seq)?;
         if let Some(lost) = lost_consumer(&state) {
             return Err(Error::Refused(format!("it would lose {lost}")));
         }
@@ -77,7 +77,7 @@ impl Run<'_> {
             import.consumers().await?;
         }
         // A source whose cut was later than its origin's has messages whose sequences the origin will use again. Its history
-        // says so too, but is known only from feature level 4 on.
+        // says so too, but a backup from below feature level 4 has none.
         let sources = saved.config.sources.iter().filter_map(|source| {
             let (key, end) =
                 (source.key(), api.near(source).and_then(|origin| account.plan.ends.get(origin)));
@@ -127,7 +127,7 @@ impl Run<'_> {
         };
         import.change(changes).await?;
         // Another restore may have deleted the standby, and begun its own.
-        check_count(step, &saved.config.name, (import.state.messages, import.state.last_seq))
+        check_count(step, &saved.config.name, import.state.messages, import.state.last_seq)
     }
 
     /// Makes the completed standby the stream that it was. That begins a history which yields to a site that has taken over.
@@ -191,7 +191,7 @@ pub(super) fn unreserved(config: &StreamConfig) -> StreamConfig {
     StreamConfig { max_bytes: config.max_bytes.min(i64::from(config.max_msg_size).max(1)), ..config.clone() }
 }
 
-fn check_count(step: &Step, standby: &str, (messages, last_seq): (u64, u64)) -> Result<(), Error> {
+fn check_count(step: &Step, standby: &str, messages: u64, last_seq: u64) -> Result<(), Error> {
     let wanted = step.saved.messages;
     // A gap is left only once this check has passed. Behind it, a bucket gets more messages for its watchers.
     let has_gap = last_seq.saturating_sub(step.saved.last_seq) >= gap::WIDTH_MIN;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use levee_client::BelowFloor;
 use levee_protocol::api::site::{InfoRequest, Replication};
 use levee_protocol::api::{AccountInfo, NamesRequest, StreamConfig, call, code};
 use levee_protocol::feed::{Home, Lineage};
@@ -22,12 +23,6 @@ pub(super) struct Target {
     pub(super) domain: String,
     /// Why nothing can be restored into it.
     pub(super) refusal: Option<String>,
-    /// Whether the servers can put a staged stream in the place of another.
-    pub(super) can_replace: bool,
-    /// Whether they know the gap that a restore leaves.
-    pub(super) can_leave_gap: bool,
-    /// Whether this is the cluster that was backed up, whose clients may still be running.
-    pub(super) is_backed_up_cluster: bool,
     /// Its limits and usage, unless the user may not read them.
     pub(super) info: Option<AccountInfo>,
     /// What the servers have left, unless the user may not read that.
@@ -67,16 +62,10 @@ pub(super) struct Existing {
 }
 
 impl Target {
-    /// `backed_up` is the uid of the cluster that the backups are of.
-    pub(super) async fn read(
-        api: &Api,
-        saved: &[Saved],
-        capacity: Option<Capacity>,
-        backed_up: &str,
-    ) -> Result<Self, Error> {
+    pub(super) async fn read(api: &Api, saved: &[Saved], capacity: Option<Capacity>) -> Result<Self, Error> {
         let mut target = Self { domain: api.domain.clone(), capacity, ..Self::default() };
-        target.refusal = match target.load(api, saved, backed_up).await {
-            Err(error) if error.ends_command() => return Err(error),
+        target.refusal = match target.load(api, saved).await {
+            Err(error) if error.ends_command() || matches!(error, Error::Refused(_)) => return Err(error),
             Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
                 Some("its account is missing in this cluster, or has no JetStream".to_owned())
             }
@@ -85,10 +74,15 @@ impl Target {
         Ok(target)
     }
 
-    async fn load(&mut self, api: &Api, saved: &[Saved], backed_up: &str) -> Result<(), Error> {
+    async fn load(&mut self, api: &Api, saved: &[Saved]) -> Result<(), Error> {
         let contents = api.call(call::backup_contents()).await?;
-        (self.can_replace, self.can_leave_gap) = (contents.can_replace, contents.can_leave_gap);
-        self.is_backed_up_cluster = contents.cluster == backed_up;
+        // This response has no feature level, but every cluster from the floor on can leave a gap.
+        if !contents.can_leave_gap {
+            return Err(Error::Refused(format!(
+                "{}; or restore with the `levee` of its own release",
+                BelowFloor { site: contents.domain, level: None }
+            )));
+        }
         self.info = keep("", api.call(call::account_info()).await)?.1.ok();
         let offline = self.list(api).await?;
         let families = saved.iter().filter(|one| one.is_selected).map(|one| family_name(&one.config.name));

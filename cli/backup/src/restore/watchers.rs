@@ -59,7 +59,7 @@ impl Run<'_> {
             let mut retries = api.retries();
             base = loop {
                 let reader = repository.key.name_of("watchers", b"");
-                let Err(error) = keys.compare((api, &saved.config.name), reader, &mut base).await else {
+                let Err(error) = keys.compare(api, &saved.config.name, reader, &mut base).await else {
                     break base;
                 };
                 match retries.pause(error).await {
@@ -103,12 +103,13 @@ impl Keys {
     /// Reads the messages of the old bucket that follow `base`, and advances that.
     async fn compare(
         &mut self,
-        bucket: (&Api, &str),
+        api: &Api,
+        stream: &str,
         reader: String,
         base: &mut Option<Base>,
     ) -> Result<(), Error> {
         let (mut cut, Beginning { head, mut page, .. }) =
-            Cut::begin(bucket, (reader, u64::from_le_bytes(random())), base.clone()).await?;
+            Cut::begin(api, stream, reader, u64::from_le_bytes(random()), base.clone()).await?;
         let (mut last, mut newest) = (0, 0);
         loop {
             if let Some(messages) = page.messages {
@@ -116,11 +117,14 @@ impl Keys {
                     .map_err(|_| Error::malformed("a block of the cut is damaged"))?;
                 for (seq, at) in format::sequences(&messages.seqs).zip(0..block.count()) {
                     let record = block.record(at);
+                    (last, newest) = (seq, record.timestamp.0);
+                    if head.sweeps.iter().any(|sweep| sweep.has_taken(seq, record.subject)) {
+                        continue;
+                    }
                     let key = self.of(record);
                     key.differs = key
                         .value
                         .map_or_else(|| !is_deletion(record), |value| value != (seq, record.timestamp));
-                    (last, newest) = (seq, record.timestamp.0);
                 }
             }
             if page.is_last {

@@ -118,11 +118,12 @@ impl Cluster {
     /// A partition takes one such call at a time.
     pub fn scan(
         &self,
-        partition: (&str, i32),
+        topic: &str,
+        partition: i32,
         offsets: Range<u64>,
         visit: impl FnMut(u64, &Record<'_>) -> ControlFlow<()>,
     ) -> anyhow::Result<ControlFlow<()>> {
-        scan::scan(self.reader.client(), partition, offsets, visit)
+        scan::scan(self.reader.client(), topic, partition, offsets, visit)
     }
 
     fn topics(

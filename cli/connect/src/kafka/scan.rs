@@ -33,7 +33,8 @@ impl Drop for Fetch {
 /// Visits the records with these offsets, until the visitor breaks. The client has no group, and `enable.partition.eof`.
 pub(super) fn scan<C: ClientContext>(
     client: &Client<C>,
-    (topic, partition): (&str, i32),
+    topic: &str,
+    partition: i32,
     offsets: Range<u64>,
     mut visit: impl FnMut(u64, &Record<'_>) -> ControlFlow<()>,
 ) -> anyhow::Result<ControlFlow<()>> {

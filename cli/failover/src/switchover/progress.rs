@@ -277,7 +277,7 @@ impl Member<'_> {
                 (Step::CallOff(PromoteRequest { from: here.name().to_owned(), planned: false }), None)
             }
             (Phase::Rejoin, State::Promoted(promoted)) => {
-                let is_first = there.shares_roles() && !there.is_later_partition(self.name);
+                let is_first = !there.is_later_partition(self.name);
                 let target = if is_first { there.whole_name(self.name) } else { self.name }.to_owned();
                 let request = RejoinRequest { from: here.name().to_owned(), dry_run: false };
                 (Step::Rejoin { target, request, promoted: promoted.clone() }, None)

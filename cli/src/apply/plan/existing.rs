@@ -28,7 +28,7 @@ impl Plan<'_> {
         let (settings, bus) = (Value::Object(settings), gateway::bus(self.client, name).await?);
         if matches!(self.config_of(&bus.stream).await, Ok(None)) {
             self.notes.push(format!("its stream {} is missing, and is created again", bus.stream));
-            self.stream_of_bus((name, &bus), None, None).await?;
+            self.stream_of_bus(name, &bus, None, None).await?;
             self.request = Some(settings.clone());
         } else {
             self.request = None;
@@ -63,7 +63,7 @@ impl Plan<'_> {
     }
 
     /// Notes if writing a trigger creates its consumer again.
-    pub(super) async fn missing_consumer(&mut self, (bus, name): (&str, &str), status: &Value) {
+    pub(super) async fn missing_consumer(&mut self, bus: &str, name: &str, status: &Value) {
         if !status["lag"].is_null() || status["state"] == "standby" {
             return;
         }
@@ -81,8 +81,10 @@ impl Plan<'_> {
     /// Notes what happens to the pause and the position of a trigger that exists.
     pub(super) fn existing_trigger(
         &mut self,
-        (bus, name): (&str, &str),
-        (before, spec): (&Value, &Value),
+        bus: &str,
+        name: &str,
+        before: &Value,
+        spec: &Value,
         status: &Value,
     ) {
         if before["from"] != spec["from"] && !spec["from"].is_null() {
@@ -100,9 +102,5 @@ impl Plan<'_> {
         self.notes.push(format!(
             "it stays paused; use `nats consumer resume {stream} {TRIGGER_PREFIX}{bus}:{name}`"
         ));
-        // A server of an earlier release resumes it at any write.
-        if before == spec && !self.options.take_over {
-            self.request = None;
-        }
     }
 }

@@ -26,7 +26,6 @@ use super::Target;
 pub(super) struct Flags {
     pub(super) dry_run: bool,
     pub(super) force: bool,
-    pub(super) take_over: bool,
 }
 
 /// The state of the account after the targets that were planned so far.
@@ -41,6 +40,8 @@ pub(super) struct Plan<'a> {
     buses: BTreeMap<String, Bus>,
     /// The notes of the target that is being planned.
     notes: Vec<String>,
+    /// Its [`Step::losses`].
+    losses: Vec<String>,
     /// Its [`Step::request`].
     request: Option<Value>,
     /// Its [`Step::status`].
@@ -60,14 +61,16 @@ pub(super) struct Step {
     pub(super) status: Value,
     /// Other effects, such as removed messages.
     pub(super) notes: Vec<String>,
+    /// The effects on streams that cannot be undone, each as the rest of a sentence about the target.
+    pub(super) losses: Vec<String>,
     /// The settings to write, with secrets. `None` if it is left alone.
     pub(super) request: Option<Value>,
 }
 
 impl<'a> Plan<'a> {
-    pub(super) async fn new(client: &'a Client, options: Flags) -> Self {
-        let survey = if options.dry_run { Survey::take(client).await } else { Survey::default() };
-        Self {
+    pub(super) async fn new(client: &'a Client, options: Flags) -> anyhow::Result<Self> {
+        let survey = if options.dry_run { Survey::take(client).await? } else { Survey::default() };
+        Ok(Self {
             client,
             options,
             survey,
@@ -75,10 +78,11 @@ impl<'a> Plan<'a> {
             streams: BTreeMap::new(),
             buses: BTreeMap::new(),
             notes: Vec::new(),
+            losses: Vec::new(),
             request: None,
             status: Value::Null,
             has_side_effect: false,
-        }
+        })
     }
 
     /// The index of the first planned target that the server would refuse, and why.
@@ -93,8 +97,8 @@ impl<'a> Plan<'a> {
             Target::Stream(_) | Target::Bucket(_) | Target::ObjectStore(_) => {
                 self.stream(target, spec).await?
             }
-            Target::Consumer { stream, name } => self.consumer(target, (stream, name), spec).await?,
-            Target::Schedule { bus, name } => self.schedule((bus, name), spec).await?,
+            Target::Consumer { stream, name } => self.consumer(target, stream, name, spec).await?,
+            Target::Schedule { bus, name } => self.schedule(bus, name, spec).await?,
             Target::Bus(_) | Target::Type { .. } | Target::Trigger { .. } | Target::Hook(_) => {
                 self.resource(target, spec).await?
             }
@@ -105,6 +109,7 @@ impl<'a> Plan<'a> {
         let is_needless = !is_changed && matches!(target, Target::Bus(_) | Target::Type { .. });
         let request = self.request.take().filter(|_| !is_needless);
         let (notes, status) = (std::mem::take(&mut self.notes), self.status.take());
-        Ok(Step { before, after, is_changed, status, notes, request })
+        let losses = std::mem::take(&mut self.losses);
+        Ok(Step { before, after, is_changed, status, notes, losses, request })
     }
 }

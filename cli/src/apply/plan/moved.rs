@@ -51,8 +51,7 @@ pub(super) async fn fit_consumer(
 
 /// The number of servers here, if the stream was taken over. A migration promotes a stream too, but needs no link.
 async fn servers_of_new_site(client: &Client, stream: &StreamConfig) -> Option<usize> {
-    let without_streams = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
-    let status = client.call(call::site_status(&without_streams)).await.ok()?;
+    let status = client.call(call::site_status(&StatusRequest::without_streams())).await.ok()?;
     if status.links.is_empty() || stream.standby_of().is_some() {
         return None;
     }

@@ -37,7 +37,8 @@ impl Removed {
 async fn counts(
     client: &Client,
     found: &StreamInfo,
-    (old, new): (&StreamConfig, &StreamConfig),
+    old: &StreamConfig,
+    new: &StreamConfig,
 ) -> Vec<(&'static str, Result<Removed, Error>)> {
     let (state, mut counts) = (&found.state, Vec::new());
     let lowered =
@@ -66,12 +67,13 @@ async fn counts(
 pub(super) async fn describe(
     client: &Client,
     found: &[StreamInfo],
-    (old, new): (&StreamConfig, &StreamConfig),
+    old: &StreamConfig,
+    new: &StreamConfig,
     verb: &str,
 ) -> Vec<String> {
     let mut sums: Vec<(&str, Result<Removed, Error>)> = Vec::new();
     for part in found {
-        for (setting, removed) in counts(client, part, (old, new)).await {
+        for (setting, removed) in counts(client, part, old, new).await {
             match (sums.iter_mut().find(|(known, _)| *known == setting), removed) {
                 (None, removed) => sums.push((setting, removed)),
                 (Some((_, Ok(sum))), Ok(removed)) => *sum = sum.plus(removed),

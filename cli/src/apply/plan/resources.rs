@@ -8,6 +8,7 @@ use levee_events::schema::check_compatible;
 use levee_events::sink::Sink;
 use levee_gateway::{KeptParts, bus_streams};
 use levee_protocol::api::StreamConfig;
+use levee_protocol::api::replicas;
 use serde_json::{Map, Value, json};
 
 use super::Plan;
@@ -31,8 +32,8 @@ impl Plan<'_> {
         let mut before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
         if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
-            self.existing_trigger((bus, name), (before, spec), status);
-            self.missing_consumer((bus, name), status).await;
+            self.existing_trigger(bus, name, before, spec, status);
+            self.missing_consumer(bus, name, status).await;
         }
         self.status = status.unwrap_or_default();
         let spec = &match (target, &before) {
@@ -59,8 +60,8 @@ impl Plan<'_> {
     async fn merged_bus(&mut self, name: &str, before: &Value, entry: &Value) -> anyhow::Result<Value> {
         let (parts, were_separate) =
             (KeptParts::of_entry(entry), gateway::has_separate_attempts(self.client, name).await?);
-        let merged = parts.merge(entry, before, were_separate == Some(true));
-        if were_separate == Some(false) && parts.has_separate_attempts(false) && merged == *before {
+        let merged = parts.merge(entry, before, were_separate);
+        if !were_separate && parts.has_separate_attempts(false) && merged == *before {
             self.has_side_effect = true;
             self.notes
                 .push("its attempts now stay when an entry with its other settings omits them".to_owned());
@@ -110,7 +111,7 @@ impl Plan<'_> {
             }
         }
         match self.config_of(&bus.stream).await {
-            Ok(existing) => self.stream_of_bus((name, &bus), old.as_ref(), existing).await?,
+            Ok(existing) => self.stream_of_bus(name, &bus, old.as_ref(), existing).await?,
             // A user may be permitted to create a bus, and not to read its stream.
             Err(error) if error.is_unanswered() => {
                 self.notes.push(format!("its stream was not checked: {error}"))
@@ -126,7 +127,8 @@ impl Plan<'_> {
 
     pub(super) async fn stream_of_bus(
         &mut self,
-        (name, bus): (&str, &Bus),
+        name: &str,
+        bus: &Bus,
         old: Option<&Bus>,
         existing: Option<StreamConfig>,
     ) -> anyhow::Result<()> {
@@ -134,7 +136,7 @@ impl Plan<'_> {
             let config = existing.ok_or_else(|| Invalid::at("stream", "there is no such stream"))?;
             return Ok(bus_streams::check_existing(bus, &config)?);
         }
-        let replicas = bus_streams::default_replicas(self.survey.servers.unwrap_or(1));
+        let replicas = replicas::default_count(self.survey.servers.unwrap_or(1));
         let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
         bus_streams::adjust(&mut config, bus, old);
         self.has_side_effect |= existing.as_ref() != Some(&config);
@@ -177,10 +179,7 @@ impl Plan<'_> {
                 self.require_bus(name, pointer).await?;
             }
         }
-        if !gateway::check_sinks(self.client, &checked).await? && self.options.dry_run {
-            self.notes
-                .push("its sinks were not checked, because the server is of an earlier release".to_owned());
-        }
+        gateway::check_sinks(self.client, &checked).await?;
         if self.options.dry_run && trigger.dead_letter_sink.is_none() {
             self.dead_letters(bus).await?;
         }
@@ -202,7 +201,8 @@ impl Plan<'_> {
     /// A schedule before and after.
     pub(super) async fn schedule(
         &mut self,
-        (bus, name): (&str, &str),
+        bus: &str,
+        name: &str,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
         let stream = match self.buses.get(bus) {

@@ -19,9 +19,10 @@ use serde_json::{Value, json};
 
 use super::survey::or_warn;
 use super::{Plan, moved, removals};
+use crate::apply::Target;
 use crate::apply::jetstream::{merged, shown, stream_of};
-use crate::apply::{Target, options};
-use crate::table::count;
+use crate::option;
+use crate::table::{count, printable};
 
 /// A stream that exists or is planned.
 pub(super) struct Stream {
@@ -40,7 +41,6 @@ impl Plan<'_> {
         target: &Target,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
-        options::check_level(self.client, target, spec).await?;
         let name = stream_of(target);
         let old = self.config_of(&name).await?.map(|config| json!(config));
         let new = self.request_stream(&name, &merged(target, spec, old.clone())?).await?;
@@ -97,6 +97,9 @@ impl Plan<'_> {
         let StreamConfigRequest { config: mut new, pedantic } =
             parse_request(request.to_string().as_bytes(), Strictness::Strict)?;
         if let Some(old) = &old {
+            if new.num_replicas == 0 {
+                new.num_replicas = old.num_replicas;
+            }
             self.fit_stream(old, &mut new).await;
         }
         if old.as_ref() == Some(&new) {
@@ -129,7 +132,12 @@ impl Plan<'_> {
         if let Some(found) = &stream.found {
             let verb = if self.options.dry_run { "would remove" } else { "removes" };
             let found = if partitions.is_empty() { std::slice::from_ref(found) } else { &partitions };
-            self.notes.extend(removals::describe(self.client, found, (&stream.config, &new), verb).await);
+            let removals = removals::describe(self.client, found, &stream.config, &new, verb).await;
+            self.losses
+                .extend(removals.iter().map(|line| format!("would lose messages: {}", printable(line))));
+            self.losses.extend(option::irreversible(&stream.config.metadata, &new.metadata));
+            self.losses.extend(permanent_setting(&stream.config, &new));
+            self.notes.extend(removals);
         }
         stream.config = new.clone();
         self.declarations.add_stream(request, old.as_ref(), &new);
@@ -140,10 +148,10 @@ impl Plan<'_> {
     pub(super) async fn consumer(
         &mut self,
         target: &Target,
-        (stream_name, name): (&str, &str),
+        stream_name: &str,
+        name: &str,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
-        options::check_level(self.client, target, spec).await?;
         self.list_consumers(stream_name).await;
         let stream = self
             .streams
@@ -192,9 +200,10 @@ impl Plan<'_> {
         let has_new_filters = old.is_some_and(|old| !old.filters().eq(new.filters()));
         if has_new_filters && unsettled > 0 && stream.config.retention == RetentionPolicy::Interest {
             let unsettled = count(unsettled, "message");
-            self.notes.push(format!(
-                "its interest stream may remove up to {unsettled} that only the old filter matches"
-            ));
+            let note =
+                format!("its interest stream may remove up to {unsettled} that only the old filter matches");
+            self.losses.push(format!("would get a new filter, so {note}"));
+            self.notes.push(note);
         }
         let after = shown(target, &json!(new));
         stream.consumers.insert(name, new);
@@ -228,6 +237,17 @@ fn dropped_features(old: &BTreeMap<String, String>, new: &BTreeMap<String, Strin
             format!("this {verb} {key}={value}, which the file's metadata lacks")
         })
         .collect()
+}
+
+/// The rest of a sentence about a stream, if it gets a setting that no update may turn off.
+fn permanent_setting(old: &StreamConfig, new: &StreamConfig) -> Option<String> {
+    let settings = [
+        ("sealed", old.sealed, new.sealed),
+        ("deny_delete", old.deny_delete, new.deny_delete),
+        ("deny_purge", old.deny_purge, new.deny_purge),
+    ];
+    let (name, ..) = settings.into_iter().find(|(_, was_set, is_set)| *is_set && !was_set)?;
+    Some(format!("would get {name}, which can not be undone."))
 }
 
 impl Stream {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{bail, ensure};
-use levee_client::{Client, Error};
+use levee_client::{Client, Error, require_floor};
 use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::{AccountInfo, AccountLimits, ApiError, StreamConfig, call};
 use levee_protocol::subject::Trie;
@@ -39,12 +39,15 @@ fn stream_names(config: &StreamConfig) -> BTreeSet<String> {
 }
 
 impl Survey {
-    pub(super) async fn take(client: &Client) -> Self {
+    pub(super) async fn take(client: &Client) -> anyhow::Result<Self> {
         let (status, account, listed) = tokio::join!(
             client.call(call::site_status(&StatusRequest::default())),
             client.call(call::account_info()),
             client.streams(),
         );
+        if let Ok(status) = &status {
+            require_floor(status)?;
+        }
         let mut survey = Self {
             servers: or_warn(status, "the number of replicas").map(|status| status.servers),
             account: or_warn(account, "the account's limits"),
@@ -53,7 +56,7 @@ impl Survey {
         for info in or_warn(listed, "conflicts with other streams").into_iter().flatten() {
             survey.record(&info.config);
         }
-        survey
+        Ok(survey)
     }
 
     /// Takes note of a new or changed stream.

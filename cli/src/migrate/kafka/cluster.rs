@@ -54,7 +54,7 @@ impl Cluster {
         let (batches, receiver) = mpsc::channel(1);
         std::thread::spawn(move || {
             let (mut messages, mut bytes) = (Vec::new(), 0);
-            let scanned = client.scan((&topic, index), offsets, |offset, record| {
+            let scanned = client.scan(&topic, index, offsets, |offset, record| {
                 let message = converter.message(offset, record);
                 bytes += message.borrowed().framed_bytes();
                 messages.push(message);

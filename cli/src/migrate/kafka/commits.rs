@@ -25,7 +25,7 @@ pub(super) async fn prepare(sides: &KafkaSides, seen: &Seen) -> anyhow::Result<(
         ensure!(found.role == Role::Origin, "{GROUPS_STREAM} is a standby or fenced on the target");
         return Ok(());
     }
-    let config = groups_stream(if sides.servers < 3 { 1 } else { 3 });
+    let config = groups_stream(if sides.servers < 3 { 0 } else { 3 });
     match sides.target.call(call::stream_create(&config)).await {
         Err(error) if api_error::has_code(&error, code::STREAM_NAME_EXISTS) => Ok(()),
         created => created.map(drop),

@@ -7,7 +7,6 @@ use anyhow::{Context as _, ensure};
 use levee_connect::remote_kafka::{Partition, Topic};
 use levee_kafka::topic_config::{self, Configs};
 use levee_kafka_wire::names::stream_of_topic;
-use levee_protocol::api::options::KEEP_KEY;
 use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
 use levee_protocol::api::{StreamConfig, StreamInfo};
 use levee_protocol::feed::Lineage;
@@ -85,7 +84,6 @@ fn stream_config(name: &str, topic: &Topic) -> anyhow::Result<StreamConfig> {
     };
     let mut config =
         topic_config::new_stream(&stream, count, replicas, &configs).map_err(anyhow::Error::msg)?;
-    config.metadata.insert(KEEP_KEY.to_owned(), "true".to_owned());
     validate_restored(&mut config, &ServerLimits::default())?;
     Ok(config)
 }

@@ -49,7 +49,7 @@ impl<'a> Verifier<'a> {
         let copy = copy.ok_or_else(|| Transient("the copy was deleted on the target".to_owned()))?;
         let mut batches = self.sides.source.read(seen, self.done.through);
         while let Some(batch) = batches.recv().await.transpose()? {
-            self.compare(seen, &batch, (standby, &copy)).await?;
+            self.compare(seen, &batch, standby, &copy).await?;
             let Verified { records, checksum: sum, .. } = self.done;
             self.done = Verified {
                 through: batch.through,
@@ -66,7 +66,8 @@ impl<'a> Verifier<'a> {
         &mut self,
         seen: &Seen,
         batch: &Batch,
-        (standby, copy): (&mut Standby<'_>, &StreamInfo),
+        standby: &mut Standby<'_>,
+        copy: &StreamInfo,
     ) -> anyhow::Result<()> {
         let difference = |message: &Record, what: &str| {
             format!(

@@ -9,7 +9,7 @@ use levee_failover::promote::follows;
 use levee_protocol::api::call;
 use levee_protocol::api::site::clients::{Detail, Home, HomeState, MoveRequest};
 
-use super::{read, request, require_level, send};
+use super::{read, request, send};
 use crate::site::api::Snapshot;
 use crate::site::report::Report;
 use crate::site::{Options, accounts};
@@ -62,7 +62,6 @@ impl<'a> Moves<'a> {
             let site = here.name();
             let warning = match home {
                 home if is_asked => {
-                    require_level(here)?;
                     moves.accounts.push((here, home?));
                     left_behind
                 }
@@ -86,10 +85,6 @@ impl<'a> Moves<'a> {
             moves.warnings.extend(warning.map(|warning| accounts::note(here.account(), &warning)));
         }
         Ok(moves)
-    }
-
-    pub(in crate::site) fn contains(&self, account: &str) -> bool {
-        self.accounts.iter().any(|(here, _)| here.account() == account)
     }
 
     /// Whether this site turns any of them away now.
@@ -144,7 +139,7 @@ impl<'a> Moves<'a> {
             })
         });
         let requests =
-            leaving.map(|(here, _)| (*here, request(HomeState::Moving, (self.from, here.name()), confirm)));
+            leaving.map(|(here, _)| (*here, request(HomeState::Moving, self.from, here.name(), confirm)));
         match send(requests.collect()).await?.into_iter().flatten().next() {
             Some(unconfirmed) => bail!("{unconfirmed}"),
             None => Ok(()),
@@ -160,7 +155,7 @@ impl<'a> Moves<'a> {
         let (from, mut requests) = (self.from, Vec::new());
         for &here in self.readmitted.iter().filter(|here| has_arrived(here)) {
             let site = here.name();
-            let note = match send(vec![(here, request(HomeState::Anywhere, (from, site), false))]).await {
+            let note = match send(vec![(here, request(HomeState::Anywhere, from, site, false))]).await {
                 Ok(_) => format!("{site} admits clients again, and so does {from}."),
                 Err(error) => format!("{site} may still turn the clients away: {error:#}"),
             };
@@ -177,7 +172,7 @@ impl<'a> Moves<'a> {
             };
             let (from, to) = if is_here { (from, site) } else { (site, from) };
             // Only the other site can confirm that it admits them again.
-            requests.push((*here, request(state, (from, to), !is_here)));
+            requests.push((*here, request(state, from, to, !is_here)));
         }
         let unconfirmed = send(requests.clone()).await.map_err(|error| error.context(UNFINISHED))?;
         for ((here, MoveRequest { clients, to, .. }), unconfirmed) in requests.into_iter().zip(unconfirmed) {
@@ -223,7 +218,8 @@ pub(in crate::site) const UNFINISHED: &str = "Both sites may turn the clients aw
 /// Warns of the streams that stay in the site `from`, as far as `view`, which is either site, knows them.
 pub(in crate::site) fn left_behind(
     view: &Snapshot,
-    (from, to): (&str, &str),
+    from: &str,
+    to: &str,
     moves: impl Fn(&str) -> bool,
 ) -> Option<String> {
     let standbys =

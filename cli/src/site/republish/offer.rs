@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
 use anyhow::Result;
-use levee_protocol::feature_level::FeatureLevel;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::transfer::{Route, Transfer};
@@ -48,15 +47,14 @@ impl Republish {
         let names_of = |plan: &Plan<'_>| -> Vec<String> {
             plan.sources.iter().map(|source| source.info.config.name.clone()).collect()
         };
-        let can_publish = there.status.feature_level >= Some(FeatureLevel::V7);
-        if plans.is_empty() || !can_publish || !self.is_wanted(&plans)? {
+        if plans.is_empty() || !self.is_wanted(&plans)? {
             kept.extend(plans.drain(..).flat_map(|plan| names_of(&plan)));
         } else {
             let across = Connection { js_domain: Some(from.to_owned()), ..(*options.connection).clone() };
             let remote = Side::connect("other site", across).await?;
             let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
             for plan in &plans {
-                let mut transfer = Transfer::new(self, (&there, &remote), plan, Route::Link);
+                let mut transfer = Transfer::new(self, &there, &remote, plan, Route::Link);
                 let result = transfer.run(&mut signals).await;
                 report.notes.push(format!(
                     "Diverged messages of {}: {}.",

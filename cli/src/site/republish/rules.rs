@@ -1,9 +1,10 @@
 //! Which diverged messages can be published again, and with which headers.
 
 use anyhow::{Result, bail};
-use levee_client::CONNECTOR_BUCKET_DESCRIPTION;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
-use levee_protocol::api::{DiscardPolicy, StoredMessage, StreamConfig, StreamInfo, fsync};
+use levee_protocol::api::{
+    BucketKind, DiscardPolicy, Rollup, StoredMessage, StreamConfig, StreamInfo, fsync,
+};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -24,9 +25,9 @@ pub(super) fn check_stream(config: &StreamConfig) -> Result<()> {
     let name = config.name.as_str();
     let reason = if name.starts_with(MQTT_PREFIX) || name == topic::GROUPS_STREAM {
         "it holds the state of MQTT or Kafka clients, which have moved on"
-    } else if name == "KV_levee-connect" || config.description == CONNECTOR_BUCKET_DESCRIPTION {
+    } else if name == "KV_levee-connect" || config.is_connector_bucket() {
         "it holds the positions of connectors, which would skip or repeat records"
-    } else if name.starts_with("OBJ_") {
+    } else if config.bucket_kind() == Some(BucketKind::ObjectStore) {
         "it is an object store, so put the objects again"
     } else if config.subjects.is_empty() {
         "it only copies other streams"
@@ -68,6 +69,8 @@ pub(super) fn obstacle(config: &StreamConfig, message: &Record) -> Option<&'stat
         Some("it is a Kafka record, whose producer's retry cannot be recognized")
     } else if header.get(ROLLUP).is_some_and(|scope| scope.trim_ascii().eq_ignore_ascii_case(b"all")) {
         Some("its rollup would remove all newer messages")
+    } else if Rollup::wildcard(&message.subject, &message.header).is_some() {
+        Some("its rollup would remove the newer messages that its wildcard matches")
     } else if ["Nats-Marker-Reason", "Nats-Schedule-Next", "Levee-Schedule"]
         .into_iter()
         .any(|name| header.get(name).is_some())

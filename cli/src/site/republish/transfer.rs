@@ -26,7 +26,7 @@ const OTHER_PARTITION: &str = "its key belongs to another partition or stream no
 pub(super) enum Route {
     /// The command is connected to it.
     Direct,
-    /// Through the site that has rejoined it. Feature level 7.
+    /// Through the site that has rejoined it.
     Link,
 }
 
@@ -61,7 +61,8 @@ enum Fate {
 impl<'a> Transfer<'a> {
     pub(super) fn new(
         command: &'a Republish,
-        (here, side): (&'a Snapshot, &'a Side),
+        here: &'a Snapshot,
+        side: &'a Side,
         plan: &'a Plan<'a>,
         route: Route,
     ) -> Self {

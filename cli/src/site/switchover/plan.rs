@@ -38,13 +38,9 @@ impl<'a> Plan<'a> {
     ) -> Result<(Self, Report)> {
         let mut streams = switchover::Plan::new(here, &there, options.selected());
         if options.selects_all() {
-            exclusions::excuse(
-                &exclusions::of_failover(here, &there)?,
-                (here, &there),
-                &mut streams.left_out,
-            );
+            exclusions::excuse(&exclusions::of_failover(here, &there)?, here, &there, &mut streams.left_out);
         }
-        orphans::fail_forgotten((here, &there), options.selected(), &mut streams.left_out).await?;
+        orphans::fail_forgotten(here, &there, options.selected(), &mut streams.left_out).await?;
         let origins = streams.streams_to_read(here, &there);
         streams.order(topology::read(&there, there.name(), origins.into_iter()).await);
         let mut report = Report::new(here.name(), options);

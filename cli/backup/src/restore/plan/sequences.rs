@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use levee_protocol::api::BucketKind;
 use levee_protocol::feed::gap;
 
 use super::{Planner, Step};
-use crate::restore::Gap;
 
 /// The highest sequence that a stream may assign.
 const SEQ_MAX: u64 = u64::MAX / 2;
@@ -14,7 +14,7 @@ impl Step {
     /// Whether the watchers of the bucket that it replaces get its values. A bucket that reads others copies their changes again.
     pub(in crate::restore) fn updates_watchers(&self) -> bool {
         let config = &self.saved.config;
-        let is_key_value = config.bucket_kind().is_some() && config.name.starts_with("KV_");
+        let is_key_value = config.bucket_kind() == Some(BucketKind::KeyValue);
         is_key_value && config.sources.is_empty() && self.gap_end.is_some() && self.is_staged()
     }
 }
@@ -22,6 +22,7 @@ impl Step {
 impl Planner<'_> {
     pub(super) fn plan_gaps(&mut self) {
         let (target, options, mut notices) = (self.target, self.request.options, BTreeSet::new());
+        let now = self.request.now;
         for (name, step) in &mut self.plan.steps {
             let saved = &step.saved;
             // An earlier run has left its gap.
@@ -30,41 +31,23 @@ impl Planner<'_> {
             if saved.is_copy || saved.config.mirror.is_some() || has_gap {
                 continue;
             }
-            // A run that was interrupted may have deleted the stream that it was to replace.
-            let overwrites = step.replaces || (options.overwrite && target.is_backed_up_cluster);
-            let is_wanted = options.gap == Gap::Always || (options.gap == Gap::WhenOverwriting && overwrites);
-            let old = target.named(saved.unit()).filter_map(|old| old.state.as_ref().ok());
-            let used = old.map(|old| old.last_seq).max().filter(|_| step.replaces);
-            // The present stream says nothing of an earlier one of its name.
-            let is_same = target.named(saved.unit()).any(|old| {
-                old.state
-                    .as_ref()
-                    .is_ok_and(|old| old.lineage.as_ref().is_some_and(|own| own.born == step.lineage.born))
-            });
-            let lost = gap::end_of_lost(&step.lineage, saved.last_seq, self.request.now);
-            let end = used.map_or(0, |used| gap::end_of_restore(used.max(saved.last_seq)));
-            let end = if step.replaces && is_same { end } else { end.max(lost) };
-            step.gap_end = (is_wanted && target.can_leave_gap && end < SEQ_MAX).then_some(end);
+            let replaced = target.named(saved.unit()).filter(|_| step.replaces);
+            let (mut end, mut used, mut is_lost) = (0, 0, true);
+            for old in replaced.filter_map(|old| old.state.as_ref().ok()) {
+                end =
+                    end.max(gap::next_end(old.lineage.as_ref().unwrap_or(&step.lineage), old.last_seq, now));
+                used = used.max(old.last_seq);
+                // The present stream says nothing of an earlier one of its name.
+                is_lost &= old.lineage.as_ref().is_none_or(|own| own.born != step.lineage.born);
+            }
+            let next_end = if is_lost { gap::next_end_of_lost } else { gap::next_end };
+            let end = end.max(next_end(&saved.cut.head.lineage, saved.last_seq, now));
+            step.gap_end = (!options.no_gap && end < SEQ_MAX).then_some(end);
 
             let unit = saved.unit().to_owned();
-            if is_wanted && step.gap_end.is_none() && used.is_some_and(|used| used > saved.last_seq) {
-                let why = if target.can_leave_gap {
-                    "it has too few left for a gap"
-                } else {
-                    "a gap needs feature level 7"
-                };
-                notices.insert((
-                    unit,
-                    format!("it uses sequences again, because {why}; restart its clients afterwards"),
-                ));
-            } else if options.gap == Gap::WhenOverwriting
-                && !overwrites
-                && target.is_backed_up_cluster
-                && target.can_leave_gap
-            {
-                let text = "the restored streams continue with the sequences after their backups, which running clients may \
-                     have seen; --leave-gap skips those";
-                notices.insert((String::new(), text.to_owned()));
+            if !options.no_gap && step.gap_end.is_none() && used > saved.last_seq {
+                let text = "it uses sequences again, because it has too few left for a gap; restart its clients afterwards";
+                notices.insert((unit, text.to_owned()));
             } else if step.replaces && saved.config.bucket_kind().is_some() && !step.updates_watchers() {
                 notices.insert((
                     unit,

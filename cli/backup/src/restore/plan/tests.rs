@@ -26,7 +26,7 @@ fn stream(name: &str, live: &[(u64, u64)]) -> Saved {
 }
 
 /// A mirror of `origin` that has copied the stream `identity`.
-fn mirror(name: &str, (origin, identity): (&str, &str), live: &[(u64, u64)]) -> Saved {
+fn mirror(name: &str, origin: &str, identity: &str, live: &[(u64, u64)]) -> Saved {
     let mut mirror = saved(json!({ "name": name, "mirror": { "name": origin } }), live);
     let history = Some(lineage(identity).history());
     mirror.cut.head.sources.push(SourcePosition { history, ..SourcePosition::default() });
@@ -43,7 +43,7 @@ fn cluster(streams: &[&Saved]) -> Target {
             Existing { config: saved.config.clone(), bytes: saved.messages, created: 0, state },
         )
     };
-    Target { can_replace: true, streams: streams.iter().map(existing).collect(), ..Target::default() }
+    Target { streams: streams.iter().map(existing).collect(), ..Target::default() }
 }
 
 fn overwrite(saved: &[&Saved], target: &Target) -> Plan {
@@ -59,14 +59,14 @@ fn counts(plan: &Plan) -> Vec<(&str, u64)> {
 
 #[test]
 fn a_mirror_that_cannot_follow_its_origin_is_restored_whole() {
-    let (mut forked, mut keyed) = (stream("S", &[(1, 20)]), mirror("M", ("S", "S"), &[(1, 10)]));
+    let (mut forked, mut keyed) = (stream("S", &[(1, 20)]), mirror("M", "S", "S", &[(1, 10)]));
     forked.cut.head.lineage.promotions.push(Promotion { epoch: 2, after_seq: 3, ..Promotion::default() });
     keyed.config.max_msgs_per_subject = 1;
 
     for (origin, mirror, why) in [
-        (stream("S", &[(1, 3)]), mirror("M", ("S", "earlier"), &[(1, 10)]), "created again"),
-        (stream("S", &[(1, 20)]), mirror("M", ("S", "earlier"), &[(1, 10)]), "created again"),
-        (forked, mirror("M", ("S", "S"), &[(1, 10)]), "has gone back"),
+        (stream("S", &[(1, 3)]), mirror("M", "S", "earlier", &[(1, 10)]), "created again"),
+        (stream("S", &[(1, 20)]), mirror("M", "S", "earlier", &[(1, 10)]), "created again"),
+        (forked, mirror("M", "S", "S", &[(1, 10)]), "has gone back"),
         (stream("S", &[(1, 3)]), keyed, "is ahead"),
     ] {
         let plan = overwrite(&[&origin, &mirror], &cluster(&[]));
@@ -78,8 +78,8 @@ fn a_mirror_that_cannot_follow_its_origin_is_restored_whole() {
 
 #[test]
 fn what_mirrors_have_beyond_their_origin_goes_into_streams_beside_them() {
-    let (origin, first) = (stream("S", &[(1, 5)]), mirror("M", ("S", "S"), &[(2, 8)]));
-    let second = mirror("A", ("M", "M"), &[(1, 9)]);
+    let (origin, first) = (stream("S", &[(1, 5)]), mirror("M", "S", "S", &[(2, 8)]));
+    let second = mirror("A", "M", "M", &[(1, 9)]);
 
     let plan = overwrite(&[&origin, &first, &second], &cluster(&[]));
 
@@ -89,7 +89,7 @@ fn what_mirrors_have_beyond_their_origin_goes_into_streams_beside_them() {
 #[test]
 fn a_mirror_goes_back_to_fill_a_gap_only_as_far_as_its_origin_has_its_messages() {
     let (origin, mut copy) =
-        (stream("S", &[(1, 3), (5, 9)]), mirror("M", ("S", "S"), &[(1, 1), (4, 5), (8, 9)]));
+        (stream("S", &[(1, 3), (5, 9)]), mirror("M", "S", "S", &[(1, 1), (4, 5), (8, 9)]));
     copy.cut.head.last_seq = 1;
 
     assert_eq!(overwrite(&[&origin, &copy], &cluster(&[])).steps["M"].saved.last_seq, 5);
@@ -100,7 +100,7 @@ fn the_operator_is_asked_before_a_working_mirror_stops() {
     let (backup, live) = (stream("S", &[(1, 3)]), stream("S", &[(1, 9)]));
 
     for (identity, last_seq, questions) in [("S", 3, 0), ("S", 4, 1), ("earlier", 4, 0)] {
-        let kept = mirror("M", ("S", identity), &[(1, last_seq)]);
+        let kept = mirror("M", "S", identity, &[(1, last_seq)]);
 
         assert_eq!(overwrite(&[&backup], &cluster(&[&live, &kept])).questions.len(), questions);
     }
@@ -110,16 +110,15 @@ fn the_operator_is_asked_before_a_working_mirror_stops() {
 fn a_replacement_is_staged_if_there_is_room_for_both() {
     let (backup, live, none) = (stream("S", &[(1, 10)]), stream("S", &[(1, 20)]), AccountLimits::default());
 
-    for (limits, can_replace, standby, questions) in [
-        (AccountLimits { max_storage: 30, ..none }, true, Some("RESTORING_S"), 0),
-        (AccountLimits { max_storage: 29, ..none }, true, Some("S"), 1),
-        (AccountLimits { max_streams: 1, ..none }, true, Some("S"), 1),
-        (none, false, Some("S"), 1),
-        (AccountLimits { max_storage: 9, ..none }, true, None, 0),
+    for (limits, standby, questions) in [
+        (AccountLimits { max_storage: 30, ..none }, Some("RESTORING_S"), 0),
+        (AccountLimits { max_storage: 29, ..none }, Some("S"), 1),
+        (AccountLimits { max_streams: 1, ..none }, Some("S"), 1),
+        (AccountLimits { max_storage: 9, ..none }, None, 0),
     ] {
         let info = Some(AccountInfo { limits, ..AccountInfo::default() });
 
-        let plan = overwrite(&[&backup], &Target { info, can_replace, ..cluster(&[&live]) });
+        let plan = overwrite(&[&backup], &Target { info, ..cluster(&[&live]) });
 
         let found = (plan.steps.get("S").map(|step| step.standby.as_str()), plan.questions.len());
         assert_eq!(found, (standby, questions), "{limits:?}");
@@ -155,7 +154,7 @@ fn a_stream_that_was_promoted_before_it_was_whole_does_not_count_as_restored() {
     let (backup, options) = (stream("S", &[(1, 10)]), Options::default());
 
     for (after_seq, is_restored) in [(10, true), (9, false)] {
-        let (mut live, mut lineage) = (backup.clone(), histories::marked(&backup, TIME, (0, None)));
+        let (mut live, mut lineage) = (backup.clone(), histories::marked(&backup, TIME, 0, None));
         lineage.promotions.push(Promotion { epoch: lineage.epoch() + 1, after_seq, ..Promotion::default() });
         live.cut.head.lineage = lineage;
         let request =

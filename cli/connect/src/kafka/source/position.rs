@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::gap::Gap;
 use crate::history::History;
 
-/// Releases up to 0.2 saved only the offsets. The evidence is saved as the name of one more topic, which they ignore, so that
-/// they can take over during an upgrade. No real topic has a colon in its name.
+/// A stored position has its evidence as the name of one more topic, unless a release up to 0.2 saved it. No real topic has a
+/// colon in its name.
 const EVIDENCE_PREFIX: &str = "evidence:";
 
 /// The next offset of each partition of each topic. `None`, or a topic without partitions, is the oldest record, until

@@ -7,7 +7,7 @@ use crate::history::History;
 const WITNESSES_MAX: usize = 24;
 const ID_RANGES_MAX: usize = 256;
 
-/// Releases up to 0.2 saved only the first three fields, and ignore the others.
+/// A position that a release up to 0.2 saved has only the first three fields.
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct Position {
     pub(super) table: String,
