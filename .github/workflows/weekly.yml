@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The upgrade suite builds the releases from the history.
+          # The upgrade suite builds the latest release from the history.
           fetch-depth: 0
       - uses: ./.github/actions/prepare-tests
       - run: .ci/run --all

@@ -39,6 +39,7 @@ impl Finished {
 pub(crate) async fn levee(dir: &Path, arguments: &[&str]) -> Result<Finished> {
     let mut command = Command::new(Program::subject()?.path());
     command.args(arguments).current_dir(dir).env("XDG_CONFIG_HOME", dir).stdin(Stdio::null());
+    command.env("XDG_STATE_HOME", dir);
     // The help is wrapped at that width.
     command.env_remove("COLUMNS");
     let output = command.kill_on_drop(true).output().await?;

@@ -73,22 +73,6 @@ async fn a_reload_does_not_end_a_process_that_is_no_server() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn both_checks_say_that_a_hub_without_a_jetstream_block_has_jetstream() -> Result<()> {
-    let dir = Dir::new("check")?;
-
-    let report = check(dir.path(), "listen: '127.0.0.1:-1'\nleafnodes { listen: '127.0.0.1:-1' }", 0).await?;
-
-    expect(&report, "configuration", "warning", "write `jetstream: disabled`")?;
-    let tested = levee(dir.path(), &["serve", "-c", "levee.conf", "-t"]).await?;
-    ensure!(
-        tested.stderr.contains("write `jetstream: disabled`") && tested.stderr.contains("is valid"),
-        "{}",
-        tested.stderr
-    );
-    Ok(())
-}
-
 /// The ports of which `levee check` says that they take passwords in plain text.
 async fn unencrypted(dir: &Path, config: &str) -> Result<String> {
     let report = check(dir, &format!("port: -1\njetstream: disabled\n{config}"), 0).await?;

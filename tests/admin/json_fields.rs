@@ -132,6 +132,7 @@ async fn commands_and_the_log_keep_their_fields_in_a_cluster() -> Result<()> {
         create_stream(&client, name, 1).await?;
     }
     fields.run(&cluster, "server drain", "n3 --yes").await?;
+    fields.run(&cluster, "server drain", "n3 --undo").await?;
     fields.run(&cluster, "server remove", "n2 --dry-run").await?;
     fields.poll(&cluster, "rebalance", "--yes", r#""moved":[{"#).await?;
     // A secure delete purges the log, so that new replicas need a snapshot.
@@ -172,18 +173,19 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     let (east, west) = (&sites.east.cluster, &sites.west.cluster);
     create_account(east).await?;
 
-    fields.run(west, "site protect", &from_east).await?;
+    fields.run(west, "site protect", &format!("{from_east} --keep-clients")).await?;
     fields.poll(west, "site drill", &from_east, r#""is_ready":true"#).await?;
     fields.run(east, "site status", ALL).await?;
     // A stream that has the subject of a standby is a conflict.
     let client = west.client(0).await?;
     api_ok(&client, "STREAM.CREATE.RIVAL", &json!({ "name": "RIVAL", "subjects": ["s"] })).await?;
     fields.run(west, "site status", ALL).await?;
-    for command in ["site protect", "site drill", "site switchover"] {
-        fields.run(west, command, &format!("{from_east} --dry-run")).await?;
+    for command in ["site protect", "site switchover"] {
+        fields.run(west, command, &format!("{from_east} --keep-clients --dry-run")).await?;
     }
+    fields.run(west, "site drill", &format!("{from_east} --dry-run")).await?;
     api_ok(&client, "STREAM.DELETE.RIVAL", &Value::Null).await?;
-    fields.run(west, "site switchover", &from_east).await?;
+    fields.run(west, "site switchover", &format!("{from_east} --keep-clients")).await?;
     fields.poll(east, "site drill", &from_west, r#""is_ready":true"#).await?;
 
     // West stores messages that east never gets.
@@ -193,7 +195,8 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     }
     sites.west.kill()?;
     sites.east.restart().await?;
-    fields.run(&sites.east.cluster, "site promote", &from_west).await?;
+    fields.run(&sites.east.cluster, "site drill", &from_west).await?;
+    fields.run(&sites.east.cluster, "site promote", &format!("{from_west} --keep-clients")).await?;
     sites.west.restart().await?;
     sites.wait_for_link().await?;
     fields.run(&sites.west.cluster, "site rejoin", &from_east).await?;

@@ -10,9 +10,9 @@ use crate::package::in_repository;
 /// What differs from run to run.
 static UNSTABLE: LazyLock<Regex> = LazyLock::new(|| {
     let kinds = [
-        // Times, and ids made of them.
+        // Times, and the ids and sequences that are made of them.
         r"\d{4}-\d\d-\d\d([T ][\d:.]+Z?)?",
-        r"\d{8}T[\d.]+Z|\b\d{14}\b",
+        r"\d{8}T[\d.]+Z|\b\d{14,15}\b",
         r"\b\d\d:\d\d:\d\d\b",
         r"@\[[\d.]+\]",
         // Durations, sizes and versions.

@@ -27,16 +27,39 @@ async fn reload(cluster: &Cluster, old: &str, new: &str) -> Result<Finished> {
     levee(cluster.dir(), &["reload", &cluster.node(0).pid().context("it runs")?.to_string()]).await
 }
 
+async fn restart(cluster: &mut Cluster, old: &str, new: &str) -> Result<()> {
+    cluster.stop(0).await?;
+    cluster.reword(0, &[(old, new)])?;
+    cluster.start(0)?;
+    cluster.ready().await
+}
+
 async fn as_operator(cluster: &Cluster, arguments: &[&str]) -> Result<Finished> {
     levee(cluster.dir(), &[arguments, &["--context", "ops.json"]].concat()).await
 }
 
 #[tokio::test]
-async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Result<()> {
+async fn a_reload_takes_an_account_away_only_once_it_has_no_streams() -> Result<()> {
     let cluster = with_invoices(ACCOUNTS).await?;
+
+    reload(&cluster, ", jetstream: enabled", ", jetstream: disabled")
+        .await?
+        .refused("its stream INVOICES")?;
+    cluster.reword(0, &[(", jetstream: disabled", ", jetstream: enabled")])?;
+    reload(&cluster, "BILLING {", "FINANCE {").await?.refused("nats server account purge BILLING")?;
+
+    api_ok(&cluster.client(0).await?, "STREAM.DELETE.INVOICES", &Value::Null).await?;
+    assert_eq!(reload(&cluster, "FINANCE {", "SALES {").await?.stdout, "Reloaded.\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Result<()> {
+    let mut cluster = with_invoices(ACCOUNTS).await?;
     std::fs::write(cluster.dir().join("key"), "0123456789abcdef".repeat(4))?;
 
-    let reloaded = reload(&cluster, "BILLING {", "FINANCE {").await?;
+    restart(&mut cluster, "BILLING {", "FINANCE {").await?;
+    let reloaded = reload(&cluster, "FINANCE {", "FINANCE {").await?;
     let status = as_operator(&cluster, &["status"]).await?;
     let backup = as_operator(&cluster, &["backup", "create", "--to", "backups", "--key-file", "key"]).await?;
     cluster.node(0).logs("the problem", PATIENCE, "problem account_missing").await?;
@@ -72,10 +95,7 @@ async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Re
 async fn the_printed_command_deletes_the_streams_from_before_the_accounts() -> Result<()> {
     let Some(nats) = tools::nats_cli() else { return skip::missing("the purge", "it needs `nats`") };
     let mut cluster = with_invoices("ping_max: 2").await?;
-    cluster.stop(0).await?;
-    cluster.reword(0, &[("ping_max: 2", ACCOUNTS)])?;
-    cluster.start(0)?;
-    cluster.ready().await?;
+    restart(&mut cluster, "ping_max: 2", ACCOUNTS).await?;
 
     let status = as_operator(&cluster, &["status"]).await?.stdout;
     ensure!(status.contains("remove the accounts again"), "{status}");

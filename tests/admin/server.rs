@@ -25,6 +25,9 @@ async fn a_drain_moves_what_can_move_and_reports_the_rest() -> Result<()> {
     ensure!(drained["remaining_replicas"] == 0, "{drained}");
     ensure!(!holders(&client, "ONE").await?.contains(&first) && read_all(&client, "ONE").await?.len() == 1);
 
+    let refused = create_stream(&client, "THREE", 3).await.expect_err("a drained server gets no replica");
+    ensure!(format!("{refused:#}").contains("a server is drained"), "{refused:#}");
+    levee(dir, &["server", "drain", &first, "--undo", "--json"]).await?.json(0)?;
     create_stream(&client, "THREE", 3).await?;
     levee(dir, &["server", "drain", &first, "--yes"]).await?.refused(&format!("{first} keeps 1 replica"))
 }

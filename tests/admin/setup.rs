@@ -59,6 +59,26 @@ async fn check(script: &str, text: &str, status: u8) -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_prebuilt_rocksdb_that_is_too_old_or_too_new_is_refused() -> Result<()> {
+    for (major, minor, status) in [(9, 10, 1), (9, 11, 0), (11, 8, 0), (11, 10, 1), (12, 0, 1)] {
+        let name = format!("librocksdb.so.{major}.{minor}.2");
+        let shared = format!("touch lib/{name}; ln -s {name} lib/librocksdb.so");
+        let headers = format!(
+            r"printf '#define ROCKSDB_%s\n' 'MAJOR {major}' 'MINOR {minor}' 'PATCH 2' >include/rocksdb/version.h"
+        );
+        let refusal = if status == 0 { String::new() } else { format!("has RocksDB {major}.{minor},") };
+        for files in [shared, headers] {
+            let script = format!(
+                r#". deploy/lib/environment; cd "$LEVEE_BUILD_DIR"; mkdir -p lib include/rocksdb; {files}
+                ROCKSDB_LIB_DIR=$PWD/lib; need_rocksdb"#
+            );
+            check(&script, &refusal, status).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn without_a_terminal_the_flag_that_agrees_is_named() -> Result<()> {
     check(". deploy/lib/environment; confirm_packages levee-absent </dev/null", "pass -y", 1).await
 }

@@ -170,7 +170,12 @@ pub(crate) async fn dead_letters_are_redriven_to_their_origin(ground: &Ground) -
     let server = ground.cluster.node(0).url();
     let redrive = async |flags: &[&str]| {
         let mut command = tokio::process::Command::new(ground.cluster.program().path());
-        output(command.args(["redrive", dead.name.as_str(), "--server", server.as_str()]).args(flags)).await
+        output(
+            command
+                .args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()])
+                .args(flags),
+        )
+        .await
     };
 
     let dry = redrive(&["--dry-run"]).await?;
@@ -211,7 +216,8 @@ pub(crate) async fn a_dead_letter_stays_while_its_stream_would_not_keep_the_mess
     let server = ground.cluster.node(0).url();
     let redrive = async || {
         let mut command = tokio::process::Command::new(ground.cluster.program().path());
-        output(command.args(["redrive", dead.name.as_str(), "--server", server.as_str()])).await
+        output(command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]))
+            .await
     };
 
     let left = redrive().await?;
@@ -298,7 +304,9 @@ pub(crate) async fn a_dead_letter_is_redriven_only_to_its_own_stream(ground: &Gr
     let server = ground.cluster.node(0).url();
     let mut command = tokio::process::Command::new(ground.cluster.program().path());
 
-    let said = output(command.args(["redrive", dead.name.as_str(), "--server", server.as_str()])).await?;
+    let said =
+        output(command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]))
+            .await?;
 
     assert!(said.contains("1 redriven, 0 already redriven, 2 skipped"), "{said}");
     assert!(said.contains("another stream captures") && said.contains("no stream captures"), "{said}");

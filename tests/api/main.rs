@@ -116,7 +116,7 @@ claims! {
         a_mirror_filters_and_transforms_subjects,
         a_mirror_becomes_a_stream_of_its_own,
         a_mirror_can_switch_to_sourcing_its_origin,
-        a_mirror_answers_direct_gets_for_an_origin_that_is_gone,
+        a_mirror_answers_no_direct_gets_for_a_deleted_origin,
         sourced_messages_name_their_origin,
         sources_are_added_and_removed_without_duplicates,
         a_recreated_source_is_read_from_its_beginning,

@@ -218,25 +218,26 @@ pub(crate) async fn a_mirror_can_switch_to_sourcing_its_origin(ground: &Ground) 
     Ok(())
 }
 
-pub(crate) async fn a_mirror_answers_direct_gets_for_an_origin_that_is_gone(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_mirror_answers_no_direct_gets_for_a_deleted_origin(ground: &Ground) -> Result<()> {
+    if !ground.cluster.program().is_levee() {
+        levee_tests::skip::not_claimed("gets for a deleted origin", "nats-server lets its mirrors answer");
+        return Ok(());
+    }
     let origin = Bare::new(ground, "GONE", json!({"allow_direct": true})).await?;
     origin.publish("a", "1", &[]).await?;
-    let name = ground.name("MIRROR");
-    let mirror = stream(ground, &name, json!({"mirror": {"name": origin.name}})).await?;
+    let mirror = stream(ground, &ground.name("MIRROR"), json!({"mirror": {"name": origin.name}})).await?;
     reaches(&mirror, 1).await?;
     assert_eq!(info(&mirror).await?["config"]["mirror_direct"], true);
 
     api_ok(&ground.client, &format!("STREAM.DELETE.{}", origin.name), &Value::Null).await?;
 
-    let message = wait_until("the mirror answers", PATIENCE, async || {
+    wait_until("nobody answers", PATIENCE, async || {
         let request =
             ground.client.request(format!("$JS.API.DIRECT.GET.{}", origin.name), r#"{"seq":1}"#.into());
-        Ok(request.await.ok().filter(|message| message.payload == "1"))
+        let kind = request.await.err().map(|error| error.kind());
+        Ok((kind == Some(async_nats::RequestErrorKind::NoResponders)).then_some(()))
     })
-    .await?;
-    let headers = message.headers.context("headers")?;
-    assert_eq!(headers.get("Nats-Stream").map(|value| value.as_str().to_owned()), Some(name));
-    Ok(())
+    .await
 }
 
 pub(crate) async fn sourced_messages_name_their_origin(ground: &Ground) -> Result<()> {

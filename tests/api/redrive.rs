@@ -59,7 +59,7 @@ async fn relay_slowly(ground: &Ground, mut client: TcpStream) -> Result<()> {
 async fn interrupted_at(ground: &Ground, url: &str, dead: &Home, signal: Signal) -> Result<Output> {
     let before = dead.messages().await?;
     let child = tokio::process::Command::new(ground.cluster.program().path())
-        .args(["redrive", dead.name.as_str(), "--server", url])
+        .args(["redrive", dead.name.as_str(), "--republish", "--server", url])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -119,7 +119,13 @@ pub(crate) async fn an_interrupted_redrive_resumes(ground: &Ground) -> Result<()
     assert_eq!(dead.stream.get_info().await?.state.first_sequence, last_handled + 1);
 
     let rest = tokio::process::Command::new(ground.cluster.program().path())
-        .args(["redrive", dead.name.as_str(), "--server", ground.cluster.node(0).url().as_str()])
+        .args([
+            "redrive",
+            dead.name.as_str(),
+            "--republish",
+            "--server",
+            ground.cluster.node(0).url().as_str(),
+        ])
         .output()
         .await?;
     assert_eq!(rest.status.code(), Some(0), "{rest:?}");

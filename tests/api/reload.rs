@@ -99,15 +99,14 @@ async fn limits_and_logging_change_for_connected_clients() -> Result<()> {
 }
 
 #[tokio::test]
-async fn accounts_are_added_and_removed_and_keep_their_data() -> Result<()> {
+async fn accounts_are_added_and_are_removed_only_without_streams() -> Result<()> {
     let one = "A { jetstream: enabled, users: [{ user: a, password: a }] }";
     let other = "B { jetstream { max_file: 1M }, users: [{ user: b, password: b }] }";
     let both = format!("{one}\n  {other}");
     let both = both.as_str();
     let cluster = start(&format!("accounts {{\n  {one}\n}}\nno_auth_user: a")).await?;
     if !cluster.program().is_levee() {
-        // On nats-server, publishes to a stream have no responders once its account was removed and added
-        // again.
+        // nats-server also removes an account that has streams.
         return Ok(());
     }
     let served = async |call: &str, body: Value| -> Result<Value> {
@@ -124,17 +123,18 @@ async fn accounts_are_added_and_removed_and_keep_their_data() -> Result<()> {
     let config = json!({ "name": "S", "subjects": ["s"], "storage": "file", "num_replicas": 1 });
     served("$JS.API.STREAM.CREATE.S", config).await?;
     assert_eq!(served("s", json!("kept")).await?["seq"], 1);
-    let mut b = client(&cluster, "b").await?;
 
-    cluster.reload(0, &[(both, one)], DONE).await?;
-    assert_eq!(b.next(PATIENCE).await?, Some(Frame::Closed));
-    ensure!(client(&cluster, "b").await.is_err(), "it is let in again");
-
-    cluster.reload(0, &[(one, both)], DONE).await?;
+    cluster.reload(0, &[(both, one)], "could not reach its stream S").await?;
     assert_eq!(served("s", json!("more")).await?["seq"], 2);
     let config = json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "none" } });
     served("$JS.API.CONSUMER.DURABLE.CREATE.S.C", config).await?;
     assert_eq!(served("$JS.API.CONSUMER.MSG.NEXT.S.C", json!(1)).await?, "kept");
+    client(&cluster, "b").await?.request_json("$JS.API.STREAM.DELETE.S", "").await?;
+    let mut b = client(&cluster, "b").await?;
+
+    cluster.reload(0, &[], DONE).await?;
+    assert_eq!(b.next(PATIENCE).await?, Some(Frame::Closed));
+    ensure!(client(&cluster, "b").await.is_err(), "it is let in again");
     Ok(())
 }
 

@@ -32,9 +32,9 @@ async fn a_restore_takes_and_shows_the_name_in_an_accounts_jwt() -> Result<()> {
     backup("create").await?;
     api(&mut client, "S", &json!("later")).await?;
 
-    let printed = backup("restore --account shop --overwrite").await?;
+    let printed = backup("restore --account shop --overwrite --yes").await?;
 
     ensure!(printed.contains("shop") && !printed.contains(&account.public_key()), "{printed}");
-    assert_eq!(api(&mut client, "S", &json!("new")).await?["seq"], 1_000_000_000_001_u64);
+    assert!(api(&mut client, "S", &json!("new")).await?["seq"].as_u64() > Some(levee_tests::client::GAP_MIN));
     Ok(())
 }

@@ -92,7 +92,11 @@ async fn a_damaged_part_leaves_no_unfinished_stream_and_the_rest_is_restored_on_
     backups.fails("restore", PROBLEMS, "--skip-damaged restores the rest").await?;
     assert_eq!(api_ok(&client, "STREAM.NAMES", &json!({})).await?["streams"], json!(["OTHER"]));
     backups
-        .fails("restore --skip-damaged", PROBLEMS, "16 damaged messages, with the sequences 17 to 32")
+        .fails(
+            "restore --skip-damaged --no-gap",
+            PROBLEMS,
+            "16 damaged messages, with the sequences 17 to 32",
+        )
         .await?;
 
     holds(&client, "FED", 32).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
-use levee_tests::client::{connect_to, http_request, leader, read_all};
+use levee_tests::client::{GAP_MIN, connect_to, http_request, leader, read_all};
 use levee_tests::cluster::{Cluster, Node, Setup};
 use levee_tests::mqtt::{self, Connection, PUBACK, PUBLISH, Publish};
 use levee_tests::ports::Port;
@@ -40,7 +40,7 @@ async fn a_cluster_is_restored_from_backups_that_were_made_under_load() -> Resul
     let mut old = Site::start("the first key, which is long enough").await?;
     let (client, mut backups) = (old.client.clone(), Backups::new(store, &old.cluster));
     set_up_application(&old).await?;
-    let other_account = contents(&login(&old.cluster, "b").await?, "ORDERS").await?;
+    let mut other_account = contents(&login(&old.cluster, "b").await?, "ORDERS").await?;
 
     let (written, is_done) = (Cell::new(0), Cell::new(false));
     let backing_up = async {
@@ -66,7 +66,9 @@ async fn a_cluster_is_restored_from_backups_that_were_made_under_load() -> Resul
 
     let restored = messages(&new.client, "ORDERS").await?;
     ensure!(restored.len() as u64 >= acked && orders.starts_with(&restored), "{} of {acked}", restored.len());
-    check(&login(&new.cluster, "b").await?, "ORDERS", &other_account).await?;
+    let b = login(&new.cluster, "b").await?;
+    other_account["state"][3] = stream(&b, "INFO", "ORDERS", Value::Null).await?["state"]["last_seq"].take();
+    check(&b, "ORDERS", &other_account).await?;
     let values = read_all(&new.client, "KV_state").await?.into_iter().map(|one| one.body.parse());
     let values = values.collect::<Result<Vec<u64>, _>>()?;
     let last = *values.last().context("no keys")?;
@@ -222,7 +224,7 @@ async fn back_up_with_kills(site: &mut Site, backups: &Backups, written: &Cell<u
 async fn continue_application(site: &Site, orders: u64) -> Result<()> {
     let client = &site.client;
     assert_eq!(publish(client, "ORDERS.new", "first", "again").await?["duplicate"], true);
-    assert_eq!(publish(client, "ORDERS.new", "after", "after").await?["seq"], orders + 1);
+    ensure!(publish(client, "ORDERS.new", "after", "after").await?["seq"].as_u64() > Some(orders + GAP_MIN));
     assert_eq!(take(client, "ORDERS", true).await?, b"second");
     site.has_tiered_orders().await?;
 

@@ -101,8 +101,13 @@ impl Backups {
         Ok(command.kill_on_drop(true).spawn()?)
     }
 
+    /// Runs a command, and confirms a restore that discards messages. A plan with warnings stays unconfirmed.
     pub(crate) async fn run(&self, words: &str) -> Result<Ran> {
-        Ran::of(self.spawn(words)?).await
+        let ran = Ran::of(self.spawn(words)?).await?;
+        if !ran.json["left_out"].to_string().contains("the plan was not confirmed") {
+            return Ok(ran);
+        }
+        Ran::of(self.spawn(&format!("{words} --yes"))?).await
     }
 
     /// The output of a command that must succeed.
@@ -166,6 +171,9 @@ impl Ran {
 /// Creates a stream on the subjects `<name>.>`, unless `config` has others or origins.
 pub(crate) async fn create(client: &Client, name: &str, mut config: Value) -> Result<()> {
     config["name"] = json!(name);
+    if config["num_replicas"].is_null() {
+        config["num_replicas"] = json!(1);
+    }
     if ["subjects", "mirror", "sources"].iter().all(|key| config.get(key).is_none()) {
         config["subjects"] = json!([format!("{name}.>")]);
     }

@@ -49,7 +49,7 @@ async fn removals_overwrites_purges_and_acks_cost_little_and_are_restored() -> R
         expected.push((name, contents(&client, name).await?));
         stream(&client, "DELETE", name, Value::Null).await?;
     }
-    backups.ok("restore").await?;
+    backups.ok("restore --no-gap").await?;
     for (name, expected) in &expected {
         check(&client, name, expected).await?;
     }

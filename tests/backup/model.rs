@@ -342,7 +342,7 @@ impl World {
             format!("restore {} --stream {} --as COPY", point.option, point.before[family].streams[at].name);
         println!("{words}");
         self.backups.ok(&words).await?;
-        self.check(point, (family, at), &modeled(self.read("COPY").await?), 0)?;
+        self.check(point, family, at, &modeled(self.read("COPY").await?), 0)?;
         stream(&self.client, "DELETE", "COPY", Value::Null).await.map(drop)
     }
 
@@ -362,7 +362,7 @@ impl World {
             let found = modeled(found.await?);
             let is_reached = one.is_fed && !is_queue && restored.kind != Kind::Partitioned;
             let origin_seq = if is_reached { self.restored_to(family).await? } else { 0 };
-            self.check(point, (family, at), &found, origin_seq)
+            self.check(point, family, at, &found, origin_seq)
                 .with_context(|| format!("{} has {found:?}", one.name))?;
             one.ids = found;
         }
@@ -379,7 +379,7 @@ impl World {
     }
 
     /// Checks the ids in a restored stream, which has to have what its origin had stored up to `origin_seq`.
-    fn check(&self, point: &Point, (family, at): (usize, usize), found: &Ids, origin_seq: u64) -> Result<()> {
+    fn check(&self, point: &Point, family: usize, at: usize, found: &Ids, origin_seq: u64) -> Result<()> {
         let (before, after) = (&point.before[family], &point.after[family]);
         let mut required = before.streams[at].ids.clone();
         let mut allowed = required.clone();

@@ -82,7 +82,7 @@ async fn a_stream_works_until_its_replacement_is_whole_also_if_the_command_and_t
     let old = contents(&client, "S").await?;
 
     let stage = async || {
-        let mut restoring = backups.spawn("restore --overwrite --bandwidth 128KB")?;
+        let mut restoring = backups.spawn("restore --overwrite --yes --bandwidth 128KB")?;
         let group = wait_until("the replacement is staged", PATIENCE, async || {
             let mut state =
                 api_ok(&client, "LEVEE.SITE.INFO.RESTORING_S", &json!({ "survey": true })).await?;
@@ -327,11 +327,15 @@ async fn a_restore_to_a_time_names_the_settings_that_changed_between_its_backups
 }
 
 #[tokio::test]
-async fn at_a_terminal_live_messages_are_discarded_only_after_a_yes() -> Result<()> {
+async fn live_messages_are_discarded_only_after_a_yes() -> Result<()> {
     let (_cluster, client, backups) = single().await?;
     create(&client, "S", json!({})).await?;
     backups.create().await?;
     publish(&client, "S.a", "1", "later").await?;
+
+    let unattended = backups.spawn("restore --overwrite")?.wait_with_output().await?;
+    ensure!(unattended.status.code() == Some(PROBLEMS), "{unattended:?}");
+    holds(&client, "S", 1).await?;
 
     for (typed, expected, messages) in [("n", PROBLEMS, 1), ("y", 0, 0)] {
         let (code, text) = backups.at_terminal("restore --overwrite", typed).await?;

@@ -84,7 +84,7 @@ async fn sources_neither_skip_nor_repeat_when_a_lost_stream_is_restored_twice_fr
     for (is_restored, new) in [(false, "first"), (true, "second"), (true, "third")] {
         if is_restored {
             stream(&client, "DELETE", "S", Value::Null).await?;
-            backups.ok("restore").await?;
+            backups.ok("restore --no-gap").await?;
         }
         assert_eq!(publish(&client, "S.a", new, new).await?["seq"], 2);
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::HeaderMap;
-use levee_tests::client::{api, api_ok};
+use levee_tests::client::{GAP_MIN, api, api_ok};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -46,7 +46,7 @@ async fn a_half_restored_stream_is_unusable_until_another_run_finishes_it() -> R
     for subject in ["S.new", "$JS.API.DIRECT.GET.S"] {
         ensure!(client.request(subject, r#"{"seq":1}"#.into()).await.is_err(), "{subject} has a responder");
     }
-    backups.ok("restore").await?;
+    backups.ok("restore --no-gap").await?;
     check(&client, "S", &expected).await?;
     assert_eq!(backups.ok("restore").await?["streams"][0]["outcome"], "already_restored");
     let epochs = api_ok(&client, "LEVEE.SITE.INFO.S", &Value::Null).await?["lineage"]["promotions"].take();
@@ -126,7 +126,7 @@ async fn a_restore_until_a_time_undoes_a_later_purge_and_a_copy_leaves_the_origi
 
     backups.fails(&format!("restore --until {time} --stream LATER"), PROBLEMS, "did not exist").await?;
     backups.ok(&format!("restore --until {time} --overwrite")).await?;
-    assert_eq!(publish(&client, "S.kept", "4", "four").await?["seq"], 1_000_000_000_001_u64);
+    assert!(publish(&client, "S.kept", "4", "four").await?["seq"].as_u64() > Some(GAP_MIN));
     holds(&client, "ALL", 3).await?;
     assert_eq!(bodies(&client, "ALL").await?, ["one", "two", "four"]);
     Ok(())
@@ -209,7 +209,7 @@ async fn mirrors_sources_republishing_and_schedules_neither_repeat_nor_skip() ->
         stream(&client, "DELETE", name, Value::Null).await?;
     }
 
-    backups.ok("restore").await?;
+    backups.ok("restore --no-gap").await?;
 
     publish(&client, "S.a", "s2", "new").await?;
     publish(&client, "QUEUE.a", "q2", "new").await?;
@@ -247,7 +247,7 @@ async fn a_tiered_stream_that_is_larger_than_the_local_limit_waits_for_the_uploa
     .await?;
 
     backups.fails("restore --wait 200ms", PROBLEMS, "the tier makes no room").await?;
-    let restore = backups.spawn("restore")?;
+    let restore = backups.spawn("restore --no-gap")?;
     tier.resume()?;
     let ran = Ran::of(restore).await?;
 

@@ -84,7 +84,7 @@ async fn no_overwrite_uses_a_sequence_again_and_a_mirror_that_was_ahead_goes_on(
 }
 
 #[tokio::test]
-async fn an_empty_cluster_gets_the_exact_sequences_unless_a_gap_is_requested() -> Result<()> {
+async fn an_empty_cluster_continues_after_a_gap_unless_that_is_declined() -> Result<()> {
     let (_lost, client, mut backups) = single().await?;
     for name in ["EXACT", "SKIPS"] {
         create(&client, name, json!({})).await?;
@@ -94,8 +94,8 @@ async fn an_empty_cluster_gets_the_exact_sequences_unless_a_gap_is_requested() -
     let (cluster, client, _) = single().await?;
     backups.connect(&cluster, "sys");
 
-    backups.ok("restore --overwrite --stream EXACT").await?;
-    backups.ok("restore --leave-gap --stream SKIPS").await?;
+    backups.ok("restore --no-gap --stream EXACT").await?;
+    backups.ok("restore --stream SKIPS").await?;
 
     assert_eq!(publish(&client, "EXACT.a", "2", "new").await?["seq"], 2);
     publish(&client, "SKIPS.a", "2", "new").await?;

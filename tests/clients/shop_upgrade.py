@@ -1,4 +1,4 @@
-"""The shop through an upgrade. It runs with the upgrade suite, once the releases are built."""
+"""The shop through an upgrade. It runs with the upgrade suite, once the release is built."""
 
 from shop import procedures
 from shop.run import latest_release

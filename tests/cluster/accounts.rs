@@ -85,7 +85,12 @@ async fn account_storage_limits_apply_across_all_nodes() -> Result<()> {
     let names = ["ONE", "TWO", "THREE"];
     for name in names {
         let subjects = [format!("{name}.>")];
-        api_ok(&a, &format!("STREAM.CREATE.{name}"), &json!({ "name": name, "subjects": subjects })).await?;
+        api_ok(
+            &a,
+            &format!("STREAM.CREATE.{name}"),
+            &json!({ "name": name, "subjects": subjects, "num_replicas": 1 }),
+        )
+        .await?;
     }
     let mut leaders = Vec::new();
     for name in names {
@@ -249,7 +254,7 @@ async fn account_connection_limits_apply_across_all_nodes() -> Result<()> {
 async fn an_atomic_batch_is_charged_for_all_of_its_messages() -> Result<()> {
     let cluster = start().await?;
     let a = client(&cluster, 0, "a").await?;
-    let config = json!({ "name": "ATOMIC", "subjects": ["atomic"], "allow_atomic": true });
+    let config = json!({ "name": "ATOMIC", "subjects": ["atomic"], "allow_atomic": true, "num_replicas": 1 });
     api_ok(&a, "STREAM.CREATE.ATOMIC", &config).await?;
 
     let mut codes = Vec::new();

@@ -226,7 +226,7 @@ async fn malformed_leader_tags_are_refused_at_create_and_update() -> Result<()> 
     let config = |name: &str, tags: &str| json!({ "name": name, "metadata": { LEADER_TAGS: tags } });
     api_ok(&client, "STREAM.CREATE.OLD", &config("OLD", "az:1")).await?;
 
-    for tags in ["", "az:1,,az:2", "az:1 az:2", "!az:1"] {
+    for tags in [",", "az:1,,az:2", "az:1 az:2", "!az:1"] {
         for (endpoint, name) in [("STREAM.CREATE.NEW", "NEW"), ("STREAM.UPDATE.OLD", "OLD")] {
             let error = &api(&client, endpoint, &config(name, tags)).await?["error"];
             let names_key = error["description"].as_str().is_some_and(|text| text.contains(LEADER_TAGS));

@@ -106,8 +106,9 @@ impl StatefulSet {
             std::fs::remove_dir_all(&temporary)?;
         }
         std::fs::create_dir(&temporary)?;
+        let temporary = temporary.to_str().context("a path")?;
         self.cluster
-            .start_with(pod, &[("SERVER_NAME", &name), ("TMPDIR", temporary.to_str().context("a path")?)])
+            .start_with(pod, &[("SERVER_NAME", &name), ("TMPDIR", temporary), ("XDG_STATE_HOME", temporary)])
     }
 
     /// Returns at the first success of the startup probe, which is sooner than a kubelet would notice it.

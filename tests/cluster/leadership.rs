@@ -22,7 +22,7 @@ async fn streams_whose_server_is_gone_are_listed_and_counted_without_waiting_for
     let names = ["A", "B", "C"];
     let mut leaders = Vec::new();
     for name in names {
-        let config = json!({ "name": name, "subjects": [name], "max_bytes": 1000 });
+        let config = json!({ "name": name, "subjects": [name], "max_bytes": 1000, "num_replicas": 1 });
         api_ok(&client, &format!("STREAM.CREATE.{name}"), &config).await?;
         leaders.push(leader(&client, name).await?);
     }

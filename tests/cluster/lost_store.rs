@@ -52,7 +52,7 @@ async fn the_only_replica_of_a_file_stream_is_given_up_only_by_the_operator() ->
     cluster.stop(2).await?;
     std::fs::remove_dir_all(&store)?;
     cluster.start(2)?;
-    api_ok(&client, "SERVER.REMOVE", &json!({ "peer": "n3" })).await?;
+    api_ok(&client, "SERVER.REMOVE", &json!({ "peer": "n3", "lose_streams": true })).await?;
     is_healthy(&cluster, 2).await?;
     assert_eq!(read_replica(&client, "ORDERS", "n3").await?.len(), 20);
     let again = api(&client, "STREAM.CREATE.SINGLE", &json!({ "name": "SINGLE" })).await?;

@@ -344,7 +344,8 @@ async fn a_node_is_evacuated_and_removed_while_it_serves() -> Result<()> {
     api_ok(&client, "SERVER.EVACUATE", &json!({ "peer": "n4" })).await?;
     holds(&cluster, goes, 0).await?;
     ensure!(!cluster.is_over(goes), "evacuated, not removed");
-    // It may get new replicas, which move away when it is removed.
+    // Once the drain is undone it gets new replicas, which move away when it is removed.
+    api_ok(&client, "SERVER.EVACUATE", &json!({ "peer": "n4", "undo": true })).await?;
     for name in ["LATE0", "LATE1", "LATE2", "LATE3"] {
         create(&cluster, name, 1).await?;
         fill(&cluster, name, 10).await?;

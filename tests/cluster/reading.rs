@@ -241,7 +241,12 @@ async fn a_message_of_max_payload_is_readable_in_every_way_from_every_node() -> 
         return Ok(());
     }
     let client = cluster.client(0).await?;
-    api_ok(&client, "STREAM.CREATE.LARGE", &json!({ "name": "LARGE", "allow_direct": true })).await?;
+    api_ok(
+        &client,
+        "STREAM.CREATE.LARGE",
+        &json!({ "name": "LARGE", "allow_direct": true, "num_replicas": 1 }),
+    )
+    .await?;
     let leader = cluster.index_of(&leader(&client, "LARGE").await?)?;
     for _ in 0..2 {
         client.request("LARGE", vec![b'x'; MESSAGE_BYTES].into()).await?;

@@ -19,7 +19,7 @@ async fn redrive(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Out
         command.env_remove(name);
     }
     command
-        .args(["redrive", "DEAD", "--no-context"])
+        .args(["redrive", "DEAD", "--republish", "--no-context"])
         .args(arguments)
         .envs(environment.iter().copied())
         .kill_on_drop(true);

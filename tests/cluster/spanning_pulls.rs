@@ -66,8 +66,8 @@ async fn a_request_is_served_by_all_partitions_within_its_limits() -> Result<()>
     }
     let client = cluster.client(0).await?;
     let metadata = json!({ "levee.partitions": PARTITIONS.to_string(), "levee.key": "token:2" });
-    api_ok(&client, "STREAM.CREATE.S", &json!({ "name": "S", "subjects": ["s.*"], "metadata": metadata }))
-        .await?;
+    let config = json!({ "name": "S", "subjects": ["s.*"], "num_replicas": 1, "metadata": metadata });
+    api_ok(&client, "STREAM.CREATE.S", &config).await?;
     publish(&client, 0..10 * KEYS).await?;
 
     all_partitions_serve_and_keys_stay_in_order(&cluster).await.context("turns")?;

@@ -1,4 +1,4 @@
-//! `levee upgrade` on a cluster of this build. `tests/upgrade` has the procedure with the earlier releases.
+//! `levee upgrade` on a cluster of this build. `tests/upgrade` has the procedure with the latest release.
 
 use anyhow::{Result, ensure};
 use levee_tests::client::api_ok;

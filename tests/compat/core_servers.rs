@@ -9,7 +9,6 @@ use levee_tests::{skip_without, tools};
 use serde_json::json;
 
 const CORE: usize = 2;
-const WARNING: &str = "no `jetstream` block.*write `jetstream: disabled`";
 
 async fn start(program: Option<Program>) -> Result<Cluster> {
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, program, ..Setup::steady() }).await?;
@@ -48,15 +47,11 @@ async fn streams_avoid_the_core_server(cluster: &Cluster) -> Result<()> {
 async fn streams_avoid_a_server_without_a_jetstream_block() -> Result<()> {
     skip_without!(nats_server);
     let (reference, subject) = tokio::try_join!(start(tools::nats_server()), start(None))?;
-    // Unlike nats-server, Levee uses that server if the others are too few.
-    tokio::try_join!(has_room(&reference, 2), has_room(&subject, 3))?;
+    tokio::try_join!(has_room(&reference, 2), has_room(&subject, 2))?;
 
     tokio::try_join!(streams_avoid_the_core_server(&reference), streams_avoid_the_core_server(&subject))?;
 
-    subject.node(CORE).logs("the warning", PATIENCE, WARNING).await?;
-    for (index, node) in subject.nodes().iter().enumerate() {
-        let problems = node.monitoring("/problemz").await?.to_string();
-        ensure!(problems.contains("jetstream_by_default") == (index == CORE), "{problems}");
-    }
+    let wide = json!({ "name": "THREE", "num_replicas": 3 });
+    ensure!(api_ok(&subject.client(0).await?, "STREAM.CREATE.THREE", &wide).await.is_err());
     Ok(())
 }

@@ -142,12 +142,12 @@ async fn purge_uploads(cluster: &Cluster) -> Result<Vec<Value>> {
 }
 
 #[tokio::test]
-async fn a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_nats_server() -> Result<()> {
-    let test = "a_client_that_missed_an_ack_cannot_purge_the_listed_version_unlike_on_nats_server";
+async fn a_client_cannot_purge_a_listed_version_unlike_on_nats_server() -> Result<()> {
+    let test = "a_client_cannot_purge_a_listed_version_unlike_on_nats_server";
     let Some(pair) = Pair::start(test, ACCOUNTS).await? else { return Ok(()) };
 
     assert_eq!(purge_uploads(&pair.reference).await?, [1, 1, 1, 1, 0]);
-    assert_eq!(purge_uploads(&pair.subject).await?, [PURGE_FAILED, 1, 1, 1, 1]);
+    assert_eq!(purge_uploads(&pair.subject).await?, [PURGE_FAILED, 1, PURGE_FAILED, 1, PURGE_FAILED]);
     Ok(())
 }
 

@@ -26,7 +26,7 @@ const ACCOUNTS: &str = r#"accounts {
 no_auth_user: shop"#;
 
 async fn create(client: &Client, name: &str, mut config: Value) -> Result<()> {
-    config["name"] = name.into();
+    (config["name"], config["num_replicas"]) = (name.into(), 1.into());
     api_ok(client, &format!("STREAM.CREATE.{name}"), &config).await.map(drop)
 }
 
@@ -68,12 +68,7 @@ async fn is_complete(client: &Client, stream: &str, count: usize) -> Result<()> 
 }
 
 /// Waits until a stream's info has an error with this text, and checks that its server's problems and log have it too.
-async fn reports(
-    cluster: &Cluster,
-    (client, node): (&Client, usize),
-    stream: &str,
-    text: &str,
-) -> Result<Value> {
+async fn reports(cluster: &Cluster, client: &Client, node: usize, stream: &str, text: &str) -> Result<Value> {
     let origin = until(client, stream, |_, origin| origin["error"].to_string().contains(text)).await?;
     let problems = cluster.node(node).monitoring("/problemz").await?;
     let is_listed = |problem: &Value| {
@@ -117,7 +112,7 @@ async fn a_large_copy_reports_its_stall_until_the_import_is_added() -> Result<()
             let origin = until(&billing, stream, |_, origin| origin["error"].is_object()).await?;
             ensure!(origin["error"]["code"] == 500 && origin["error"]["err_code"] == 10228, "{origin}");
             if cluster.program().is_levee() {
-                reports(cluster, (&billing, 0), stream, "import the service").await?;
+                reports(cluster, &billing, 0, stream, "import the service").await?;
                 until(&billing, stream, |has, origin| {
                     has.as_u64().map(|has| 100 - has) == origin["lag"].as_u64()
                 })
@@ -150,8 +145,8 @@ async fn a_copy_reports_any_stall_but_only_while_it_may_be_behind() -> Result<()
     create(&shop, "PAUSED", json!({ "mirror": { "name": "ORDERS", "consumer": consumer } })).await?;
     create(&billing, "DEAF", json!({ "mirror": origin("not.imported") })).await?;
 
-    ensure!(reports(&cluster, (&shop, 0), "PAUSED", "whether it is paused").await?["lag"] == 35);
-    reports(&cluster, (&billing, 0), "DEAF", "nothing arrives on the deliver subject").await?;
+    ensure!(reports(&cluster, &shop, 0, "PAUSED", "whether it is paused").await?["lag"] == 35);
+    reports(&cluster, &billing, 0, "DEAF", "nothing arrives on the deliver subject").await?;
     is_complete(&billing, "M", 35).await?;
     api_ok(&shop, "CONSUMER.PAUSE.ORDERS.c", &Value::Null).await?;
     is_complete(&shop, "PAUSED", 35).await
@@ -172,7 +167,7 @@ async fn a_copy_reports_an_origin_without_a_leader() -> Result<()> {
 
     cluster.kill(from)?;
 
-    reports(&cluster, (&client, to), "M", "the origin does not respond").await?;
+    reports(&cluster, &client, to, "M", "the origin does not respond").await?;
     cluster.start(from)?;
     is_complete(&client, "M", 1).await
 }

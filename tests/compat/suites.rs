@@ -229,6 +229,7 @@ fn run(program: &Path, arguments: &[&str], names: &Path, dir: &Dir) -> Result<Ou
         .args(arguments)
         .env("PATH", path)
         .env("TMPDIR", dir.path())
+        .env("XDG_STATE_HOME", dir.path())
         .current_dir(Path::new(env!("CARGO_TARGET_TMPDIR")).join("async-nats/async-nats"))
         .stdin(Stdio::null())
         .output()

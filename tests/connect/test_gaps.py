@@ -325,7 +325,7 @@ async def test_a_sink_stops_only_if_a_restored_stream_lacks_what_kafka_has(
 
     def restore():
         instance.stop()
-        levee_backup(nodes[0], tmp_path, "restore", "--stream", "IN", "--overwrite")
+        levee_backup(nodes[0], tmp_path, "restore", "--stream", "IN", "--overwrite", "--yes")
         instance.start()
 
     await streams.add()

@@ -31,11 +31,12 @@ def cluster_gateway(name, port, **others):
 class Node(harness.Node):
     """`console` is the URL of its pages, and `api` a client without a login."""
 
-    def configure(self, nodes, top="", mode="read_write", base="", scheme="http", levee=""):
+    def configure(self, nodes, top="", mode="read_write", base="", scheme="http", levee="", jetstream=""):
         self.console = f"{scheme}://127.0.0.1:{self.monitoring}{base}/console/"
         self.api = Api(self)
         top += f"\nserver_tags: ['az:{self.name[-1]}']\nhttp_base_path: '{base}'"
-        super().configure(nodes, top=top, levee=f"{levee}\nconsole: {mode}" if mode else levee)
+        levee += f"\nconsole: {mode}" if mode else ""
+        super().configure(nodes, top=top, levee=levee, jetstream=jetstream)
         self.config.write_text(self.config.read_text().replace(" http: ", f" {scheme}: "))
 
     async def restart(self, **settings):
@@ -82,7 +83,8 @@ class Api:
         return await self.post("jetstream", {"endpoint": endpoint, "body": body}, expect)
 
     async def create_stream(self, name, *subjects, **config):
-        return await self.jetstream(f"STREAM.CREATE.{name}", {"name": name, "subjects": subjects, **config})
+        defaults = {"name": name, "subjects": subjects, "num_replicas": 1}
+        return await self.jetstream(f"STREAM.CREATE.{name}", defaults | config)
 
     async def create_consumer(self, stream, name, **config):
         config = {"durable_name": name, "ack_policy": "explicit", **config}

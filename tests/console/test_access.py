@@ -115,11 +115,6 @@ async def test_a_reload_applies_to_sessions(secured):
     await bob.get("streams", expect=401)
     await ops.get("streams", expect=401)
 
-    await secured.reload(top=ACCOUNTS.replace("jetstream: enabled,", ""))
-
-    await until(lambda: has_names(secured.api, "streams"))
-    await ann.get("messages", stream="ORDERS", expect=404)
-
 
 async def test_a_session_does_not_outlive_the_last_user(start):
     node = await start(top="authorization { user: ann, password: pw }")

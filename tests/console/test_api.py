@@ -171,13 +171,13 @@ async def test_objects_are_those_of_a_nats_client(node, nats):
 
 
 async def test_a_triggers_dead_letter_is_shown_and_redriven(node, sink):
-    sink.respond = lambda _: 400
+    sink.respond = lambda _: 422
     await node.create("/v1/buses/orders")
     await node.create("/v1/buses/orders/triggers/billing", {"sink": sink.url})
     await node.send(event(1))
     await node.messages("DEAD_orders", 1)
     trigger = await node.api.get("gateway/v1/buses/orders/triggers/billing")
-    assert "400" in trigger["status"]["last_error"]["error"]
+    assert "422" in trigger["status"]["last_error"]["error"]
     assert await node.api.names("streams", kind="dead") == ["DEAD_orders"]
     await node.api.get("gateway/v1/buses/other", expect=404)
     sink.respond = lambda _: 204
@@ -198,10 +198,11 @@ async def test_a_consumers_dead_letter_is_redriven_once_and_only_to_its_own_stre
     await (await pull.fetch(1, timeout=60))[0].nak()
     await node.messages("FAILED", 1)
     assert await node.api.names("streams", kind="dead") == ["FAILED"]
-    await node.levee("redrive", "FAILED", "--keep")
+    await node.levee("redrive", "FAILED", "--republish", "--keep")
 
     async def redrive():
-        return (await node.api.post("redrive", {"stream": "FAILED", "seqs": [1]}))["results"][0]
+        request = {"stream": "FAILED", "seqs": [1], "to": "subject"}
+        return (await node.api.post("redrive", request))["results"][0]
 
     await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["moved"]})
     await node.api.create_stream("THIEF", "s")

@@ -45,7 +45,7 @@ async def test_commands_act_in_a_granted_account_and_their_changes_are_logged(st
     assert "zstd" in await node.levee("export", *ops)
     assert "billing" in await node.levee("trace", "orders", "a", *ops)
     await node.levee("site", "status", *ops)
-    await node.levee("redrive", "FAILED", *ops)
+    await node.levee("redrive", "FAILED", "--republish", *ops)
 
     assert (await ann.jetstream("STREAM.INFO.JOBS"))["state"]["messages"] == 1
     await until(lambda: 'SHOP: publish "$JS.API.STREAM.MSG.DELETE.FAILED"' in changes(node))

@@ -179,7 +179,7 @@ async def test_sites_show_links_roles_and_lag(node, page, tmp_path):
 
         await page.goto(sites["west"].console + "#/sites")
         await expect(rows(page, "Links")).to_contain_text(["eastUp"])
-        await sites["west"].levee("site", "protect", "--from", "east", "--all", "--yes")
+        await sites["west"].levee("site", "protect", "--from", "east", "--all", "--keep-clients", "--yes")
         await expect(rows(page, "Replicated streams")).to_contain_text(["ORDERSStandbyfrom eastReplicating"])
         await go(page, "Streams", "ORDERS")
         await expect(page.get_by_text("This stream is a standby of the site east.")).to_be_visible()
@@ -190,7 +190,7 @@ async def test_sites_show_links_roles_and_lag(node, page, tmp_path):
         sites["east"].kill()
         await expect(rows(page, "Replicated streams")).to_contain_text(["Disconnected"])
 
-        await sites["west"].levee("site", "promote", "--from", "east", "--all", "--yes")
+        await sites["west"].levee("site", "promote", "--from", "east", "--all", "--keep-clients", "--yes")
         sites["east"].start()
         await sites["east"].ready()
         await page.goto(sites["east"].console + "#/streams/ORDERS")

@@ -53,12 +53,43 @@ async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats)
     await expect(rows(page, "Streams")).to_contain_text(["At risk"])
 
 
+async def test_the_consumers_of_a_stream_that_is_down_are_unknown(start, page):
+    first, second, third = await start(3)
+    api = first.api
+    await api.create_stream("ALONE", "alone", placement={"tags": ["az:3"]})
+    await api.create_stream("SHARED", "shared", num_replicas=3)
+    for stream in ("ALONE", "SHARED"):
+        await api.create_consumer(stream, "C")
+
+    async def shows(lags, unavailable):
+        listed = await api.get("consumers")
+        found = {one["stream_name"]: one["lag"] for one in listed["items"]}
+        return (found, listed["unavailable"]) == (lags, unavailable)
+
+    await until(lambda: shows({"ALONE": 0, "SHARED": 0}, []))
+    third.kill()
+    await until(lambda: shows({"SHARED": 0}, ["ALONE"]))
+    await api.get("workers", stream="ALONE", consumer="C", expect=503)
+    assert (await api.get("accounts"))["unavailable"] == ["ALONE"]
+    main = page.get_by_role("main")
+    for view in ("consumers/ALONE", "consumers/ALONE/C"):
+        await page.goto(f"{first.console}#/{view}")
+        await expect(main).to_contain_text("unavailable")
+        await expect(main.get_by_text("Unknown", exact=True)).to_be_visible()
+
+    second.kill()
+    await until(lambda: shows({"SHARED": None}, ["ALONE", "SHARED"]))
+    await page.goto(first.console + "#/consumers")
+    await expect(rows(page, "Consumers").locator(".statuses")).to_have_text(["Unknown"])
+
+
 async def test_a_dead_letter_of_a_trigger_is_redriven(start, page, sink):
     # A trigger forgets its last error when its leader moves.
     nodes = await start(3, levee="balance_leaders: false")
     sink.respond = lambda delivery: 400
     await nodes[0].create("/v1/buses/orders")
     trigger = {"sink": sink.url, "filters": [{"exact": {"type": "order.created"}}]}
+    trigger["delivery"] = {"onOutage": "deadLetter"}
     await nodes[0].create("/v1/buses/orders/triggers/billing", trigger)
     await nodes[0].send(event("a", data={"total": 7}))
     await nodes[0].send(event("b", "order.paid"))
@@ -132,7 +163,7 @@ async def test_a_user_sees_nothing_of_another_account(start, page, nats):
     for user, word in [("ann", "shop"), ("bob", "vault")]:
         js = (await nats(nodes[1], user, name=f"{word}-app")).jetstream(timeout=60)
         await js.add_stream(name=word, subjects=[f"{word}.>"], num_replicas=3)
-        await js.add_stream(name=f"DEAD_{word}", subjects=[f"dead.{word}"])
+        await js.add_stream(name=f"DEAD_{word}", subjects=[f"dead.{word}"], num_replicas=1)
         await js.publish(f"{word}.1", b"private")
         await js.add_consumer(word, durable_name=f"{word}-reader")
         await js.create_key_value(bucket=f"{word}-settings")

@@ -49,25 +49,21 @@ async def test_options_are_kept_and_changed_singly(node, page):
     await page.goto(node.console + "#/streams")
     fields = {"Name": "S", "Subjects": "s", "Compression": "zstd", "Republishing": "confirmed"}
     await act(page, "Create stream", fields)
-    kept = {"keep_options": "true", "compression": "zstd", "republish": "confirmed"}
+    kept = {"compression": "zstd", "republish": "confirmed"}
     assert await options("STREAM.UPDATE.S", {"name": "S", "subjects": ["s"]}) == kept
 
     await button(page, "Edit").click()
     await node.levee("option", "set", "S", "compression=s2", "--no-context")
     await submit(page, {"Republishing": "not set", "Leader tags": "az:1"}, confirm="S")
     await expect(page.get_by_role("dialog")).to_have_count(0)
-    assert await options("STREAM.INFO.S") == {
-        "keep_options": "true",
-        "compression": "s2",
-        "leader_tags": "az:1",
-    }
+    assert await options("STREAM.INFO.S") == {"compression": "s2", "leader_tags": "az:1"}
 
     await node.api.create_stream("DEAD", "dead")
     await node.api.create_consumer("S", "C", metadata={"levee.dead_letter": "dead"})
     await page.goto(node.console + "#/consumers/S/C")
     await expect(fact(page, "Lag")).to_have_text("0")
     await act(page, "Edit", {"Dead-letter subject": ""}, confirm="C")
-    assert await options("CONSUMER.INFO.S.C") == {"keep_options": "true"}
+    assert await options("CONSUMER.INFO.S.C") == {}
 
 
 async def test_buckets_are_created_and_edited_as_clients_expect_them(node, page, nats):
@@ -102,7 +98,7 @@ async def test_a_trigger_is_created_edited_and_deleted(node, page, sink):
 
     await refused(page, "Create trigger", {**fields, "Filters": "{"}, "Filters must be a JSON list")
     await refused(page, "Create trigger", {**fields, "Sink": "bus:none"}, "no such bus")
-    delivery = {"Retries": "0", "During an outage": "Hold the events"}
+    delivery = {"Retries": "0", "During an outage": "Make dead letters"}
     await act(page, "Create trigger", {**fields, **delivery, "Start at": "1"})
     await refused(page, "Create trigger", fields, "already has a trigger of this name")
 
@@ -113,7 +109,7 @@ async def test_a_trigger_is_created_edited_and_deleted(node, page, sink):
     await node.send([event("a", "order.paid"), event("b", "order.sent")])
     (delivery,) = await sink.wait(1)
     assert (delivery.id, delivery.headers["authorization"]) == ("b", "Bearer s3cret")
-    assert (await node.get(path))["delivery"] == {"retry": 0, "onOutage": "hold"}
+    assert (await node.get(path))["delivery"] == {"retry": 0, "onOutage": "deadLetter"}
 
     await act(page, "Delete billing", confirm="billing")
     await expect(page.get_by_text("No triggers")).to_be_visible()

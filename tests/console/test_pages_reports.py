@@ -98,9 +98,11 @@ async def test_leaf_links_accounts_and_subscriptions_are_shown(start, page, nats
 
 async def test_other_clusters_are_shown_to_operators(start, page, tmp_path):
     port = free_port()
-    east = await start(top=ACCOUNTS + cluster_gateway("east", free_port(), west=port))
+    east = await start(
+        top=ACCOUNTS + cluster_gateway("east", free_port(), west=port), jetstream="domain: east"
+    )
     west = Node(tmp_path, "w1", east.http)
-    west.configure([west], top=ACCOUNTS + cluster_gateway("west", port))
+    west.configure([west], top=ACCOUNTS + cluster_gateway("west", port), jetstream="domain: west")
     await page.goto(east.console + "#/clusters")
     await log_in(page, "ops")
     cells = rows(page, "Other clusters").locator("td")

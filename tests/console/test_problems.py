@@ -535,9 +535,6 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     # An archive has the limits of its time. `levee backup restore` would give the partition the present ones.
     await asyncio.to_thread(nats_cli, node, "backup", "restore", "stream", tmp_path / "archive")
     await watcher.sees(partitions_differ="the stream's configuration: P~1")
-    for metadata in (split | {"levee.republish": "confirmed"}, split):
-        await node.api.jetstream("STREAM.UPDATE.P", {"name": "P", "subjects": ["p"], "metadata": metadata})
-    await watcher.sees(option_dropped="levee option set P republish=confirmed")
     await node.api.jetstream("STREAM.DELETE.P")
 
     node.kill(signal.SIGTERM)
@@ -676,14 +673,14 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
 
     east.kill(signal.SIGTERM)
     await of_west.sees(link_down="site east is not reachable")
-    await west.levee("site", "promote", "--from", "east", "--all", "--yes", "--no-context")
+    await west.levee("site", "promote", "--from", "east", "--all", "--keep-clients", "--yes", "--no-context")
     await of_west.sees(stream_unprotected="S: has no standby in site east")
     await run(east)
     await of_east.sees(stream_fenced="stream S: is fenced")
     await fill(east, "s", 1, size=1)
     await of_east.sees(clients_misdirected="1 client still writes")
 
-    await east.levee("site", "rejoin", "--from", "west", "--all", "--yes", "--no-context")
+    await east.levee("site", "rejoin", "--from", "west", "--all", "--keep-clients", "--yes", "--no-context")
     await of_west.sees_end("link_down", "stream_unprotected")
     await of_east.sees_end("stream_fenced")
 
@@ -743,18 +740,6 @@ async def a_full_account_dead_letters_and_a_hook(scraped):
     )
 
     await node.reload(top=top.replace("1MB", "2MB"))
-    await watcher.sees_end(*watcher.alerts)
-    await client.close()
-
-    client, trigger = await node.nats(user="bob", password="pw"), "/v1/buses/git/triggers/build"
-    config = (await client.jetstream().stream_info("BUS_git")).config
-    await client.jetstream().update_stream(config.evolve(max_msgs=5))
-    spec = {"sink": f"http://127.0.0.1:{free_port()}", "delivery": {"onOutage": "hold"}}
-    await node.create(trigger, spec, basic("bob"))
-    await node.send([event(n) for n in range(5)], "git", basic("bob"))
-    await watcher.sees(trigger_events_expiring="past half of its stream's max_msgs")
-
-    await node.request("DELETE", trigger, headers=basic("bob"), expect=204)
     await watcher.sees_end(*watcher.alerts)
     await client.close()
 
@@ -854,7 +839,7 @@ async def test_a_server_that_lacks_an_account_or_its_cluster_block_names_that(sc
 
 async def creates(api, name, **config):
     """Whether a stream could be created. That fails until the servers that it needs have joined."""
-    body = {"endpoint": f"STREAM.CREATE.{name}", "body": {"name": name, **config}}
+    body = {"endpoint": f"STREAM.CREATE.{name}", "body": {"name": name, "num_replicas": 1, **config}}
     return (await api.request("POST", "jetstream", body)).status == 200
 
 
@@ -871,30 +856,18 @@ async def shows_conditions(watcher, conditions):
 async def an_unreachable_cluster(scraped, tmp_path):
     watcher, node = scraped("mesh")
     other, port = Node(tmp_path, "other", node.http), free_port()
-    node.configure([node], top=cluster_gateway("north", free_port(), south=port))
+    node.configure([node], top=cluster_gateway("north", free_port(), south=port), jetstream="domain: north")
     harness.Node.configure(other, [other], top=cluster_gateway("south", port), jetstream="domain: south")
-    store = f"store_dir: '{node.store}'"
-    reword(node, f"jetstream {{ {store},  }}", f"{store}, leafnodes {{ listen: '127.0.0.1:{free_port()}' }}")
     await run(node)
     await node.api.create_stream("S", "s.>")
     await node.api.create_consumer("S", "ledger", metadata={"levee.key": "token:3"})
     await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["s.*"]})
-    await watcher.sees(
-        cluster_gateway_down="south",
-        domain_missing="cluster north has a gateway and no JetStream domain",
-        jetstream_by_default="the file has no `jetstream` block",
-        setting_ineffective="consumer ledger orders nothing",
-    )
+    await watcher.sees(cluster_gateway_down="south", setting_ineffective="consumer ledger orders nothing")
 
     await node.api.jetstream("CONSUMER.DELETE.S.ledger")
-    node.kill()
-    reword(node, store, f"{store}, jetstream {{ domain: north }}")
-    await run(node)
     other.start()
     try:
-        await watcher.sees_end(
-            "cluster_gateway_down", "domain_missing", "jetstream_by_default", "setting_ineffective"
-        )
+        await watcher.sees_end("cluster_gateway_down", "setting_ineffective")
         metrics = (await node.metrics()).splitlines()
         await a_bucket_in_both_clusters(watcher, node, other)
     finally:
@@ -940,7 +913,7 @@ async def triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink):
         [node], top=top.replace("SHOP { jetstream: enabled", "SHOP { jetstream { max_streams: 2 }")
     )
     await run(node)
-    sink.respond = lambda delivery: 400
+    sink.respond = lambda delivery: 422
     await node.create("/v1/buses/orders", headers=basic("ann"))
     await node.create("/v1/buses/orders/triggers/billing", {"sink": sink.url}, basic("ann"))
     await node.send(event(1), headers=basic("ann"))

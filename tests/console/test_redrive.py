@@ -29,8 +29,9 @@ async def store_dead_letters(node, *headers):
 async def redrive(node, program, count):
     """Returns all that the program reported."""
     if program == "command":
-        return await node.levee("redrive", "FAILED")
-    done = await node.api.post("redrive", {"stream": "FAILED", "seqs": list(range(1, count + 1))})
+        return await node.levee("redrive", "FAILED", "--republish")
+    request = {"stream": "FAILED", "seqs": list(range(1, count + 1)), "to": "subject"}
+    done = await node.api.post("redrive", request)
     return "\n".join(result.get("reason", "") for result in done["results"])
 
 
@@ -57,7 +58,7 @@ async def test_headers_return_byte_for_byte_and_in_order(node, nats, program):
 async def test_a_duplicate_stays_if_a_limit_has_removed_its_copy(node, program):
     await store_dead_letters(node, *[b"Levee-Dead-Stream: S\r\nLevee-Dead-Subject: s\r\n"] * 2)
     await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "max_msgs": 1})
-    await node.levee("redrive", "FAILED", "--keep")
+    await node.levee("redrive", "FAILED", "--republish", "--keep")
 
     assert "that copy is no longer stored" in await redrive(node, program, 2)
 
@@ -79,7 +80,7 @@ async def test_a_dead_letter_that_would_be_lost_or_do_harm_stays(node, program):
     await node.api.create_stream("I", "i.*", retention="interest")
     await node.api.create_consumer("I", "c", filter_subject="i.new")
 
-    planned = await node.levee("redrive", "FAILED", "--dry-run")
+    planned = await node.levee("redrive", "FAILED", "--republish", "--dry-run")
     reasons = (await redrive(node, program, 5)).splitlines()
 
     assert "0 would be redriven, 0 already redriven, 5 skipped" in planned

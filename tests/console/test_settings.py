@@ -4,8 +4,7 @@ import json
 import signal
 import subprocess
 
-from servers import cluster_gateway
-from support.harness import LEVEE, TIMEOUT, free_port, until
+from support.harness import LEVEE, TIMEOUT, until
 
 
 def check(node):
@@ -41,15 +40,6 @@ async def test_unknown_fields_are_ignored_while_jetstream_is_not_strict(node, na
     assert await outcome() == ({None}, False)
     await node.reload()
     assert await outcome() == ({10025}, True)
-
-
-async def test_a_gateway_without_a_domain_passes_the_check_with_a_warning(start):
-    node = await start(top=cluster_gateway("east", free_port()))
-
-    checked = check(node)
-
-    assert checked.returncode == 0
-    assert all("no JetStream domain" in text for text in (checked.stderr, node.log.read_text()))
 
 
 async def test_a_function_in_permissions_is_reported_and_cannot_be_added(start):

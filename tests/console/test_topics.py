@@ -183,5 +183,5 @@ async def test_a_topic_with_offline_partitions_shows_the_others(start, page):
     await until(is_listed_once)
     await page.goto(node.console + "#/kafka/transactions")
     names = ", ".join(f"single~{index}" for index in offline)
-    await expect(page.get_by_text(f"there is no leader for {names}.")).to_be_visible()
+    await expect(page.get_by_text(f"these streams are unavailable: {names}.")).to_be_visible()
     await node.api.post("kafka/reset", reset, expect=503)

@@ -1,15 +1,12 @@
 """Failed and abandoned jobs return to the workers that should get them, and to no others."""
 
 import asyncio
-import os
-import pty
-import subprocess
 import time
 
 import pytest
 from pages import act
 from servers import Node
-from support.harness import LEVEE, TIMEOUT, free_port, until
+from support.harness import TIMEOUT, free_port, until
 from support.sites import is_linked, links, site
 
 PARTITIONED = {"levee.partitions": "3"}
@@ -60,8 +57,8 @@ async def failed_orders(node, client, count=1, **config):
 async def test_originals_return_to_one_consumer_survive_a_crash_and_can_fail_again(node, nats, config):
     originals = await failed_orders(node, await nats(node), 4, **config)
 
-    assert "4 redriven" in await node.levee("redrive", "DEAD", "--failed-consumer", "--keep")
-    assert "4 already redriven" in await node.levee("redrive", "DEAD", "--failed-consumer")
+    assert "4 redriven" in await node.levee("redrive", "DEAD", "--keep")
+    assert "4 already redriven" in await node.levee("redrive", "DEAD")
     await node.restart()
     await node.ready()
 
@@ -88,7 +85,7 @@ async def test_under_a_limit_only_the_dead_letters_of_finished_jobs_are_deleted(
 
     async def redrive():
         if program == "command":
-            return await node.levee("redrive", "DEAD", "--failed-consumer")
+            return await node.levee("redrive", "DEAD")
         return str(
             await node.api.post("redrive", {"stream": "DEAD", "seqs": [1, 2], "to": "failed_consumer"})
         )
@@ -125,7 +122,7 @@ async def test_a_second_redrive_deletes_kept_letters_and_returns_only_what_has_f
         return (await node.api.jetstream("CONSUMER.INFO.S.billing"))["num_ack_pending"] == 0
 
     await until(is_idle)
-    command = ["redrive", "DEAD", "--failed-consumer"]
+    command = ["redrive", "DEAD"]
     assert "0 redriven, 2 already redriven" in await node.levee(*command, "--last", "2")
     assert await pending(node, "billing") == [0]
     assert "1 would be redriven, 0 already redriven" in await node.levee(*command, "--dry-run")
@@ -135,11 +132,11 @@ async def test_a_second_redrive_deletes_kept_letters_and_returns_only_what_has_f
 async def test_a_job_that_fails_again_without_a_new_letter_is_not_finished(node, nats, answer):
     client = await nats(node)
     await failed_orders(node, client, 2, max_age=3600 * 10**9)
-    command = ["redrive", "DEAD", "--failed-consumer"]
+    command = ["redrive", "DEAD"]
     await node.levee(*command, "--keep")
 
-    # The application starts, and declares its consumer without the option.
-    await node.api.create_consumer("S", "billing", max_deliver=1)
+    # The consumer loses its options.
+    await node.api.create_consumer("S", "billing", max_deliver=1, metadata={"levee.keep_options": "false"})
     for one in (answer, b"+ACK"):
         (job,) = await fetch(client, "billing")
         await client.request(job.reply, one, TIMEOUT)
@@ -151,7 +148,7 @@ async def test_a_job_that_fails_again_without_a_new_letter_is_not_finished(node,
 @pytest.mark.parametrize("change", ["reset", "recreate"])
 async def test_a_letter_stays_if_its_consumer_skips_the_job_during_the_redrive(node, nats, change):
     await failed_orders(node, await nats(node), max_age=3600 * 10**9)
-    redrive = asyncio.create_task(node.levee("redrive", "DEAD", "--failed-consumer"))
+    redrive = asyncio.create_task(node.levee("redrive", "DEAD"))
 
     async def is_returned():
         return await pending(node, "billing") == [1]
@@ -170,7 +167,7 @@ async def test_a_letter_stays_if_its_consumer_skips_the_job_during_the_redrive(n
 async def test_a_dry_run_predicts_each_return_and_makes_none(node, nats):
     client = await nats(node)
     await failed_orders(node, client, 3)
-    command = ["redrive", "DEAD", "--failed-consumer"]
+    command = ["redrive", "DEAD"]
     await node.levee(*command, "--keep", "--last", "1")
     letter = await client.jetstream().get_msg("DEAD", 2)
     await node.api.jetstream("STREAM.MSG.DELETE.S", {"seq": int(letter.headers["Levee-Dead-Sequence"])})
@@ -182,7 +179,7 @@ async def test_a_dry_run_predicts_each_return_and_makes_none(node, nats):
 async def test_a_work_queue_gets_a_copy(node, nats):
     await failed_orders(node, await nats(node), retention="workqueue")
 
-    await node.levee("redrive", "DEAD", "--failed-consumer")
+    await node.levee("redrive", "DEAD")
 
     assert await pending(node, "billing") == [1]
 
@@ -194,31 +191,22 @@ async def test_a_dead_letter_stays_if_its_sequence_belongs_to_another_message(no
     await node.api.publish("s.0")
     await node.api.create_consumer("S", "billing", deliver_policy="new")
 
-    printed = await node.levee("redrive", "DEAD", "--failed-consumer")
-    done = await node.api.post("redrive", {"stream": "DEAD", "seqs": [1], "to": "failed_consumer"})
+    printed = await node.levee("redrive", "DEAD")
+    done = await node.api.post("redrive", {"stream": "DEAD", "seqs": [1]})
 
     assert all("no longer stored" in text for text in (printed, done["results"][0]["reason"]))
     assert await pending(node, "billing") == [0]
 
 
-async def test_publishing_names_the_other_consumers_asks_and_follows_moved_keys(node, nats):
+async def test_publishing_names_the_other_consumers_and_follows_moved_keys(node, nats):
     await failed_orders(node, await nats(node), 8, metadata=PARTITIONED)
     await node.api.create_consumer("S", "unrelated", filter_subject="s.other")
     grown = {"name": "S", "subjects": ["s.*"], "metadata": {"levee.partitions": "4"}}
     await node.api.jetstream("STREAM.UPDATE.S", grown)
-    command = [LEVEE, "redrive", "DEAD", "-s", node.nats_url]
 
-    for answer, code, counts in [(b"n\n", 1, [0, 8]), (b"y\n", 0, [8, 16])]:
-        keyboard, terminal = pty.openpty()
-        os.write(keyboard, answer)
-        done = await asyncio.to_thread(
-            subprocess.run, command, stdin=terminal, capture_output=True, text=True, timeout=TIMEOUT
-        )
-        os.close(keyboard)
-        os.close(terminal)
+    assert "also get messages again: shipping\n" in await node.levee("redrive", "DEAD", "--republish")
 
-        assert ": shipping\nPublish anyway?" in done.stderr
-        assert (done.returncode, await pending(node, "billing", "shipping")) == (code, counts), done
+    assert await pending(node, "billing", "shipping") == [8, 16]
 
 
 @pytest.mark.slow
@@ -234,10 +222,10 @@ async def test_a_returned_message_is_delivered_in_the_other_site(node, nats, tmp
             await server.ready()
         await until(lambda: is_linked(west))
         originals = await failed_orders(node, await nats(node))
-        site(west, "protect", "--from", "east", "--all", "--yes")
-        await node.levee("redrive", "DEAD", "--failed-consumer")
+        site(west, "protect", "--from", "east", "--all", "--keep-clients", "--yes")
+        await node.levee("redrive", "DEAD")
 
-        site(west, "switchover", "--from", "east", "--all", "--yes")
+        site(west, "switchover", "--from", "east", "--all", "--keep-clients", "--yes")
 
         assert await fail(west, await nats(west)) == originals
     finally:

@@ -62,3 +62,16 @@ async def sink():
     sink = await Sink().start()
     yield sink
     await sink.runner.cleanup()
+
+
+@pytest.fixture
+def without_hold(monkeypatch):
+    """Gives the test's triggers `onOutage: deadLetter`, with which every failure uses up an attempt."""
+    request = Node.request
+
+    def with_dead_letters(node, method, path, body=None, *more, **options):
+        if method == "PUT" and "/triggers/" in path and isinstance(body, dict):
+            body = body | {"delivery": {"onOutage": "deadLetter"} | body.get("delivery", {})}
+        return request(node, method, path, body, *more, **options)
+
+    monkeypatch.setattr(Node, "request", with_dead_letters)

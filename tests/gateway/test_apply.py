@@ -262,8 +262,10 @@ async def test_a_dry_run_counts_the_messages_that_the_real_run_removes(start):
     ]:
         text, counts = f"streams: {{S: {{{setting}: {limit}}}}}", f"{removed} of {before} messages"
         assert f"{setting} would remove {counts}" in await apply(node, text, "--dry-run")
+        refused = await apply(node, text, expect=1)
+        assert counts in refused and "pass --yes" in refused
         assert (await state())["messages"] == before
-        assert f"{setting} removes {counts}" in await apply(node, text)
+        assert f"{setting} removes {counts}" in await apply(node, text, "--yes")
         assert (await state())["messages"] == after
 
 

@@ -99,11 +99,32 @@ async def test_an_apply_that_prints_unchanged_changes_nothing(start, sink):
 
     await node.reload(top=users(None))
     await until(is_suspended)
-    assert (await apply(exported, "--dry-run")).count(": would be updated") == 3
-    output = await apply(exported)
+    assert (await apply(exported)).count("it stays suspended") == 3
+    assert (await apply(exported, "--take-over", "--dry-run")).count(": would be updated") == 3
+    output = await apply(exported, "--take-over")
     assert output.count(": updated") == output.count('its author was "partner"') == 3
     await node.send(event(3), headers=ops)
     assert (await sink.wait(2))[1].id == "3"
+
+
+async def test_a_changed_trigger_keeps_its_author_and_lends_nobody_its_permissions(start, sink):
+    def user(name, denied):
+        return f"{{user: {name}, password: pw, permissions: {{subscribe: {{deny: 'bus.orders.{denied}'}}}}}}"
+
+    users = f"{{user: ops, password: pw}}, {user('partner', 'salary')}, {user('intern', 'price')}"
+    node, ops = await start(top=f"authorization {{ users: [{users}] }}"), basic("ops")
+
+    async def apply(name, path, **options):
+        arguments = files(node, {"triggers": {"t": {"sink": sink.url + path}}})
+        return await node.levee(*arguments, "--user", name, "--password", "pw", **options)
+
+    await apply("partner", "/old")
+    assert "trigger orders/t: updated" in await apply("ops", "/new")
+    assert "--take-over" in await apply("intern", "/mine", expect=1)
+
+    await node.send([event(1, "salary"), event(2)], headers=ops)
+    assert [delivery.id for delivery in await sink.wait(1, "/new")] == ["2"]
+    assert (await node.get("/v1/buses/orders/triggers/t", ops))["status"]["author"] == "partner"
 
 
 async def test_a_lost_consumer_is_restored_under_its_author_until_that_is_taken_over(start, sink):

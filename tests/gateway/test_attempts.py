@@ -51,6 +51,7 @@ async def finish(node):
     return await node.messages("DEAD_orders")
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_retry_after_pauses_the_sink_and_costs_one_event_one_attempt(node, sink):
     all_arrived = asyncio.Event()
 
@@ -73,6 +74,7 @@ async def test_retry_after_pauses_the_sink_and_costs_one_event_one_attempt(node,
     assert sink.received[4].time - sink.received[3].time >= 0.99
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_pause_survives_a_restart_and_ends_when_the_trigger_changes(node, sink):
     sink.respond = lambda delivery: limited(3600) if delivery.path == "/" else 204
     spec = {"sink": sink.url, "max_in_flight": 1, "delivery": {"retry": 0}}
@@ -95,6 +97,7 @@ async def test_a_pause_survives_a_restart_and_ends_when_the_trigger_changes(node
     assert len(sink.at("/")) == 1 and sorted(delivery.id for delivery in sink.at("/new")) == ["1", "2", "3"]
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_the_rate_limit_of_a_bus_uses_up_no_attempt(node):
     await node.create("/v1/buses/slow", {"rate_limit": {"events_per_second": 100, "burst": 2}})
     await node.create(TRIGGER, {"sink": "bus:slow", "delivery": {"retry": 0}})
@@ -104,6 +107,7 @@ async def test_the_rate_limit_of_a_bus_uses_up_no_attempt(node):
     assert await finish(node) == [] and len(await node.messages("BUS_slow")) == 30
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_last_attempt_that_ends_in_a_crash_counts_and_waiting_does_not(node, sink):
     sink.respond = lambda delivery: asyncio.Future() if delivery.id == "0" else 204
     await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 1, "delivery": {"retry": 0}})
@@ -118,6 +122,7 @@ async def test_a_last_attempt_that_ends_in_a_crash_counts_and_waiting_does_not(n
     assert sorted(delivery.id for delivery in sink.received) == ["0", "1", "2"]
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_pause_after_410_uses_up_no_attempt(node, sink):
     sink.respond = lambda delivery: 410 if delivery.path == "/" else 500
     spec = {"sink": sink.url, "max_in_flight": 1, "delivery": {"retry": 1, "backoffDelay": "10ms"}}
@@ -131,6 +136,7 @@ async def test_a_pause_after_410_uses_up_no_attempt(node, sink):
     assert collections.Counter(delivery.id for delivery in sink.at("/new")) == {"0": 2, "1": 2}
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_spent_event_goes_to_the_dead_letter_sink_first_once_that_takes_requests(node, sink):
     sink.respond = lambda delivery: (
         500 if delivery.path == "/" else limited(1) if len(sink.at("/dead")) == 1 else 204
@@ -146,6 +152,7 @@ async def test_a_spent_event_goes_to_the_dead_letter_sink_first_once_that_takes_
 
 
 @pytest.mark.parametrize("change", ["step-down", pytest.param("restart", marks=pytest.mark.slow)])
+@pytest.mark.usefixtures("without_hold")
 async def test_a_planned_leader_change_costs_waiting_events_no_attempt(start, sink, change):
     node = await start(1) if change == "restart" else (await start(3))[0]
     may_respond = asyncio.Event()

@@ -33,23 +33,19 @@ def is_acknowledged(node, topic, **options):
     return response is not None
 
 
-async def test_a_full_stream_withholds_acknowledgments_if_it_has_a_bus_or_the_option(node):
+async def test_a_full_stream_withholds_acknowledgments_unless_it_has_opted_out(node):
     streams = (await node.nats()).jetstream(timeout=TIMEOUT)
     config = {"name": "S", "subjects": ["in.>", "other"], "max_msgs": 1, "discard": "new"}
     await streams.add_stream(**config)
     await streams.publish("other")
-    assert is_acknowledged(node, "in/a")
 
-    await node.create("/v1/buses/b", {"stream": "S", "subject": "in.{type}"})
-    await until(lambda: not is_acknowledged(node, "in/a"))
+    assert not is_acknowledged(node, "in/a")
     assert not is_acknowledged(node, "old/a")
     assert not is_acknowledged(node, "in/a", qos=2)
     assert not is_acknowledged(node, "in/retained", flags=1)
     assert "maximum messages exceeded" in await node.levee("status", expect=3)
-    assert is_acknowledged(node, "other")
+    assert is_acknowledged(node, "uncaptured")
 
-    await streams.update_stream(**config, metadata={"levee.confirm_mqtt": "true"})
-    await until(lambda: not is_acknowledged(node, "other"))
     await streams.update_stream(**config, metadata={"levee.confirm_mqtt": "false"})
     await until(lambda: is_acknowledged(node, "in/a"))
     with pytest.raises(APIError, match="true or false"):
@@ -76,9 +72,7 @@ async def test_a_bus_stores_each_message_once_and_subscribers_get_the_original(n
 
 async def test_a_bus_keeps_the_order_across_qos_levels_and_may_refuse_qos_0(node):
     streams = (await node.nats()).jetstream(timeout=TIMEOUT)
-    await streams.add_stream(
-        name="S", subjects=["in.>"], max_msg_size=500, metadata={"levee.confirm_mqtt": "true"}
-    )
+    await streams.add_stream(name="S", subjects=["in.>"], max_msg_size=500)
     device = Raw.connected(node.mqtt, "device")
     packets = [packet(0x30 | id % 2 << 1, text(f"in/{id}") + bytes([0, id])) for id in range(6)]
     packets.insert(2, packet(0x30, text("in/large") + bytes(1000)))
@@ -121,7 +115,8 @@ async def test_a_trigger_reaches_devices_with_their_qos_also_after_an_absence(no
         device.subscribe("commands/+", qos)
     await node.create("/v1/buses/orders")
     await node.create(TRIGGERS + "t", {"sink": "subject:commands.all"})
-    await node.create(TRIGGERS + "unheard", {"sink": "subject:nobody", "delivery": {"retry": 0}})
+    once = {"retry": 0, "onOutage": "deadLetter"}
+    await node.create(TRIGGERS + "unheard", {"sink": "subject:nobody", "delivery": once})
 
     await node.send(event(1, data=1))
     assert [device.next().qos for device in devices] == [0, 1, 2]

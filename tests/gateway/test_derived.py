@@ -2,6 +2,7 @@
 
 import collections
 
+import pytest
 from aiohttp import web
 from support.harness import event, until
 
@@ -81,6 +82,7 @@ async def test_a_reply_may_keep_the_source_and_id_of_its_cause_and_an_echo_ends(
     assert 'levee_bus_events_total{account="$G",bus="orders",result="duplicate"} 1' in await node.metrics()
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_each_trigger_has_its_own_dead_letter_even_if_a_bus_drops_it(node, sink):
     sink.respond = lambda _: 400
     await node.create("/v1/buses/failed")
@@ -101,6 +103,7 @@ async def test_each_trigger_has_its_own_dead_letter_even_if_a_bus_drops_it(node,
     assert [letter["subject"] for letter in await node.messages("DEAD_orders")] == ["dead.orders.c"]
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_redriven_event_is_delivered_or_stays_a_dead_letter(node, sink):
     sink.respond = lambda _: 400
     fresh = {"filters": [{"cesql": "NOT EXISTS knativeerrorcode"}], "sink": sink.url + "/fresh"}
@@ -122,6 +125,7 @@ async def test_a_redriven_event_is_delivered_or_stays_a_dead_letter(node, sink):
     assert left == {"dead.orders.deleted", "dead.orders.narrowed"}
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_an_event_that_a_changed_transform_drops_is_neither_redriven_nor_resent(node, sink):
     sink.respond = lambda _: 400
     await node.create(TRIGGERS + "t", {"sink": sink.url})

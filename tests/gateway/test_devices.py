@@ -1,11 +1,11 @@
 """What a bus does with the messages of MQTT devices: refusals, confirmations across accounts, and the rules of `bindings`."""
 
 import json
+import random
 
 import pytest
 from support.harness import TIMEOUT, basic, event, free_port, until
 from support.mqtt_clients import PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Paho, Raw, text
-from support.operator_mode import NKey
 
 BUS = "/v1/buses/b"
 RETAIN = 1
@@ -47,6 +47,18 @@ async def subjects(node, stream, headers=None):
     return [message["subject"] for message in page["messages"]]
 
 
+async def refused(node):
+    """The subjects and payloads of the refused messages that were kept, with their pieces joined."""
+    streams, kept = (await node.nats()).jetstream(timeout=TIMEOUT), []
+    for seq in range(1, (await streams.stream_info("$MQTT_refused")).state.last_seq + 1):
+        piece = await streams.get_msg("$MQTT_refused", seq)
+        offset = int(piece.headers["Levee-Refused-Offset"])
+        before = kept.pop()[1] if offset else b""
+        assert len(before) == offset
+        kept.append((piece.subject.removeprefix("$MQTT.refused."), before + piece.data))
+    return kept
+
+
 async def problems(node, kind):
     async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
         return [one["cause"] for one in (await response.json())["problems"] if one["kind"] == kind]
@@ -68,6 +80,8 @@ async def test_a_refused_message_ends_alone_and_is_neither_delivered_nor_retaine
     assert listener.payloads(4) == ["small"] * 4
     assert await subjects(node, "BUS_b") == ["in.small"] * 4
     assert await subjects(node, "$MQTT_retained") == []
+    if version == V3:
+        assert await refused(node) == [("in.large", LARGE)] * 4
     assert 'levee_mqtt_refused_msgs_total{account="$G"} 5' in await node.metrics()
     [cause] = await problems(node, "mqtt_messages_refused")
     assert all(part in cause for part in ('"device"', "in.large", "exceeds maximum"))
@@ -114,35 +128,24 @@ async def test_a_message_over_max_payload_or_a_limit_of_the_own_streams_ends_alo
     old, new = Raw.connected(node.mqtt, "old"), Raw.connected(node.mqtt, "new", V5)
     await limit(node, "$MQTT_messages", max_msg_size=500)
 
-    for size in (1000, 2100, 1 << 20, 1):
-        assert exchange(old, "a", bytes(size), qos) == b""
+    payloads = [random.Random(size).randbytes(size) for size in (1000, 2100, 100_000)]
+    for payload in [*payloads, b"small"]:
+        assert exchange(old, "a", payload, qos) == b""
     codes = [exchange(new, "a", bytes(size), qos) for size in (1000, 2100, 1)]
 
     assert codes == [b"\x97", b"\x97", b""]
+    assert await refused(node) == [("a", payload) for payload in payloads]
     assert 'levee_mqtt_refused_msgs_total{account="$G"} 5' in await node.metrics()
 
 
-@pytest.mark.parametrize(
-    ("of_devices", "of_bus", "refusal"),
-    [
-        (
-            "exports: [{stream: 'out.>'}]",
-            "imports: [{stream: {account: D, subject: 'out.>'}, to: 'in.>'}]",
-            b"",
-        ),
-        (
-            "imports: [{service: {account: B, subject: 'in.>'}, to: 'out.>'}]",
-            "exports: [{service: 'in.>'}]",
-            b"\x97",
-        ),
-    ],
-    ids=["stream", "service"],
-)
-async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devices, of_bus, refusal):
-    top = f"""no_auth_user: d, accounts {{
-      D {{ jetstream: enabled, users: [{{user: d, password: pw}}], {of_devices} }}
-      B {{ jetstream: enabled, users: [{{user: b, password: pw}}], {of_bus} }}
-    }}"""
+async def test_an_acknowledgment_waits_for_a_bus_behind_a_service_import(start):
+    top = """no_auth_user: d, accounts {
+      D {
+        jetstream: enabled, users: [{user: d, password: pw}]
+        imports: [{service: {account: B, subject: 'in.>'}, to: 'out.>'}]
+      }
+      B { jetstream: enabled, users: [{user: b, password: pw}], exports: [{service: 'in.>'}] }
+    }"""
     node = await start_with_mqtt(start, top)
     await node.create(BUS, {"subject": "in.{type}"}, basic("b"))
     await limit(node, "BUS_b", {"user": "b", "password": "pw"}, max_msgs=2, discard="new", max_msg_size=500)
@@ -151,20 +154,21 @@ async def test_an_acknowledgment_waits_for_a_bus_behind_an_import(start, of_devi
     codes = [exchange(device, f"out/{at}", payload, 1) for at, payload in enumerate([b"", LARGE, b""])]
     device.publish("out/full", b"", 1)
 
-    assert codes == [b"", refusal, b""] and device.read()[0] != PUBACK
+    assert codes == [b"", b"\x97", b""] and device.read()[0] != PUBACK
     assert await subjects(node, "BUS_b", basic("b")) == ["in.0", "in.2"]
     assert await problems(node, "mqtt_unconfirmed") == []
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_the_limit_of_an_importer_takes_no_message_from_the_exporter(start, qos):
+@pytest.mark.parametrize("limits", [{"max_msg_size": 500}, {"max_bytes": 500, "discard": "new"}])
+async def test_the_limit_of_an_importer_takes_no_message_from_the_exporter(start, qos, limits):
     top = """no_auth_user: d, accounts {
       D { jetstream: enabled, users: [{user: d, password: pw}], exports: [{stream: 'in.>'}] }
       B { jetstream: enabled, users: [{user: b, password: pw}], imports: [{stream: {account: D, subject: 'in.>'}}] }
     }"""
     node = await start_with_mqtt(start, top)
     await node.create(BUS, {"subject": "in.{type}"}, basic("b"))
-    await limit(node, "BUS_b", {"user": "b", "password": "pw"}, max_msg_size=500)
+    await limit(node, "BUS_b", {"user": "b", "password": "pw"}, **limits)
     await (await node.nats()).jetstream(timeout=TIMEOUT).add_stream(name="OWN", subjects=["in.>"])
     listener, device = Paho(node.mqtt, V5), Raw.connected(node.mqtt, "device", V5)
     listener.subscribe("in/#", 1)
@@ -179,33 +183,8 @@ async def test_the_limit_of_an_importer_takes_no_message_from_the_exporter(start
 
     await until(are_stored)
     assert await subjects(node, "BUS_b", basic("b")) == []
-    assert 'levee_mqtt_refused_msgs_total{account="D"} 2' in await node.metrics()
-    listener.disconnect()
-
-
-async def test_a_tenant_that_imports_a_public_export_cannot_stop_its_devices(start, tmp_path):
-    operator, system, devices, tenant, user = (NKey(tmp_path, kind) for kind in "OAAAU")
-    unlimited = dict.fromkeys(["subs", "data", "payload"], -1)
-    limits = unlimited | dict.fromkeys(
-        ["conn", "disk_storage", "streams", "consumer", "imports", "exports"], -1
-    )
-    limits["wildcards"], shared = True, {"subject": "in.>", "type": "stream"}
-    imports = [shared | {"account": devices.public}]
-    top = f"""operator: '{operator.issue(operator, type="operator")}'
-      system_account: {system.public}, resolver: MEMORY
-      resolver_preload {{
-        {system.public}: '{operator.issue(system, type="account")}'
-        {devices.public}: '{operator.issue(devices, type="account", limits=limits, exports=[shared])}'
-        {tenant.public}: '{operator.issue(tenant, type="account", limits=limits, imports=imports)}'
-      }}"""
-    own, other = (one.issue(user, type="user", bearer_token=True, **unlimited) for one in (devices, tenant))
-    node, bearer = await start_with_mqtt(start, top), {"authorization": f"Bearer {other}"}
-    await node.create(BUS, {"subject": "in.{type}", "bindings": True, "transform": 'error("no")'}, bearer)
-    device = Raw.connected(node.mqtt, "device", V5, flags=0xC2, tail=text("device") + text(own))
-
-    assert exchange(device, "in/a", b"", 1) == b""
-
     await until(lambda: problems(node, "mqtt_unconfirmed"))
+    listener.disconnect()
 
 
 async def test_a_bus_behind_a_leaf_link_masks_events_and_is_named_in_the_status(start, new_node):

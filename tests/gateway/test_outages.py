@@ -24,6 +24,7 @@ async def is_holding(node):
 @pytest.mark.parametrize(
     "node", [("plain", "http"), pytest.param(("partitioned", "kafka"), marks=pytest.mark.slow)], indirect=True
 )
+@pytest.mark.usefixtures("without_hold")
 async def test_retries_take_no_slot_while_the_sink_accepts_others_also_after_a_restart(node, sink):
     sink.respond = lambda delivery: 500 if int(delivery.id) % 4 else 204
     await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF})
@@ -41,6 +42,7 @@ async def test_retries_take_no_slot_while_the_sink_accepts_others_also_after_a_r
     await until(lambda: ids(sink.received) >= set(range(604, 900)))
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_sink_at_its_rate_limit_does_not_get_the_whole_backlog(node, sink):
     sink.respond = lambda delivery: 429 if int(delivery.id) % 5 else 204
     spec = {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF}
@@ -52,6 +54,7 @@ async def test_a_sink_at_its_rate_limit_does_not_get_the_whole_backlog(node, sin
     await consumer_has(node, lambda info, _: (info["num_ack_pending"], info["num_pending"]) == (260, 75))
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_retries_that_hang_leave_requests_for_other_events(node, sink):
     attempts = collections.Counter()
 
@@ -71,6 +74,7 @@ async def test_retries_that_hang_leave_requests_for_other_events(node, sink):
 
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.usefixtures("without_hold")
 async def test_a_failing_sink_gets_few_events_and_correcting_it_ends_their_backoff(node, sink, restarts):
     sink.respond = lambda delivery: 500 if delivery.path == "/" else 204
     spec = {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF}
@@ -268,7 +272,7 @@ async def test_a_response_about_the_event_needs_no_proof(node, sink):
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_a_redrive_of_invalid_letters_leaves_slots_for_valid_events(node, sink, restarts):
     sink.respond = lambda delivery: 400 if int(delivery.id) < 400 else 204
-    await node.create(TRIGGER, {"sink": sink.url})
+    await node.create(TRIGGER, {"sink": sink.url, "delivery": {"onOutage": "deadLetter"}})
     await node.send([event(n) for n in range(400)])
     await node.messages("DEAD_orders", 400)
     await node.request("PUT", TRIGGER, {"sink": sink.url, "delivery": HOLD}, expect=200)
@@ -302,11 +306,10 @@ async def problems(node):
     [(HOLD, {"max_age": 0.1, "duplicate_window": 0.1}), (LONG_BACKOFF, {"max_msgs": 1})],
     ids=["held", "in a backoff"],
 )
-async def test_events_that_a_limit_removes_are_announced_and_counted(node, sink, delivery, limit):
+async def test_events_that_a_limit_removes_at_once_are_counted(node, sink, delivery, limit):
     sink.respond = lambda _: 500
     streams = (await node.nats()).jetstream(timeout=60)
     config = (await streams.stream_info("BUS_orders")).config
-    await streams.update_stream(config.evolve(max_msgs=300))
     await node.create(TRIGGER, {"sink": sink.url, "delivery": delivery})
     await node.send([event(n) for n in range(200)])
 
@@ -314,11 +317,82 @@ async def test_events_that_a_limit_removes_are_announced_and_counted(node, sink,
         in_status = text in (await node.status("t")).get("warning", "")
         return in_status and text in (await problems(node)).get(kind, "")
 
-    await until(lambda: warns("trigger_events_expiring", "past half of its stream's max_msgs"))
     await consumer_has(node, lambda info, _: info["num_ack_pending"] == 200)
     await streams.update_stream(config.evolve(**limit))
 
     count = 200 - limit.get("max_msgs", 0)
     await until(lambda: warns("unread_messages_removed", f"removed {count} of its events"))
     assert re.search(rf'levee_trigger_events_total{{.*result="removed".*}} {count}\n', await node.metrics())
-    assert "trigger_events_expiring" not in await problems(node)
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [lambda _: 401, lambda _: 500, lambda _: web.Response(status=429, headers={"retry-after": "3600"})],
+    ids=["rejected", "in a backoff", "paused"],
+)
+@pytest.mark.parametrize(
+    ("limit", "saved"), [({"max_msgs": 800}, 300), ({"max_age": 60}, 700)], ids=["max_msgs", "max_age"]
+)
+@pytest.mark.slow
+async def test_held_events_become_dead_letters_before_a_limit_removes_them(node, sink, respond, limit, saved):
+    sink.respond = respond
+    streams = (await node.nats()).jetstream(timeout=60)
+    config = (await streams.stream_info("BUS_orders")).config
+    await streams.update_stream(config.evolve(duplicate_window=1, **limit))
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 4, "delivery": LONG_BACKOFF})
+
+    await node.send([event(n) for n in range(700)])
+
+    letters = await node.messages("DEAD_orders", saved)
+    assert sorted(int(letter["headers"]["ce-id"]) for letter in letters) == list(range(saved))
+
+
+async def test_a_backlog_near_a_limit_is_delivered_to_a_sink_that_works(node, sink):
+    streams = (await node.nats()).jetstream(timeout=60)
+    await streams.update_stream((await streams.stream_info("BUS_orders")).config.evolve(max_msgs=500))
+    await node.send([event(n) for n in range(500)])
+
+    await node.create(TRIGGER, {"sink": sink.url, "from": "all"})
+
+    await until(lambda: len(ids(sink.received)) == 500)
+    assert await node.messages("DEAD_orders") == []
+
+
+async def assert_that_an_outage_makes_no_dead_letters(node, sink, limit, delivery):
+    """Sends 20 events on 20 subjects. The sink recovers once the trigger has checked the limits."""
+    sink.respond = lambda _: 500
+    streams = (await node.nats()).jetstream(timeout=60)
+    await streams.update_stream((await streams.stream_info("BUS_orders")).config.evolve(**limit))
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 1, "delivery": delivery})
+    await node.send([event(n) | {"type": f"created.k{n}"} for n in range(20)])
+    await until(lambda: sink.received)
+    # Nothing shows a check that finds nothing, and there is one every two seconds.
+    await asyncio.sleep(5)
+    failed = len(sink.received)
+
+    sink.respond = lambda _: 204
+
+    assert await node.messages("DEAD_orders") == []
+    await until(lambda: len(ids(sink.received[failed:])) == 20)
+
+
+async def test_a_limit_per_subject_makes_no_dead_letters_of_events_on_other_subjects(node, sink):
+    await assert_that_an_outage_makes_no_dead_letters(node, sink, {"max_msgs_per_subject": 10}, HOLD)
+
+
+async def test_a_trigger_that_does_not_hold_keeps_the_retries_of_events_near_a_limit(node, sink):
+    delivery = {"onOutage": "deadLetter", "retry": 100, "backoffPolicy": "linear", "backoffDelay": "200ms"}
+    await assert_that_an_outage_makes_no_dead_letters(node, sink, {"max_msgs": 20}, delivery)
+
+
+async def test_an_outage_keeps_the_order_of_a_key_by_default(node, sink):
+    sink.respond = lambda _: 401
+    await node.create(TRIGGER, {"sink": sink.url, "order": "key"})
+    await node.send([event(n, partitionkey="4711") for n in range(2)])
+    await until(lambda: is_holding(node))
+    assert ids(sink.received) == {0}
+
+    sink.respond = lambda _: 204
+
+    await until(lambda: 1 in ids(sink.received))
+    assert await node.messages("DEAD_orders") == []

@@ -72,7 +72,7 @@ async def test_an_id_with_a_history_goes_back_to_where_a_restored_stream_forked(
     levee_backup(node, tmp_path, "create")
     await node.send(event("lost"))
     (kept, lost), _ = await read(2, history="true", **{"from": "all"})
-    levee_backup(node, tmp_path, "restore", "--overwrite", gap)
+    levee_backup(node, tmp_path, "restore", "--overwrite", "--yes", gap)
     await node.send([event("new"), event("newer")])
 
     ids, resumed = await read(3, {"last-event-id": lost})

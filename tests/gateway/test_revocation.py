@@ -38,6 +38,7 @@ async def api(client, endpoint, body=None):
     return json.loads(response.data)
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_the_trigger_of_a_removed_user_waits_for_a_takeover_without_using_attempts(start, sink):
     node, released = await start(top=accounts()), asyncio.Event()
 
@@ -69,7 +70,9 @@ async def test_the_trigger_of_a_removed_user_waits_for_a_takeover_without_using_
     file.write_text(
         json.dumps({"buses": {"orders": {"triggers": {"t": {**spec, "sink": sink.url + "/new"}}}}})
     )
-    assert "was suspended" in await node.levee("apply", "-f", file, "--user", "admin", "--password", "pw")
+    apply = ["apply", "-f", file, "--user", "admin", "--password", "pw"]
+    assert "--take-over" in await node.levee(*apply, expect=1)
+    assert "was suspended" in await node.levee(*apply, "--take-over")
     assert [delivery.id for delivery in await sink.wait(2, "/new")] == ["2", "3"]
     assert [delivery.id for delivery in sink.at("/")] == ["1"]
     status = await status_in(node, "running")
@@ -166,6 +169,7 @@ async def test_a_schedule_that_is_written_through_an_import_has_no_author_and_fi
     assert "status" not in await node.get(path, basic("a"))
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_an_event_that_the_author_may_not_read_is_neither_resent_nor_redriven(start, sink):
     node, login = await start(top=accounts()), ["--user", "admin", "--password", "pw"]
     sink.respond = lambda _: 400
@@ -184,6 +188,7 @@ async def test_an_event_that_the_author_may_not_read_is_neither_resent_nor_redri
     assert len(await letters()) == 1
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_bus_deletes_only_the_streams_that_it_created(start, sink):
     node = await start(top=accounts("{publish: ['$JS.API.*.*.MINE', '$JS.API.*.*.MINE.>']}"))
     client = await node.nats(user="admin", password="pw")
@@ -228,6 +233,7 @@ async def test_a_purged_account_has_no_resources_tokens_or_metrics(start, sink):
     await until(has_only_the_other_bus)
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_the_query_of_a_sink_is_in_no_dead_letter_error_or_log(node, sink):
     sink.respond = lambda _: web.Response(status=400, text="Cannot POST /in?a=1&amp;key=s3cret-key")
     await node.create(TRIGGER, {"sink": sink.url + "/in?a=1&key=s3cret-key"})

@@ -46,6 +46,7 @@ async def refused_at(node, spec):
     return (await node.request("PUT", TRIGGER, spec, expect=400)).body["errors"][0]["pointer"]
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_self_signed_certificate_is_trusted_if_it_is_the_ca_and_has_the_name(node, tmp_path):
     tls, ca = self_signed(tmp_path, "IP:127.0.0.1")
     misnamed_tls, misnamed_ca = self_signed(tmp_path, "DNS:other.test")
@@ -64,6 +65,7 @@ async def test_a_self_signed_certificate_is_trusted_if_it_is_the_ca_and_has_the_
         await sink.runner.cleanup()
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_a_silent_http2_connection_is_replaced(node, tmp_path):
     (tls, ca), port, writers = self_signed(tmp_path, "IP:127.0.0.1"), free_port(), []
     tls.set_alpn_protocols(["h2"])
@@ -111,6 +113,7 @@ def with_oauth2(sink, **more):
 @pytest.mark.parametrize(
     ("node", "refusal"), [(("plain", "http"), 401), (("partitioned", "http"), 403)], indirect=["node"]
 )
+@pytest.mark.usefixtures("without_hold")
 async def test_deliveries_share_a_token_until_the_sink_refuses_it(node, sink, refusal):
     valid = "first"
 
@@ -241,6 +244,7 @@ async def test_the_lambda_recipe_invokes_a_function_until_it_succeeds(node, sink
     assert shown["secret_access_key"] == shown["session_token"] == "[redacted]"
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_the_kinesis_recipe_puts_a_record_although_it_is_throttled(node, sink):
     throttled = web.json_response({"__type": "ProvisionedThroughputExceededException"}, status=400)
     sink.respond = lambda _: 200 if sink.received[1:] else throttled
@@ -263,6 +267,7 @@ def with_aws(sink, service, **auth):
     return {"sink": sink.url + "/", "auth": {"aws": aws}, "delivery": {"backoffDelay": "1ms"}}
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_all_that_botocore_counts_as_throttling_is_retried(node, sink):
     names, refused = ThrottledRetryableChecker()._throttled_error_codes, set()
 
@@ -289,6 +294,7 @@ async def test_all_that_botocore_counts_as_throttling_is_retried(node, sink):
         ("events", "MalformedDetail", False),
     ],
 )
+@pytest.mark.usefixtures("without_hold")
 async def test_an_error_of_aws_is_judged_and_shown_by_its_type(node, sink, service, name, is_retried):
     failure = {
         "lambda": web.Response(status=410, headers={"x-amzn-errortype": name}),
@@ -344,6 +350,7 @@ async def test_aws_credentials_are_renewed_from_a_file_that_the_operator_allows(
     await fails_with(node, "allow this account none")
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_credentials_that_a_response_repeats_are_masked_everywhere(node, sink):
     def respond(delivery):
         given = delivery.headers.get("authorization") or delivery.headers["x-api-key"]

@@ -36,7 +36,7 @@ def start_sites(new_node, tmp_path):
 
 
 async def site(node, command, other, expect=0):
-    arguments = (command, "--from", other, "--all", "--yes")
+    arguments = (command, "--from", other, "--all", "--keep-clients", "--yes")
     return await asyncio.to_thread(sites.site, node, *arguments, expect=expect)
 
 
@@ -122,6 +122,7 @@ async def test_copies_follow_refuse_changes_and_take_over_with_their_secrets(sta
     assert deliveries[0].headers["authorization"] == f"Bearer {SECRET}"
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites, sink):
     east, west = await start_sites(3)
     statuses = {"/refuse": 400, "/retry": 503, "/later": 503, "/paused": 410}
@@ -280,6 +281,7 @@ async def test_a_user_who_may_not_promote_does_not_fence(start_sites):
         "--from",
         "east",
         "--all",
+        "--keep-clients",
         "--yes",
         "--user",
         "ann",
@@ -308,7 +310,7 @@ async def test_without_accounts_the_operators_requests_do_not_widen_a_users_perm
     await app.close()
 
     for command in ("protect", "switchover"):
-        await west.levee("site", command, "--from", "east", "--all-accounts", "--yes")
+        await west.levee("site", command, "--from", "east", "--all-accounts", "--keep-clients", "--yes")
     assert (await api(west, "S"))["seq"] == 1
 
 

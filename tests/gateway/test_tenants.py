@@ -210,6 +210,7 @@ async def test_an_account_that_does_its_worst_does_not_affect_another(
         assert "rejecting connections" not in node.log.read_text()
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_deliveries_wait_for_a_connection_without_using_up_attempts(start_with_few_files, sink):
     node = await start_with_few_files()
     await node.create("/v1/buses/orders")
@@ -312,6 +313,7 @@ async def test_a_signed_hook_evicts_stalled_uploads(start, stalled):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_hold")
 async def test_a_trigger_gets_a_reserve_and_says_so_when_clients_hold_all_descriptors(new_node, sink):
     node = new_node("n1")
     node.launcher = ["prlimit", f"--nofile={FILES // 2}"]

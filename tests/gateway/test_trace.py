@@ -35,6 +35,7 @@ async def stored(node, stream):
 
 
 @on_both_kinds
+@pytest.mark.usefixtures("without_hold")
 async def test_each_outcome_is_shown_and_one_sink_gets_the_event_again(node, sink):
     def respond(delivery):
         text = f"key=in-query {delivery.headers.get('authorization')}" + "." * 1000
@@ -129,6 +130,7 @@ async def test_a_trace_shows_only_what_the_user_may_read(start, sink):
 
 
 @on_both_kinds
+@pytest.mark.usefixtures("without_hold")
 async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(node, sink):
     sink.respond = lambda _: 400
     await record(node)
@@ -144,7 +146,8 @@ async def test_a_redrive_adds_nothing_to_the_bus_unless_the_original_is_gone(nod
     sink.respond = lambda _: 204
     await (await node.nats()).jetstream(timeout=60).purge_stream("BUS_orders")
     assert "type" not in await traced(node, 1, t=("dead", 400, 400))
-    output = await node.levee("redrive", "DEAD_orders")
+    assert "pass --yes" in await node.levee("redrive", "DEAD_orders", expect=1)
+    output = await node.levee("redrive", "DEAD_orders", "--yes")
     assert all(part in output for part in ("Kafka groups, subscribers", "1 redriven", "1 of them published"))
     assert [delivery.id for delivery in await sink.wait(3)] == ["1"] * 3
 

@@ -103,6 +103,7 @@ async def test_a_delivery_is_transformed_signed_and_traced(node, sink):
 
 
 @on_every_bus
+@pytest.mark.usefixtures("without_hold")
 async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_trigger(node, sink):
     def respond(delivery):
         if delivery.path == "/other":
@@ -138,6 +139,7 @@ async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_tri
 
 
 @on_every_bus
+@pytest.mark.usefixtures("without_hold")
 async def test_an_event_stays_until_the_dead_letter_sink_takes_it(node, sink):
     sink.respond = lambda delivery: 204 if len(sink.at("/dead")) > 1 else 500
     delivery = {"retry": 0, "deadLetterSink": sink.url + "/dead"}
@@ -151,6 +153,7 @@ async def test_an_event_stays_until_the_dead_letter_sink_takes_it(node, sink):
 
 
 @on_every_bus
+@pytest.mark.usefixtures("without_hold")
 async def test_gone_pauses_and_a_hanging_sink_delays_no_other(node, sink):
     sink.respond = lambda delivery: {"/gone": 410, "/hangs": asyncio.Future()}.get(delivery.path, 204)
     for name, path in [("gone", "/gone"), ("hangs", "/hangs"), ("fine", "/")]:
@@ -169,6 +172,7 @@ async def test_gone_pauses_and_a_hanging_sink_delays_no_other(node, sink):
     await until(lambda: len({delivery.id for delivery in sink.at("/back")}) == 400)
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_replies_return_to_the_bus_up_to_a_hop_limit(node, sink):
     def reply(delivery):
         return web.Response(
@@ -384,6 +388,7 @@ async def test_a_planned_leader_change_repeats_no_running_delivery(start, sink, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_hold")
 async def test_ten_thousand_events_reach_a_failing_sink_while_leaders_are_killed(start, sink):
     nodes, accepted, chance = await start(3), set(), random.Random(2)
 
@@ -430,6 +435,7 @@ async def test_ten_thousand_events_reach_a_failing_sink_while_leaders_are_killed
     assert await nodes[2].messages("DEAD_orders") == []
 
 
+@pytest.mark.usefixtures("without_hold")
 async def test_attempts_and_backoff_survive_a_leader_change(start, sink):
     nodes = await start(3)
     sink.respond = lambda delivery: 500

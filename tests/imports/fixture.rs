@@ -56,7 +56,10 @@ pub(crate) async fn raw(cluster: &Cluster, node: usize, user: &str, lines: &str)
     Ok(raw)
 }
 
-pub(crate) async fn create_stream(client: &Client, config: Value) -> Result<()> {
+pub(crate) async fn create_stream(client: &Client, mut config: Value) -> Result<()> {
+    if config["num_replicas"].is_null() {
+        config["num_replicas"] = 1.into();
+    }
     let name = config["name"].as_str().context("a name")?;
     api_ok(client, &format!("STREAM.CREATE.{name}"), &config).await.map(drop)
 }

@@ -1,7 +1,6 @@
 """Groups and transactions while a partition is unreachable or storage is full, and who may change their state."""
 
 import contextlib
-import hashlib
 import os
 import shutil
 import signal
@@ -21,19 +20,14 @@ from wire import Wire, coordinator, leader
 
 GROUPS = "$KAFKA_groups"
 LONG = "x" * 70
-BY_NAME, BY_HASH = (
-    f'"$KAFKA.group.{token}", "$KAFKA.transaction.{token}"'
-    for token in (LONG, f"~{hashlib.sha256(LONG.encode()).hexdigest()}")
-)
+BY_NAME = f'"$KAFKA.group.{LONG}", "$KAFKA.transaction.{LONG}"'
 USERS = f"""
     no_auth_user: admin
     authorization {{ users [
       {{ user: admin, password: pw }}
       {{ user: guest, password: pw, permissions {{ publish {{ deny: "$JS.API.STREAM.UPDATE.*" }} }} }}
       {{ user: allowed-name, password: pw, permissions {{ publish: [{BY_NAME}, "$JS.API.>"] }} }}
-      {{ user: allowed-hash, password: pw, permissions {{ publish: [{BY_HASH}, "$JS.API.>"] }} }}
       {{ user: denied-name, password: pw, permissions {{ publish {{ deny: [{BY_NAME}] }} }} }}
-      {{ user: denied-hash, password: pw, permissions {{ publish {{ deny: [{BY_HASH}] }} }} }}
     ] }}
 """
 
@@ -55,7 +49,7 @@ def begin(nodes, name, topic, **options):
     return producer
 
 
-@pytest.mark.parametrize("user", ["allowed-name", "allowed-hash", "denied-name", "denied-hash"])
+@pytest.mark.parametrize("user", ["allowed-name", "denied-name"])
 def test_a_permission_holds_for_a_long_name(node, user):
     wire, is_allowed = wire_login(node, user), user.startswith("allowed")
 

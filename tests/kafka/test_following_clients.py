@@ -13,7 +13,7 @@ from support.kafka_clients import Kafka, pairs, take
 from support.mqtt_clients import Raw
 from support.sites import site
 
-FROM_EAST, FROM_WEST = (("--from", name, "--all", "--yes") for name in ("east", "west"))
+FROM_EAST, FROM_WEST = (("--from", name, "--all", "--keep-clients", "--yes") for name in ("east", "west"))
 MOVE = "--move-clients"
 SECOND = 10**9
 # Longer than a test waits, so no library's own timer can make one pass.

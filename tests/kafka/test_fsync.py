@@ -55,9 +55,22 @@ def test_streams_that_cannot_have_it_refuse_it(node, name):
         ("A", {"mirror": {"name": name}}, "mirror"),
         ("$KAFKA_groups", {}, "keep their state"),
         ("$MQTT_sessions", {}, "keep their state"),
-        ("KV_positions", {"description": "Leases and positions of levee connect"}, "keep their state"),
+        ("KV_positions", {"metadata": BACKGROUND | {"_levee.connectors": "true"}}, "keep their state"),
     ]:
         assert reason in refusal(node, "CREATE", stream, **({"metadata": BACKGROUND} | config))
+
+
+def test_the_connectors_bucket_keeps_its_mark_until_an_empty_value_removes_it(node, name):
+    mark = "_levee.connectors"
+    node.create(name, metadata={mark: "true"})
+
+    node.update(name, metadata={})
+
+    assert node.info(name)["config"]["metadata"][mark] == "true"
+    assert "keep their state" in refusal(node, "UPDATE", name, metadata=BACKGROUND)
+    node.update(name, metadata=BACKGROUND | {mark: ""})
+    assert mark not in node.info(name)["config"]["metadata"]
+    assert fsync(node, name) == "background"
 
 
 def test_it_excludes_zero_loss_mode_in_both_orders_and_fails_over(servers):
@@ -109,7 +122,7 @@ def test_turning_it_off_fails_while_a_partition_has_no_leader(servers):
     lost.kill()
     until(lambda: "error" not in node.request("$JS.API.STREAM.UPDATE.S", json.dumps(config).encode()))
 
-    for metadata in ({"levee.partitions": "3"}, {"levee.partitions": "3", "levee.fsync": "always"}):
+    for metadata in ({"levee.fsync": ""}, {"levee.fsync": "always"}):
         assert "may be unsynced" in refusal(node, "UPDATE", **(config | {"metadata": metadata}))
 
     lost.start()
@@ -218,7 +231,7 @@ def test_what_a_trigger_or_a_redrive_stores_is_synced_and_kafka_does_not_see_the
     node.publish("failed.a", b"", {"Levee-Dead-Subject": "jobs.a", "Levee-Fsync": "always"})
 
     http(node.gateway, "/v1/buses/orders", json.dumps(event(1)).encode(), headers=STRUCTURED).close()
-    node.levee("redrive", "failed")
+    node.levee("redrive", "failed", "--republish")
 
     assert SYNCED not in only_message("bus.orders.order.created")
     for subject in ("bus.billing.order.created", "out.a", "jobs.a"):

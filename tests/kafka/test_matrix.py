@@ -152,7 +152,7 @@ def test_a_keyed_consumer_has_one_message_of_each_key_in_flight(stream):
     assert stream.work(len(KEYS), answer=None) == first
 
 
-@pytest.mark.parametrize("flag", ["--yes", "--failed-consumer"])
+@pytest.mark.parametrize("flag", ["--republish", "--failed-consumer"])
 @pytest.mark.parametrize("letters", matrix.KINDS)
 def test_dead_letters_are_stored_and_redriven(node, stream, name, flag, letters):
     node.create(f"{name}-dead", metadata=matrix.KINDS[letters])

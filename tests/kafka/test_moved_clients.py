@@ -16,7 +16,7 @@ from support.kafka_nodes import Node, http
 from support.mqtt_clients import CONNACK, DISCONNECT, PUBACK, V3, V5, Raw, connect
 from support.sites import site
 
-FROM_EAST, FROM_WEST = (("--from", name, "--all", "--yes") for name in ("east", "west"))
+FROM_EAST, FROM_WEST = (("--from", name, "--all", "--keep-clients", "--yes") for name in ("east", "west"))
 MOVE = "--move-clients"
 ONLY_EAST = ("clients", "--from", "west", "--to", "east", "--yes")
 USE_ANOTHER_SERVER = 0x9C
@@ -190,7 +190,7 @@ def test_a_lost_site_turns_clients_away_until_it_has_the_account_back(two_sites)
     until(lambda: login(east) == moved_to("west") and sites.is_linked(east))
     site(east, "rejoin", *FROM_WEST)
     update = operate(east, "STREAM.UPDATE.orders", name="orders", subjects=["orders.>"])
-    assert "clients were moved" in update["error"]["description"]
+    assert "no update ends this role" in update["error"]["description"]
     assert login(east, name="levee connect orders (sink)") == moved_to("west")
 
     assert "east admits clients again" in site(east, "switchover", *FROM_WEST)
@@ -322,7 +322,7 @@ def test_all_servers_turn_away_only_the_accounts_that_moved(servers):
     sasl = {"sasl_mechanism": "PLAIN", "sasl_username": "shop", "sasl_password": "pw"}
     until(lambda: "config" in east[0].request("$JS.API.STREAM.CREATE.paid", b'{"name":"paid"}', user="shop"))
     until(lambda: '"connected": true' in site(west, "status", "--json", *system, expect=None))
-    site(west, "protect", "--from", "east", *system)
+    site(west, "protect", "--from", "east", "--keep-clients", *system)
     denied = site(west, *ONLY_EAST, "--user", "app", "--password", "pw", "--timeout", "1s", expect=1)
     assert "permission" in denied
     site(west, *ONLY_EAST, "--user", "shop", "--password", "pw")
@@ -332,7 +332,7 @@ def test_all_servers_turn_away_only_the_accounts_that_moved(servers):
     producer.produce("paid", b"in east")
     assert producer.flush(TIMEOUT) == 0
 
-    site(west, "switchover", "--from", "east", *system, MOVE)
+    site(west, "switchover", "--all", "--yes", "--user", "shop", "--password", "pw")
 
     producer.produce("paid", b"in west")
     assert producer.flush(TIMEOUT) == 0
@@ -342,3 +342,14 @@ def test_all_servers_turn_away_only_the_accounts_that_moved(servers):
         until(lambda node=node: login(node, user="shop", **{"pass": "pw"}) == moved_to("west"))
         assert [login(node, user=user, **{"pass": "pw"}) for user in ("other", "sys")] == ["PONG"] * 2
         assert [is_writable(node, f"account={name}") for name in ("SHOP", "OTHER")] == [False, True]
+
+
+def test_all_includes_the_clients(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+
+    site(west, "protect", "--all", "--yes")
+    assert (login(east), login(west)) == ("PONG", moved_to("east"))
+
+    site(west, "switchover", "--all", "--yes")
+    assert (login(east), login(west)) == (moved_to("west"), "PONG")

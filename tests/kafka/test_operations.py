@@ -143,7 +143,7 @@ def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selec
         until(lambda: has_received(pairs(10, 10)))
         consumer.poll(timeout_ms=1500)
 
-        backup(node, "restore", "--overwrite", gap, *selection)
+        backup(node, "restore", "--overwrite", "--yes", gap, *selection)
         kafka.produce("orders", pairs(20, 100))
 
         until(lambda: has_received(pairs(20, 100)))
@@ -157,7 +157,7 @@ def test_a_backup_that_is_restored_twice_after_a_deletion_skips_no_record(server
 
     def restore():
         result(kafka.admin.delete_topics(["orders"]))
-        backup(node, "restore", "--stream", "orders")
+        backup(node, "restore", "--stream", "orders", "--no-gap")
         return Wire(node).topic("orders").partitions[0].leader_epoch
 
     first_epoch = restore()
@@ -199,11 +199,11 @@ def test_an_offset_goes_back_to_where_a_longer_history_differs(servers, backup, 
     early = json.loads(backup(node, "create", "--json"))["id"]
     later = kafka.produce("orders", pairs(40, 10))
     backup(node, "create")
-    backup(node, "restore", "--stream", "orders", "--overwrite", gap, "--backup", early)
+    backup(node, "restore", "--stream", "orders", "--overwrite", "--yes", gap, "--backup", early)
     kafka.produce("orders", pairs(10, 100))
     kafka.consume("billing", "orders", 20)
 
-    backup(node, "restore", "--stream", "orders", "--overwrite", gap)
+    backup(node, "restore", "--stream", "orders", "--overwrite", "--yes", gap)
 
     assert rows(kafka.consume("billing", "orders", 40)) == rows(later)
 

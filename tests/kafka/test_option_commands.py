@@ -34,7 +34,6 @@ def test_a_file_sets_options_and_leaves_the_others(node, name):
     assert options(node.info(name)) == {
         "compression": "s2",
         "consumer.max_deliver": "5",
-        "keep_options": "true",
     }
     assert options(node.api(f"CONSUMER.INFO.{name}.C"))["nak_delays"] == "1s,5s"
     assert apply(node, streams).stdout.count("unchanged") == 2
@@ -108,7 +107,7 @@ def test_a_dry_run_of_option_changes_nothing(node, name):
     assert options(node.api(f"CONSUMER.INFO.{name}.C")) == {}
 
 
-def test_a_terminal_is_asked_before_partitions_are_added(node, name):
+def test_partitions_are_added_only_after_a_yes(node, name):
     node.create(name)
     keyboard, terminal = os.openpty()
     with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
@@ -116,6 +115,8 @@ def test_a_terminal_is_asked_before_partitions_are_added(node, name):
         for declined in (
             levee(node, "option", "set", name, "partitions=2", stdin=stdin),
             apply(node, {name: {"options": {"partitions": 2}}}, stdin=stdin),
+            levee(node, "option", "set", name, "partitions=2"),
+            apply(node, {name: {"metadata": {"levee.partitions": "2"}}}),
         ):
             assert declined.returncode == 1 and "can not be undone" in declined.stderr
         assert options(node.info(name)) == {}
@@ -128,5 +129,19 @@ def test_a_terminal_is_asked_before_partitions_are_added(node, name):
             ["partitions=9", "--dry-run"],
         ):
             assert levee(node, "option", "set", name, *arguments, stdin=stdin).returncode == 0
-    assert levee(node, "option", "set", name, "partitions=4").returncode == 0
+    assert levee(node, "option", "set", name, "partitions=4", "--yes").returncode == 0
     assert options(node.info(name))["partitions"] == "4"
+
+
+def test_compaction_and_permanent_settings_need_a_yes(node, name):
+    node.create(name, subjects=[name, f"{name}.>"])
+    before = node.info(name)["config"]
+
+    for refused, effect in [
+        (levee(node, "option", "set", name, "kafka.cleanup.policy=compact"), "would be compacted"),
+        (apply(node, {name: {"options": {"kafka.cleanup.policy": "compact"}}}), "would be compacted"),
+        (apply(node, {name: {"sealed": True}}), "would get sealed"),
+        (apply(node, {name: {"deny_purge": True}}), "would get deny_purge"),
+    ]:
+        assert refused.returncode == 1 and effect in refused.stderr and "--yes" in refused.stderr, refused
+    assert node.info(name)["config"] == before

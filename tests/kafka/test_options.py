@@ -2,19 +2,15 @@
 
 import asyncio
 import json
-import re
-import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from support.brokers import until
 from support.harness import TIMEOUT
-from support.kafka_nodes import http
 from support.sites import site
 
-KEPT = {"keep_options": "true"}
-FROM_EAST = ("--from", "east", "--all", "--yes")
+FROM_EAST = ("--from", "east", "--all", "--keep-clients", "--yes")
 
 
 def keys(**named):
@@ -43,23 +39,15 @@ def worker(stream, action="", **more):
     }
 
 
-def warnings(node, kind="option_dropped"):
-    with http(node.monitoring, "/problemz") as response:
-        return [one["cause"] for one in json.load(response)["problems"] if one["kind"] == kind]
-
-
 def test_the_manual_has_the_table_of_options(node, name):
     page = (Path(__file__).parents[2] / "deploy/docs/options.md").read_text()
     node.create(name)
     node.api(**worker(name))
 
     for owners, flags in ("streams", []), ("consumers", ["--consumer", "C"]):
-        section = (
-            f"## Options of {owners}\n\n| option | takes | meaning | protects data |\n|---|---|---|---|\n"
-        )
+        section = f"## Options of {owners}\n\n| option | takes | meaning |\n|---|---|---|\n"
         for one in json.loads(node.levee("option", "list", name, *flags, "--json"))["options"]:
-            protects = "yes" if one["protects_data"] else "no"
-            section += f"| `{one['name']}` | {one['values']} | {one['meaning']} | {protects} |\n"
+            section += f"| `{one['name']}` | {one['values']} | {one['meaning']} |\n"
 
         assert f"{section}\n" in page, f"deploy/docs/options.md must have:\n\n{section}"
 
@@ -68,11 +56,12 @@ def test_the_manual_has_the_table_of_options(node, name):
 def test_a_stream_and_its_consumer_keep_their_options_when_their_application_starts(node, name, partitions):
     node.create(name, metadata={"owner": "shop"})
     node.create(f"dead{name}")
-    node.levee("option", "set", name, "compression=zstd", "levee.key=token:2", f"partitions={partitions}")
+    partitioned = f"partitions={partitions}"
+    node.levee("option", "set", name, "compression=zstd", "levee.key=token:2", partitioned, "--yes")
     node.api(**worker(name, metadata=keys(key="token:2")))
     node.levee("option", "set", name, "--consumer", "C", f"dead_letter=dead{name}.c")
     last = name if partitions == "1" else f"{name}~1"
-    keyed = KEPT | {"key": "token:2"}
+    keyed = {"key": "token:2"}
 
     node.create(name, metadata={"owner": "shop"})
     node.api(**worker(name, "create"))
@@ -89,16 +78,14 @@ def test_a_stream_and_its_consumer_keep_their_options_when_their_application_sta
     node.update(name, metadata=keys(compression=""))
     node.levee("option", "unset", name, "--consumer", "C", "dead_letter")
     assert (options(node, last), options(node, last, "C")) == (keyed | {"partitions": partitions}, keyed)
-    node.levee("option", "unset", name, "--consumer", "C", "keep_options")
-    assert options(node, last, "C") == {"key": "token:2"}
 
 
 def test_an_application_starts_although_a_kept_option_lacks_what_it_needs(servers, backup, tmp_path):
     (tmp_path / "tier").mkdir()
     (tiered,) = servers.start(levee=f"tiering {{ url: 'file://{tmp_path}/tier' }}")
     tiered.create("DEAD")
-    tiered.create("S", metadata=keys(partitions="2", local_retention="1h", **KEPT))
-    tiered.api(**worker("S", metadata=keys(dead_letter="DEAD.c", **KEPT)))
+    tiered.create("S", metadata=keys(partitions="2", local_retention="1h"))
+    tiered.api(**worker("S", metadata=keys(dead_letter="DEAD.c")))
     backup(tiered, "create")
     (plain,) = servers.start()
     backup(plain, "restore", "--yes")
@@ -122,7 +109,7 @@ def test_a_bucket_is_created_again_by_its_client(node, name):
     node.levee("option", "set", f"KV_{name}", "compression=s2")
     create()
 
-    assert options(node, f"KV_{name}") == KEPT | {"compression": "s2"}
+    assert options(node, f"KV_{name}") == {"compression": "s2"}
 
 
 @pytest.mark.parametrize("consumer", [None, "C"])
@@ -139,7 +126,7 @@ def test_updates_in_flight_do_not_undo_a_change(node, name, consumer):
         assert b'"error"' not in reply.data, reply.data
 
     for number in range(8):
-        wanted = KEPT | {option: f"dead{name}.{number}"}
+        wanted = {option: f"dead{name}.{number}"}
         burst = [{}, keys(**wanted), {}, {}, {}]
         node.with_nats(lambda client, burst=burst: asyncio.gather(*(send(client, one) for one in burst)))
 
@@ -153,7 +140,7 @@ def test_concurrent_commands_each_change_their_option(node, name):
     with ThreadPoolExecutor() as threads:
         list(threads.map(lambda pair: node.levee("option", "set", name, "=".join(pair)), wanted.items()))
 
-    assert options(node, name) == KEPT | wanted
+    assert options(node, name) == wanted
 
 
 def test_mistakes_are_explained_and_change_nothing(node, name, capsys):
@@ -183,7 +170,7 @@ def test_mistakes_are_explained_and_change_nothing(node, name, capsys):
     assert node.refusal(**worker(name, metadata=wrong))["err_code"] == 60001
 
     node.levee("option", "unset", name, "owner")
-    assert (options(node, name), options(node, name, "C")) == (KEPT | {"diverged_from": "S"}, {})
+    assert (options(node, name), options(node, name, "C")) == ({"diverged_from": "S"}, {})
 
 
 def test_a_topic_keeps_its_configs_and_kafka_keeps_its_options(node, kafka, name):
@@ -193,15 +180,15 @@ def test_a_topic_keeps_its_configs_and_kafka_keeps_its_options(node, kafka, name
     kafka.alter(name, segment_ms=None)
 
     expected = {"compression": "zstd", "kafka.cleanup.policy": "compact", "key": "token:3", "partitions": "2"}
-    assert options(node, name) == KEPT | expected
+    assert options(node, name) == expected
     kafka.alter(name, cleanup_policy=" ")  # The server trims this to an empty list.
     until(lambda: kafka.config(name)["cleanup.policy"] == "")
     assert node.info(name)["config"]["max_age"] == 0
 
 
 def test_apply_removes_the_kept_options_that_its_metadata_lacks(node, name, tmp_path):
-    node.create(name, metadata=keys(compression="s2", **KEPT))
-    node.api(**worker(name, metadata=keys(nak_delay_frees_slot="true", **KEPT)))
+    node.create(name, metadata=keys(compression="s2"))
+    node.api(**worker(name, metadata=keys(nak_delay_frees_slot="true")))
 
     def apply(**settings):
         file = tmp_path / "streams.yaml"
@@ -209,34 +196,24 @@ def test_apply_removes_the_kept_options_that_its_metadata_lacks(node, name, tmp_
         node.levee("apply", "-f", file)
         return options(node, name), options(node, name, "C")
 
-    assert apply(description="new") == (KEPT | {"compression": "s2"}, KEPT | {"nak_delay_frees_slot": "true"})
-    assert apply(metadata=keys(**KEPT)) == (KEPT, KEPT)
+    assert apply(description="new") == ({"compression": "s2"}, {"nak_delay_frees_slot": "true"})
     assert apply(metadata={}) == ({}, {})
 
 
-def test_a_dropped_protection_is_reported_with_the_command_that_brings_it_back(servers):
-    (node,) = servers.start(top="authorization { users [{ user: shop, password: pw }] }, no_auth_user: shop")
-    node.create("DEAD", metadata=keys(compression="s2"))
-    node.create("$S", metadata=keys(republish="Confirmed", compression="s2"))
-    node.create("MEANT", metadata=keys(republish="confirmed"))
-    node.create("P", metadata=keys(partitions="2"))
-    node.api(**worker("P", metadata=keys(dead_letter="DEAD.it's")))
+def test_an_update_removes_omitted_options_only_where_someone_asked_for_that(node, name):
+    node.create(name, metadata=keys(compression="s2"))
+    node.api(**worker(name, metadata=keys(max_deliver="3")))
 
-    for stream in "DEAD", "$S", "MEANT":
-        node.update(stream, metadata={})
-    node.api(**worker("P"))
+    def start_application():
+        node.api(f"STREAM.UPDATE.{name}", **own(name))
+        node.api(**worker(name))
+        return options(node, name), options(node, name, "C")
 
-    logged = "stream '$G > DEAD': an update by user \"shop\" at 127.0.0.1 dropped levee.compression;"
-    until(lambda: logged in node.log.read_text())
-    until(lambda: len(warnings(node)) == 3)
-    node.levee("option", "unset", "MEANT", "republish")
-    until(lambda: len(warnings(node)) == 2)
-    for command in re.findall("`levee (option .*)`", node.levee("status")):
-        node.levee(*shlex.split(command))
-
-    assert options(node, "$S") == KEPT | {"republish": "confirmed", "compression": "s2"}
-    assert options(node, "P", "C") == KEPT | {"dead_letter": "DEAD.it's"}
-    until(lambda: warnings(node) == [])
+    assert start_application() == ({"compression": "s2"}, {"max_deliver": "3"})
+    for flags in [], ["--consumer", "C"]:
+        node.levee("option", "set", name, *flags, "keep_options=false")
+    assert options(node, name) == {"compression": "s2", "keep_options": "false"}
+    assert start_application() == ({"keep_options": "false"},) * 2
 
 
 @pytest.mark.slow
@@ -248,7 +225,7 @@ def test_options_are_kept_after_a_switchover_and_a_restore(servers, backup, caps
     site(west, "protect", *FROM_EAST)
     east.levee("option", "set", "S", "sync_site=west", "compression=s2")
     east.levee("option", "set", "S", "--consumer", "C", "dead_letter=DEAD.c")
-    until(lambda: "keep_options" in options(west, "S"))
+    until(lambda: "compression" in options(west, "S"))
     west.levee("option", "set", "S", "compression=zstd", expect=1)
     assert "change them in site east" in capsys.readouterr().out
     west.levee("option", "set", "S", "leader_tags=a")
@@ -258,11 +235,11 @@ def test_options_are_kept_after_a_switchover_and_a_restore(servers, backup, caps
         west.create("S")
         west.api("STREAM.UPDATE.S", **own("S"))
         west.api(**worker("S"))
-        assert options(west, "S", "C") == KEPT | {"dead_letter": "DEAD.c"}
+        assert options(west, "S", "C") == {"dead_letter": "DEAD.c"}
         return options(west, "S")
 
     site(west, "switchover", *FROM_EAST)
-    kept = KEPT | {"compression": "s2", "leader_tags": "a"}
+    kept = {"compression": "s2", "leader_tags": "a"}
     assert start_application() == kept | {"sync_site": "east"}
 
     west.levee("option", "unset", "S", "sync_site")
@@ -272,13 +249,47 @@ def test_options_are_kept_after_a_switchover_and_a_restore(servers, backup, caps
     assert start_application() == kept
 
 
-def test_a_standby_that_an_update_promotes_keeps_its_options_but_not_its_role(servers):
+def test_no_update_ends_the_role_of_a_standby(servers):
     east, west = servers.start_sites()
-    east.create("S", metadata=keys(compression="s2", **KEPT))
-    east.create("P", metadata=keys(partitions="2", **KEPT))
+    east.create("S")
+    east.create("P", metadata=keys(partitions="2"))
     site(west, "protect", *FROM_EAST)
+    mirror = west.info("S")["config"]
+    mirror["metadata"]["levee.standby"] = "false"
 
-    west.api("STREAM.UPDATE.S", **own("S"))
+    for config in own("S"), own("P"), mirror:
+        assert "standby" in west.refusal(f"STREAM.UPDATE.{config['name']}", **config)["description"]
 
-    assert options(west, "S") == KEPT | {"compression": "s2"}
-    assert "standby" in west.refusal("STREAM.UPDATE.P", **own("P"))["description"]
+    assert options(west, "S") == {"standby": "true"}
+    assert east.publish("S.a")["seq"] == 1
+
+
+def test_a_rejoin_with_a_selection_brings_zero_loss_mode_back(servers):
+    east, west = servers.start_sites()
+    east.create("S")
+    site(west, "protect", *FROM_EAST)
+    east.levee("option", "set", "S", "sync_site=west")
+    east.publish("S.a")
+    site(west, "promote", *FROM_EAST)
+    assert options(west, "S") == {}
+
+    site(east, "rejoin", "--stream", "S", "--yes")
+
+    assert options(west, "S") == {"sync_site": "east"}
+
+
+def test_a_rejoin_brings_zero_loss_mode_back_after_a_restore(servers, backup):
+    east, west = servers.start_sites()
+    east.create("S")
+    site(west, "protect", *FROM_EAST)
+    east.levee("option", "set", "S", "sync_site=west")
+    east.publish("S.a")
+    backup(east, "create")
+    east.publish("S.a")
+    backup(east, "restore", "--overwrite", "--yes")
+    east.api("STREAM.UPDATE.S", **own("S"))
+    assert "sync_site" not in options(east, "S")
+
+    site(west, "rejoin", *FROM_EAST)
+
+    assert options(east, "S") == {"sync_site": "west"}

@@ -203,10 +203,10 @@ def test_a_restore_gives_the_count_of_its_time(servers, backup):
     assert json.loads(backup(node, "create", "--json"))["streams"] == 1
 
     for time, count, rounds in zip(times, [None, 2, 3], [2, 3, 4], strict=True):
-        assert restore("--until", time, "--stream", "S", "--overwrite") == ("S", count, rounds)
+        assert restore("--until", time, "--stream", "S", "--overwrite", "--yes") == ("S", count, rounds)
         assert node.names() == (parts(count) if count else ["S"])
         assert fill(node, b"new").total() == len(KEYS)
-    assert restore("--overwrite") == ("S", 5, 5)
+    assert restore("--overwrite", "--yes") == ("S", 5, 5)
     work(node, each(b"last"))
 
     # A single partition joins the stream as that is now.
@@ -219,7 +219,7 @@ def test_a_restore_gives_the_count_of_its_time(servers, backup):
 
     assert restore("--stream", "S", "--as", "COPY") == ("COPY", 5, 5)
     assert node.publish("COPY")["stream"] in parts(5, "COPY")
-    assert restore("--backup", plain, "--overwrite") == ("S", None, 1)
+    assert restore("--backup", plain, "--overwrite", "--yes") == ("S", None, 1)
     assert "exists without partitions" in backup(node, "restore", expect=3)
     assert json.loads(backup(node, "create", "--json", "--exclude", "COPY"))["messages"] == len(KEYS)
 

@@ -170,7 +170,7 @@ def test_a_dry_run_predicts_what_the_real_run_does(alone, name, capsys):
     kept = sum(min(alone.count(part), 9) for part in alone.names(name))
 
     assert f"would remove {30 - kept} of 30" in apply(alone, name, {"max_msgs": 9}, "--dry-run")
-    apply(alone, name, {"max_msgs": 9})
+    apply(alone, name, {"max_msgs": 9}, "--yes")
 
     assert alone.count(name) == kept
     for metadata, reason in [(split(2), "can only grow"), (split(key="token:1"), "can not change")]:
@@ -188,7 +188,7 @@ def test_commands_take_the_name_of_the_stream(alone, name):
     scrubbed = json.loads(alone.levee("scrub", name, "--json"))
     skipped = json.loads(alone.levee("skip", name, "--dry-run", "--json"))
     alone.levee("redrive", name, "--first", "2", expect=1)
-    redriven = alone.levee("redrive", name)
+    redriven = alone.levee("redrive", name, "--republish")
 
     assert [server["requested"]["replicas_verified"] for server in scrubbed["servers"]] == [3]
     assert list(skipped["partitions"]) == alone.names(name)
@@ -205,7 +205,7 @@ def test_a_purge_and_a_redrive_cover_the_reachable_partitions_and_name_the_other
     homes = {name: node.leader(name, cluster) for name in node.names("logs")}
     next(home for home in homes.values() if home is not node).kill()
 
-    summary, complaint = node.levee("redrive", "logs", expect=1), capsys.readouterr().out
+    summary, complaint = node.levee("redrive", "logs", "--republish", expect=1), capsys.readouterr().out
     description = node.refusal("STREAM.PURGE.logs")["description"]
 
     assert f"{sum(home.running for home in homes.values())} skipped" in summary, complaint

@@ -272,7 +272,7 @@ def test_apply_creates_and_grows_what_export_carries_to_another_server(servers, 
     for count in (2, 3):
         file = json.dumps({"streams": {name: {"subjects": [f"{name}.>"], "metadata": split(count)}}})
         assert "would be" in first.levee("apply", "-f", "-", "--dry-run", stdin=file)
-        first.levee("apply", "-f", "-", stdin=file)
+        first.levee("apply", "-f", "-", "--yes", stdin=file)
         assert first.names() == parts(name, count)
     assert "unchanged" in first.levee("apply", "-f", "-", stdin=file)
     first.api(f"CONSUMER.CREATE.{name}~1.c", stream_name=f"{name}~1", config={"durable_name": "c"})

@@ -3,8 +3,9 @@
 import json
 from datetime import datetime
 
+import pytest
 from support.brokers import until
-from support.harness import STRUCTURED, event
+from support.harness import STRUCTURED, TIMEOUT, event
 from support.kafka_clients import refused, values
 from support.kafka_nodes import http
 from support.mqtt_clients import V5, Nats, Paho
@@ -113,6 +114,18 @@ def test_a_work_queue_is_a_topic_whose_records_choose_their_subject(kafka, node,
         f"{name}._._",
         f"{name}._._",
     ]
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+@pytest.mark.parametrize("retention", ["interest", "workqueue"])
+def test_a_group_is_refused_where_acknowledgments_remove_records(kafka, node, name, retention, protocol):
+    node.create(name, retention=retention)
+
+    with kafka.consumer(name, group_protocol=protocol) as consumer:
+        consumer.subscribe([name])
+        refusal = consumer.poll(TIMEOUT).error()
+
+    assert "Policy violation" in refusal.str()
 
 
 def test_core_and_mqtt_subscribers_on_another_server_get_records(cluster, kafka, name):

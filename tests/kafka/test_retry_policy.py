@@ -7,9 +7,9 @@ import pytest
 from nats.errors import NoRespondersError
 from support.brokers import Brokers, until
 from support.harness import TIMEOUT
-from support.kafka_nodes import Node
+from support.kafka_nodes import Node, http
 from support.sites import site
-from test_options import FROM_EAST, keys, options, own, warnings, worker
+from test_options import FROM_EAST, keys, options, own, worker
 
 USERS = """no_auth_user: admin, authorization { users [
   { user: admin, password: pw }
@@ -64,7 +64,7 @@ def test_a_policy_holds_for_a_consumer_that_is_declared_and_created_again(node, 
     until(lambda: node.count(dead) == 3)
 
 
-@pytest.mark.parametrize("flags", [[], ["--failed-consumer"]])
+@pytest.mark.parametrize("flags", [[], ["--republish"]])
 def test_a_dry_run_of_a_redrive_works_for_a_user_who_is_denied_its_checks(servers, flags):
     node = servers.start(top=USERS)[0]
     node.create("DEAD")
@@ -89,6 +89,11 @@ def test_a_new_default_ends_a_job_that_waits_at_an_idle_consumer(node, name):
     assert "Levee-Dead-Deliveries: 3" in node.message(f"dead{name}", 1)[1]
 
 
+def problem_kinds(node):
+    with http(node.monitoring, "/problemz") as response:
+        return [one["kind"] for one in json.load(response)["problems"]]
+
+
 def test_a_dead_letter_outlasts_the_default_that_named_its_subject(servers):
     (node,) = servers.start()
     node.create("S", retention="workqueue", metadata=defaults(dead_letter="MISSING.c"))
@@ -97,7 +102,7 @@ def test_a_dead_letter_outlasts_the_default_that_named_its_subject(servers):
 
     node.levee("option", "unset", "S", "consumer.dead_letter")
     node.restart()
-    until(lambda: warnings(node, "dead_letters_waiting"))
+    until(lambda: "dead_letters_waiting" in problem_kinds(node))
     node.api(**worker("S"))
 
     node.create("DEAD")

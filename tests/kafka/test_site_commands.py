@@ -11,7 +11,7 @@ from support import sites
 from support.brokers import until
 from support.kafka_nodes import Node
 from support.sites import site
-from test_moved_clients import FROM_EAST, FROM_WEST, MOVE, is_writable, login, moved_to, operate
+from test_moved_clients import FROM_EAST, MOVE, is_writable, login, moved_to, operate
 
 SYSTEM = ("--user", "sys", "--password", "pw")
 LINKED = ("shop", "empty", "plain")
@@ -115,7 +115,6 @@ def test_protection_keeps_an_update_from_promoting_and_refuses_the_wrong_site(se
 
     update = operate(west, "STREAM.UPDATE.orders", name="orders", subjects=["orders.>"])
     assert "no update ends this role" in update["error"]["description"]
-    assert "promote_by_update" not in site(west, "drill")
     assert "the clients belong to east" in site(east, "protect", "--yes", expect=1)
     for command in ("switchover", "promote"):
         assert "in the site that is to take over" in site(east, command, "--yes", expect=1)
@@ -236,7 +235,7 @@ def test_the_suggested_fail_back_and_a_released_one_bring_the_clients_along(two_
     site(west, "promote", *FROM_EAST, MOVE)
     come_back(east)
 
-    suggested = site(east, "rejoin", *FROM_WEST).rpartition("levee site ")[2].split()
+    suggested = site(east, "rejoin", "--from", "west", "--all", "--yes").rpartition("levee site ")[2].split()
     site(east, *suggested, "--yes")
 
     assert (suggested, login(east), login(west)) == (["switchover"], "PONG", moved_to("east"))
@@ -247,11 +246,11 @@ def test_the_suggested_fail_back_and_a_released_one_bring_the_clients_along(two_
     assert (login(east), login(west)) == (moved_to("west"), "PONG"), "a client was connected to east"
 
 
-def test_a_promotion_with_a_selection_admits_the_clients_and_leaves_no_gap(two_sites):
+def test_a_promotion_with_a_selection_admits_the_clients_and_can_leave_no_gap(two_sites):
     east, west = two_sites
     east.kill()
 
-    assert "west admits clients again, and so does east" in site(west, "promote", *FROM_EAST)
+    assert "west admits clients again, and so does east" in site(west, "promote", *FROM_EAST, "--no-gap")
 
     assert west.publish("orders.new")["seq"] == 1
 

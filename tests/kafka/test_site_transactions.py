@@ -15,7 +15,7 @@ from support.kafka_nodes import run
 from support.sites import site
 
 GROUPS = "$KAFKA_groups"
-FROM_EAST = ("--from", "east", "--all", "--yes")
+FROM_EAST = ("--from", "east", "--all", "--keep-clients", "--yes")
 
 
 class Transaction:
@@ -105,9 +105,6 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     kept.write(b"kept 2").consumed(1)
     catch_up(east, west)
     assert committed(west) == both(b"early")
-    mirror = west.info("audit")["config"]
-    mirror["metadata"]["levee.standby"] = ""
-    assert "transaction" in west.refusal("STREAM.UPDATE.audit", **mirror)["description"]
 
     refusal = site(west, "switchover", "--from", "east", "--stream", "orders", "--yes", expect=None)
     assert f"are decided in {GROUPS}" in refusal and state(east, "orders~0")["role"] == "origin"
@@ -126,7 +123,7 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     unfinished = Transaction(west, "unfinished").write(b"unfinished")
     Transaction(west, "last").write(b"last").write(b"last", "audit", [0]).consumed(2).commit()
     west.kill()
-    report = site(east, "promote", "--from", "west", "--all", "--yes")
+    report = site(east, "promote", "--from", "west", "--all", "--keep-clients", "--yes")
     redirect_clients(west, east)
     unfinished.commit()
 
@@ -160,11 +157,11 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
     assert committed(west) == both(b"early", b"behind", b"again")
 
     east.restart()
-    report = site(east, "rejoin", "--from", "west", "--all", "--yes")
+    report = site(east, "rejoin", "--from", "west", "--all", "--keep-clients", "--yes")
     assert "orders~0: west may have aborted" in report and "orders~1: west may have aborted" not in report
     until(lambda: committed(east) == committed(west))
     until(lambda: stored(east, "orders~0_DIVERGED_1") == [b"behind", b"late", b"diverged"])
-    site(east, "switchover", "--from", "west", "--all", "--yes")
+    site(east, "switchover", "--from", "west", "--all", "--keep-clients", "--yes")
     site(west, "switchover", *FROM_EAST)
 
 
@@ -196,7 +193,7 @@ def test_a_copy_keeps_a_commit_that_the_origin_has_lost_although_no_message_foll
         backup(east, "create")
         late.commit()
         catch_up(east, west)
-        backup(east, "restore", "--stream", "orders", "--overwrite")
+        backup(east, "restore", "--stream", "orders", "--overwrite", "--yes")
     else:
         older = servers.directory / "older"
         east.kill()
@@ -298,9 +295,9 @@ def test_a_redrive_does_not_report_success_behind_an_open_transaction(servers):
     slow = Transaction(node, "slow").write(b"slow", partitions=[0])
     node.publish("kafka.orders", b"job", {"Levee-Dead-Subject": "jobs.new"})
 
-    node.levee("redrive", "orders", expect=1)
+    node.levee("redrive", "orders", "--republish", expect=1)
     slow.abort()
-    node.levee("redrive", "orders")
+    node.levee("redrive", "orders", "--republish")
 
     assert node.count("jobs") == 1
 
@@ -319,17 +316,17 @@ def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup,
     undecided = Transaction(node, "undecided").write(b"undecided", partitions=[0])
     backup(node, "create")
 
-    report = backup(node, "restore", "--stream", "orders", "--overwrite")
+    report = backup(node, "restore", "--stream", "orders", "--overwrite", "--yes")
     assert 'aborts 1 record of "undecided"' in report
     with pytest.raises(KafkaException):
         undecided.commit()
     assert committed(node) == [b"quick", b"slow 1", b"slow 2"]
 
-    report = backup(node, "restore", "--stream", "orders", "--overwrite", "--until", moment)
+    report = backup(node, "restore", "--stream", "orders", "--overwrite", "--yes", "--until", moment)
     assert "open at that time is torn" in report
     assert committed(node) == [b"quick", b"slow 1", b"slow 2"]
 
-    report = backup(node, "restore", "--overwrite", "--backup", first)
+    report = backup(node, "restore", "--overwrite", "--yes", "--backup", first)
     assert 'aborts 2 records of "slow", "dropped"' in report and "only some of its partitions" in report
     assert committed(node) == [b"quick"]
 
@@ -355,7 +352,7 @@ def test_after_a_promotion_readers_have_time_to_get_what_exceeds_a_size_limit(se
         catch_up(east, west)
     east.kill()
 
-    site(west, "promote", *FROM_EAST)
+    site(west, "promote", *FROM_EAST, "--no-gap")
 
     until(lambda: "stable_seq" not in west.info("orders"))
     assert stored(west, "orders") == [b"first"] * commits + [b"behind"] * 5

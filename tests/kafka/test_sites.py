@@ -9,7 +9,7 @@ from support.sites import site
 from wire import Wire, batch, leader, records
 
 GROUPS = "$KAFKA_groups"
-FROM_EAST = ("--from", "east", "--all", "--yes")
+FROM_EAST = ("--from", "east", "--all", "--keep-clients", "--yes")
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_a_group_and_a_producer_continue_after_a_promotion(two_sites):
     assert wire.produce("retried", batch(b"refused"))[0][0] != 0
 
     east.kill()
-    site(west, "promote", *FROM_EAST)
+    site(west, "promote", *FROM_EAST, "--no-gap")
 
     after = wire.topic("shop.paid")
     assert (wire.metadata("shop.paid").cluster_id, after.topic_id) == ("shop", before.topic_id)
@@ -105,7 +105,7 @@ def test_groups_fetches_and_backups_cross_the_gap_of_a_promotion(two_sites, back
     catch_up(east, west, east.names())
     east.kill()
 
-    site(west, "promote", *FROM_EAST, "--leave-gap")
+    site(west, "promote", *FROM_EAST)
 
     assert rows(standby.read("orders")) == rows(sent)
     backup(west, "create")
@@ -115,7 +115,7 @@ def test_groups_fetches_and_backups_cross_the_gap_of_a_promotion(two_sites, back
     until(lambda: west.samples("levee_kafka_group_lag", group="billing") == [16])
     assert rows(first + standby.consume("billing", "orders", 16)) == rows(sent + new)
     backup(west, "create")
-    backup(west, "restore", "--stream", "orders", "--overwrite")
+    backup(west, "restore", "--stream", "orders", "--overwrite", "--yes")
     assert rows(standby.read("orders")) == rows(sent + new)
 
 
@@ -131,7 +131,7 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
     site(west, "protect", *FROM_EAST)
     catch_up(east, west, ["orders", GROUPS])
     # The topic's standby has diverged after this, while that of the groups goes on.
-    backup(east, "restore", "--stream", "orders", "--overwrite", gap)
+    backup(east, "restore", "--stream", "orders", "--overwrite", "--yes", gap)
     active.produce("orders", pairs(10, 100))
     active.consume("billing", "orders", 10)
     catch_up(east, west, [GROUPS])
@@ -158,7 +158,7 @@ def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_o
     sent += standby.produce("orders", pairs(20, 200))
     west.kill()
     east.restart()
-    backup(east, "restore", "--overwrite", gap)
+    backup(east, "restore", "--overwrite", "--yes", gap)
     sent += Kafka([east]).produce("orders", pairs(5, 100))
     east.create("copy", subjects=[], sources=[{"name": "orders"}])
     until(lambda: east.count("copy") == 15)
@@ -214,7 +214,7 @@ def test_a_batch_whose_records_are_gone_is_known_after_a_switchover_and_a_restor
     site(west, "switchover", *FROM_EAST)
     assert Wire(west).produce("jobs", done) == [(0, 0)]
     backup(west, "create")
-    backup(west, "restore", "--stream", "jobs", "--overwrite", "--no-gap")
+    backup(west, "restore", "--stream", "jobs", "--overwrite", "--yes", "--no-gap")
 
     assert [Wire(west).produce("jobs", one) for one in (done, following)] == [[(0, 0)], [(0, 2)]]
 
@@ -232,7 +232,7 @@ def test_a_running_idempotent_producer_outlives_a_restore_that_loses_its_batches
     send(b"kept")
     backup(node, "create")
     send(b"lost")
-    backup(node, "restore", "--stream", "orders", "--overwrite")
+    backup(node, "restore", "--stream", "orders", "--overwrite", "--yes")
     send(b"new")
     send(b"newer")
 

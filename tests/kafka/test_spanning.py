@@ -376,8 +376,8 @@ def test_a_consumer_and_a_source_come_through_a_backup_and_a_promotion(servers, 
     acked = drain(east, name, 15)
     until(lambda: east.count(f"{name}-copy") == len(sent))
     backup(east, "create")
-    site(west, "protect", "--from", "east", "--all", "--yes")
-    site(west, "switchover", "--from", "east", "--all", "--yes")
+    site(west, "protect", "--from", "east", "--all", "--keep-clients", "--yes")
+    site(west, "switchover", "--from", "east", "--all", "--keep-clients", "--yes")
     (restored,) = servers.start()
     backup(restored, "restore")
 

@@ -6,7 +6,7 @@ use async_nats::jetstream::{self, kv, object_store};
 use async_nats::{Client, ConnectOptions};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::archive::{backup, restore};
-use levee_tests::client::{api, api_ok, interest_spread, take_within};
+use levee_tests::client::{api_ok, interest_spread, take_within};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -141,60 +141,14 @@ async fn an_account_without_jetstream_uses_its_default_domain() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_leaf_that_points_at_its_hub_runs_jetstream_only_while_it_has_streams() -> Result<()> {
+async fn a_leaf_without_the_block_shares_the_jetstream_of_its_hub() -> Result<()> {
     let hub = Side::start("hub", Levee(1), Options::extra(SHARED)).await?;
-    let mut leaf = without_block(&hub, None, "# nothing").await?;
-    let client = start(&mut leaf, &hub).await?;
-    api_ok(&client, "STREAM.CREATE.OWN", &json!({ "name": "OWN", "storage": "memory" })).await?;
-    leaf.kill(0)?;
-
-    leaf.reword(0, &[("# nothing", DEFAULT_DOMAIN)])?;
-    leaf.start(0)?;
-    ensure!(!leaf.ended(0).await?.success());
-    leaf.node(0).logs("the refusal", PATIENCE, "it may have streams.*write `jetstream: disabled`").await?;
-
-    leaf.reword(0, &[(DEFAULT_DOMAIN, SHARED)])?;
-    let client = start(&mut leaf, &hub).await?;
-    ensure!(leaf.node(0).monitoring("/problemz").await?.to_string().contains("jetstream_by_default"));
-    leaf.reload(0, &[], "Reloaded server configuration").await?;
-    // Both sides respond.
-    api(&client, "STREAM.DELETE.OWN", &Value::Null).await?;
-    wait_until("the stream is deleted", PATIENCE, async || {
-        Ok((leaf.node(0).monitoring("/jsz").await?["streams"] == 0).then_some(()))
-    })
-    .await?;
-    leaf.stop(0).await?;
+    let mut leaf = without_block(&hub, None, SHARED).await?;
 
     let client = start(&mut leaf, &hub).await?;
+
     ensure!(!client.server_info().jetstream);
-    ensure!(!leaf.node(0).monitoring("/problemz").await?.to_string().contains("jetstream_by_default"));
-    leaf.reload(0, &[], "Reloaded server configuration").await?;
-    use_a_bucket(&client, &hub).await?;
-
-    leaf.reload(0, &[(SHARED, "# nothing")], "will run a JetStream of its own after its next start").await?;
-    leaf.stop(0).await?;
-    ensure!(start(&mut leaf, &hub).await?.server_info().jetstream);
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_member_with_an_empty_store_runs_jetstream_unless_its_file_rules_that_out() -> Result<()> {
-    let hub = Side::start("hub", Levee(1), Options::default()).await?;
-    for (lines, runs) in [(SHARED, true), (DEFAULT_DOMAIN, false)] {
-        let extra =
-            format!("leafnodes {{ {} }}\n{lines}", Options::remote(&hub.urls("nats://"), "").leafnodes);
-        let mut leaves = Cluster::with(Setup { nodes: 3, started: 0, extra, ..Setup::steady() }).await?;
-        for index in 0..3 {
-            leaves.remove_jetstream_block(index)?;
-        }
-        leaves.start(1)?;
-        leaves.start(2)?;
-
-        let client = start(&mut leaves, &hub).await?;
-
-        ensure!(client.server_info().jetstream == runs, "{lines}");
-    }
-    Ok(())
+    use_a_bucket(&client, &hub).await
 }
 
 #[tokio::test]

@@ -94,7 +94,7 @@ pub(crate) async fn relayed(hub: Kind, leaf: Kind) -> Result<(Side, Side, Relay)
 }
 
 /// Publishes [`COUNT`] messages, and cuts the link when a quarter of them has crossed to `COPY`.
-async fn publish_through_a_cut(relay: &Relay, (from, to): (&Side, &Side), subject: &str) -> Result<()> {
+async fn publish_through_a_cut(relay: &Relay, from: &Side, to: &Side, subject: &str) -> Result<()> {
     relay.cut_after(COUNT * PAYLOAD_BYTES as u64 / 4);
     publish(from, subject, COUNT, PAYLOAD_BYTES).await?;
     wait_until("the link is cut", PATIENCE, async || Ok(relay.is_cut().then_some(()))).await?;
@@ -117,7 +117,7 @@ async fn mirrors_survive_a_cut(hub: Kind, leaf: Kind) -> Result<()> {
         create(to, json!({ "name": "COPY", "mirror": origin(from, "ORIGIN") })).await?;
         has(to, "COPY", 8).await?;
 
-        publish_through_a_cut(&relay, (from, to), &format!("{}.during", from.name)).await?;
+        publish_through_a_cut(&relay, from, to, &format!("{}.during", from.name)).await?;
 
         has(to, "COPY", 8 + COUNT).await?;
         let info = api_ok(from.client(), "CONSUMER.NAMES.ORIGIN", &Value::Null).await?;
@@ -165,7 +165,7 @@ async fn sources_drain_work_queues_across_a_cut_and_lose_nothing() -> Result<()>
         create(to, json!({ "name": "COPY", "sources": [origin(from, "JOBS")] })).await?;
         has(to, "COPY", 1).await?;
 
-        publish_through_a_cut(&relay, (from, to), &subject).await?;
+        publish_through_a_cut(&relay, from, to, &subject).await?;
 
         has(to, "COPY", 1 + COUNT).await?;
         has(from, "JOBS", 0).await?;

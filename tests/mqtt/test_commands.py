@@ -68,7 +68,7 @@ def test_sessions_get_the_messages_to_which_a_restore_gives_their_sequences(star
     clients["resumed"].send(DISCONNECT)
     assert clients["resumed"].read() is None
 
-    levee_backup(node, tmp_path, "restore", "--stream", "$MQTT_messages", "--overwrite", gap)
+    levee_backup(node, tmp_path, "restore", "--stream", "$MQTT_messages", "--overwrite", "--yes", gap)
     publish(b"new")
 
     clients["resumed"] = Raw.connected(node.mqtt, "resumed", flags=0)

@@ -194,7 +194,10 @@ def test_each_cluster_of_a_super_cluster_keeps_the_messages_for_its_own_sessions
     ports = {"east": free_port(), "west": free_port()}
     remotes = ", ".join(f"{{ name: {name}, url: 'nats://127.0.0.1:{port}' }}" for name, port in ports.items())
     east, west = (
-        start(top=f"gateway {{ name: {name}, listen: '127.0.0.1:{port}', gateways: [{remotes}] }}")[0]
+        start(
+            top=f"gateway {{ name: {name}, listen: '127.0.0.1:{port}', gateways: [{remotes}] }}",
+            jetstream=f"domain: {name}",
+        )[0]
         for name, port in ports.items()
     )
     clients = [paho(node.mqtt, V5, "same", expiry=60) for node in (east, west)]

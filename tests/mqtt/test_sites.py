@@ -23,7 +23,7 @@ from support.mqtt_clients import (
 from support.sites import site
 
 STREAMS = ["$MQTT_messages", "$MQTT_retained", "$MQTT_sessions"]
-FROM_EAST, FROM_WEST = (("--from", name, "--all", "--yes") for name in ("east", "west"))
+FROM_EAST, FROM_WEST = (("--from", name, "--all", "--keep-clients", "--yes") for name in ("east", "west"))
 USE_ANOTHER_SERVER = 0x9C
 PERSISTENT = {"flags": 0}
 

@@ -2,9 +2,29 @@
 //! it, give the same responses as the first release, and keep working on it. `old_store/make.py` wrote the
 //! store and recorded the responses.
 
+/// Makes a test of `$check(test, aged)` for the store of each release after the first.
+macro_rules! for_later_stores {
+    ($check:ident) => {
+        for_later_stores!($check: second, third, fourth, fifth, sixth, seventh);
+    };
+    ($check:ident: $($store:ident),+) => {
+        mod $check {
+            $(#[tokio::test]
+            async fn $store() -> anyhow::Result<()> {
+                let (test, store) = (concat!(module_path!(), "::", stringify!($store)), stringify!($store));
+                let aged = crate::old_store::sixth::unpack_with_depot(test, store, time::Duration::ZERO).await?;
+                let Some(aged) = aged else { return Ok(()) };
+                super::$check(test, aged).await
+            })+
+        }
+    };
+}
+
 mod clusters;
+mod export;
 mod fifth;
 mod fourth;
+mod full_disk;
 mod second;
 mod seventh;
 mod sixth;
@@ -15,11 +35,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::{Cluster, Node, Setup};
 use levee_tests::raw::Raw;
-use levee_tests::upgrade::{LATEST_FORMAT, LATEST_LEVEL};
+use levee_tests::upgrade::LATEST_LEVEL;
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{skip, upgrade};
+use levee_tests::{release, skip, upgrade};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
@@ -28,62 +48,58 @@ const ANSWERS: &str = include_str!("old_store/answers.json");
 pub(crate) const ACCOUNTS: &str = include_str!("old_store/accounts.conf");
 /// Longer strings are recorded as a length and a checksum.
 const TEXT_MAX: usize = 1024;
+const MESSAGE_GET: &str = "$JS.API.STREAM.MSG.GET.";
 
 #[tokio::test]
 async fn a_store_of_the_first_release_opens_whole_and_keeps_working() -> Result<()> {
     let Some(mut cluster) = start_on_old_store("a_store_of_the_first_release_opens_whole").await? else {
         return Ok(());
     };
-    let steps: Vec<Value> = serde_json::from_str(ANSWERS)?;
-    let first_write = steps.iter().position(|step| step["repeat"] == false).context("no writes")?;
 
-    replay(&cluster, &steps[..first_write]).await?;
+    replay(&cluster, &first_reads()?).await?;
     read_object(&cluster).await?;
 
     // Repeat, from the checkpoints that this build wrote over the old ones.
     cluster.stop(0).await?;
     cluster.start(0)?;
     cluster.answers(0).await?;
-    replay(&cluster, &steps).await?;
+    replay(&cluster, &serde_json::from_str::<Vec<Value>>(ANSWERS)?).await?;
 
-    assert_eq!(
-        store_format(&cluster)?,
-        "levee store format 2\n",
-        "the first release must still be able to open it"
-    );
-    Ok(())
+    has_level(cluster.node(0), release::LEVEL).await
 }
 
 #[tokio::test]
-async fn a_store_of_the_first_release_keeps_its_level_until_the_upgrade_is_finalized() -> Result<()> {
-    let Some(mut cluster) = start_on_old_store("a_store_of_the_first_release_keeps_its_level").await? else {
+async fn a_store_of_the_first_release_is_whole_after_the_upgrade_is_finalized() -> Result<()> {
+    let Some(mut cluster) = start_on_old_store("a_store_of_the_first_release_is_whole_after").await? else {
         return Ok(());
     };
-    let url = format!("nats://operator:operator@{}", cluster.node(0).address());
-    ensure!(upgrade::status(&url).await?["level"] == 1);
 
-    let printed = upgrade::run(&url, &["finalize"]).await?;
+    upgrade::finalize(&operator_url(cluster.node(0))).await?;
 
-    ensure!(printed.contains(&format!("raised from 1 to {LATEST_LEVEL}")), "{printed}");
-    assert_eq!(store_format(&cluster)?, format!("levee store format {LATEST_FORMAT}\n"));
     cluster.kill(0)?;
     cluster.start(0)?;
     cluster.answers(0).await?;
-    ensure!(upgrade::status(&url).await?["level"] == LATEST_LEVEL);
+    has_level(cluster.node(0), LATEST_LEVEL).await?;
     replay(&cluster, &serde_json::from_str::<Vec<Value>>(ANSWERS)?).await
 }
 
 /// A server that runs on a copy of the store. `None` if the server under test is not Levee.
 async fn start_on_old_store(test: &str) -> Result<Option<Cluster>> {
+    let Some(mut cluster) = unpack_first(test).await? else { return Ok(None) };
+    cluster.start(0)?;
+    cluster.answers(0).await?;
+    Ok(Some(cluster))
+}
+
+/// Like [`start_on_old_store`], without starting the server.
+async fn unpack_first(test: &str) -> Result<Option<Cluster>> {
     let extra = accounts_with_operator();
-    let mut cluster = Cluster::with(Setup { started: 0, extra, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { started: 0, extra, ..Setup::default() }).await?;
     if !cluster.program().is_levee() {
         skip::not_claimed(test, "a store of Levee");
         return Ok(None);
     }
     unpack(cluster.node(0).store())?;
-    cluster.start(0)?;
-    cluster.answers(0).await?;
     Ok(Some(cluster))
 }
 
@@ -93,8 +109,31 @@ fn accounts_with_operator() -> String {
     ACCOUNTS.replace("accounts {", operator) + "system_account: OPS\n"
 }
 
-fn store_format(cluster: &Cluster) -> Result<String> {
-    Ok(std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?)
+fn operator_url(node: &Node) -> String {
+    format!("nats://operator:operator@{}", node.address())
+}
+
+/// Waits until a server has this feature level, and its store the format of that level.
+async fn has_level(node: &Node, level: u64) -> Result<()> {
+    wait_until(&format!("{} is at feature level {level}", node.name()), PATIENCE, async || {
+        let status = upgrade::status(&operator_url(node)).await?;
+        let format = std::fs::read_to_string(node.store().join("jetstream/format"))?;
+        let expected = format!("levee store format {}\n", level + 1);
+        ensure!(status["level"] == level && format == expected, "{format}{status}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+/// The recorded requests before the first write.
+fn first_reads() -> Result<Vec<Value>> {
+    let steps: Vec<Value> = serde_json::from_str(ANSWERS)?;
+    Ok(steps.into_iter().take_while(|step| step["repeat"] == true).collect())
+}
+
+/// The recorded requests that got a stored message.
+fn message_reads(steps: &[Value]) -> Vec<Value> {
+    steps.iter().filter(|step| step["answer"]["body"]["message"].is_object()).cloned().collect()
 }
 
 pub(crate) fn unpack(store: &Path) -> Result<()> {

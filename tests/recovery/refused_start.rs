@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::Cluster;
 use levee_tests::disk::{files, flip};
 use levee_tests::raw::Raw;
 use levee_tests::skip;
@@ -88,34 +88,4 @@ async fn a_port_in_use_is_found_before_the_store_is_written() -> Result<()> {
     let _taken = tokio::net::TcpListener::bind(cluster.node(0).address()).await?;
 
     assert_refused_unchanged(&mut cluster, "can not listen").await
-}
-
-#[tokio::test]
-async fn streams_of_nats_server_are_reported_until_the_server_has_streams() -> Result<()> {
-    let mut cluster = Cluster::with(Setup { started: 0, ..Setup::default() }).await?;
-    if !cluster.program().is_levee() {
-        skip::not_claimed("streams of nats-server", "nats-server reads them");
-        return Ok(());
-    }
-    std::fs::create_dir_all(cluster.node(0).store().join("jetstream/$G/streams/ORDERS/msgs"))?;
-    let is_report =
-        |line: &str| line.contains("holds streams of nats-server") && line.contains("levee migrate");
-
-    let checked = cluster.program().serve(&cluster.dir().join("n1.conf")).arg("-t").output()?;
-    ensure!(
-        checked.status.success() && String::from_utf8_lossy(&checked.stderr).lines().any(is_report),
-        "{checked:?}"
-    );
-
-    for (start, errors) in [(1, 1), (2, 2), (3, 2)] {
-        cluster.start(0)?;
-        cluster.answers(0).await?;
-        if start == 2 {
-            connect(&cluster).await?.request_json("$JS.API.STREAM.CREATE.S", r#"{"name": "S"}"#).await?;
-        }
-        cluster.stop(0).await?;
-        let log = cluster.node(0).log();
-        assert_eq!(log.lines().filter(|line| line.contains("[ERR]") && is_report(line)).count(), errors);
-    }
-    Ok(())
 }

@@ -36,14 +36,15 @@ fn payload(stream: &str, seq: u64, bytes: usize) -> String {
 }
 
 async fn create(client: &Client, stream: &str, replicas: usize, messages: u64) -> Result<()> {
-    create_sized(client, stream, replicas, (messages, LARGE_BYTES)).await
+    create_sized(client, stream, replicas, messages, LARGE_BYTES).await
 }
 
 async fn create_sized(
     client: &Client,
     stream: &str,
     replicas: usize,
-    (messages, bytes): (u64, usize),
+    messages: u64,
+    bytes: usize,
 ) -> Result<()> {
     api_ok(client, &format!("STREAM.CREATE.{stream}"), &json!({ "name": stream, "num_replicas": replicas }))
         .await?;
@@ -182,7 +183,7 @@ async fn a_pass_obeys_its_rate_can_be_stopped_and_is_remembered_across_a_restart
     let mut cluster = Cluster::with(Setup { extra, ..Setup::default() }).await?;
     let client = cluster.client(0).await?;
     // A pass over these takes 20 seconds or more at that rate.
-    create_sized(&client, "ORDERS", 1, (160, 128 << 10)).await?;
+    create_sized(&client, "ORDERS", 1, 160, 128 << 10).await?;
     let began = std::time::Instant::now();
     api_ok(&client, "LEVEE.SCRUB.START", &json!({ "stream": "ORDERS" })).await?;
 

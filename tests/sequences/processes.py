@@ -94,8 +94,9 @@ class Processes(Deployment):
 
     async def site_command(self, site, command, stream=None):
         """Whether it succeeded, and what it printed."""
-        selection = ["--stream", stream] if stream else ["--all"]
-        status, *printed = await self.levee(site, "site", command, "--from", other(site), "--yes", *selection)
+        selection = ["--stream", stream] if stream else ["--all", "--keep-clients"]
+        flags = ["--yes", "--no-gap"] if command == "promote" else ["--yes"]
+        status, *printed = await self.levee(site, "site", command, "--from", other(site), *flags, *selection)
         return status == 0, "".join(printed)
 
     async def backup(self, site):

@@ -73,10 +73,10 @@ async def drain(run):
     cluster = run.cluster
     await add_spare(cluster)
     server = await cluster.leader()
-    await server.reload("server_tags: ['!jetstream']")
     if cluster.is_levee:
         await cluster.levee("server", "drain", server.name, "--yes")
     else:
+        await server.reload("server_tags: ['!jetstream']")
         for stream in (await cluster.api("STREAM.NAMES"))["streams"]:
             await move(cluster, stream, server)
     assert server not in await cluster.holders("ORDERS")

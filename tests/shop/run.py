@@ -26,8 +26,8 @@ PROBED = {"ORDERS": "orders.probe", "KV_prices": "$KV.prices.probe", "KV_locks":
 
 def latest_release():
     listing = (Path(__file__).resolve().parents[2] / "deploy/lib/releases").read_text()
-    commits = re.search(r"^RELEASES=\((.*)\)$", listing, re.MULTILINE)[1].split()
-    return Path(os.environ["LEVEE_RELEASES"]) / commits[-1] / "levee"
+    commit = re.search(r"^RELEASES=\((.*)\)$", listing, re.MULTILINE)[1]
+    return Path(os.environ["LEVEE_RELEASES"]) / commit / "levee"
 
 
 @dataclass

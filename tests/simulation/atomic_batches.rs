@@ -134,7 +134,7 @@ pub(crate) fn inspect(stream: &Stream) -> Result<(), String> {
         view.scan(Seq(1), &mut |seq, record| {
             let body = String::from_utf8_lossy(record.payload);
             let mut parts = body.split([':', ' ']);
-            if machine.is_live(seq)
+            if machine.stored().contains(seq)
                 && let (Some(word), Some(_), Some(size)) = (parts.next(), parts.next(), parts.next())
                 && let Ok(size) = size.parse()
             {

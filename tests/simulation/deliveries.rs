@@ -410,7 +410,7 @@ impl Deliveries {
             let Some(book) = self.books.get_mut(&(row.name.clone(), row.incarnation)) else { continue };
             let said = self.said.entry(row.name.clone()).or_default();
             let copied = self.copied.lock().get(row.name.as_str()).copied().map_or(Seq::NONE, Seq);
-            book.follows(row, (model, self.expiry), said, (&letters, copied))
+            book.follows(row, model, self.expiry, said, &letters, copied)
                 .map_err(|what| format!("{}: {what}", row.name))?;
         }
         // One entry may have several rows for a consumer.
@@ -529,9 +529,11 @@ impl IncarnationRecord {
     fn follows(
         &mut self,
         row: &ConsumerProgress,
-        (model, expiry): (&Model, Expiry),
+        model: &Model,
+        expiry: Expiry,
         said: &ClientAcks,
-        (letters, copied): (&BTreeMap<(String, u64, u64), u64>, Seq),
+        letters: &BTreeMap<(String, u64, u64), u64>,
+        copied: Seq,
     ) -> Result<(), String> {
         let may_commit_first = self.may_commit_first();
         let max = self.max_deliver();

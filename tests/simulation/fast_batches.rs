@@ -333,7 +333,7 @@ fn look(stream: &Stream, responses: &BTreeMap<Bytes, Batch>) -> Result<(), Strin
         view.scan(Seq(1), &mut |seq, record| {
             let body = String::from_utf8_lossy(record.payload);
             let mut parts = body.split([':', ' ']);
-            if machine.is_live(seq)
+            if machine.stored().contains(seq)
                 && record.subject == SUBJECT
                 && let (Some(job), Some(position), Some(attempt)) = (parts.next(), parts.next(), parts.nth(1))
                 && let (Ok(position), Ok(attempt)) = (position.parse(), attempt.parse())

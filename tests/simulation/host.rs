@@ -80,7 +80,7 @@ impl Host {
                 name,
                 site,
                 ip: ip(number),
-                config: Arc::new(config(plan, site, (name, number), directory)),
+                config: Arc::new(config(plan, site, name, number, directory)),
                 skew: AtomicI64::new(0),
                 is_left_behind: AtomicBool::new(false),
                 running: Mutex::default(),
@@ -147,7 +147,7 @@ fn write_certificate(directory: &Path) -> Result<(), Box<dyn std::error::Error>>
     Ok(fs::write(directory.join("key.pem"), key.serialize_pem())?)
 }
 
-fn config(plan: &Plan, site: Site, (name, number): (&str, u8), directory: &Path) -> Config {
+fn config(plan: &Plan, site: Site, name: &str, number: u8, directory: &Path) -> Config {
     let urls = |site: Site, scheme: &str, port: u16| -> Vec<String> {
         site.servers(plan)
             .filter(|server| server.1 != number)

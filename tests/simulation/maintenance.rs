@@ -123,7 +123,11 @@ pub(crate) async fn recover_survivors(client: &Client) -> Result<(), String> {
                 plan.servers.iter().filter(|server| !server.survives).count() == 2
             })
             .await;
-        if client.call(&call::recover_start(&RecoveryRequest { servers: plan.servers })).await.is_ok() {
+        if client
+            .call(&call::recover_start(&RecoveryRequest { servers: plan.servers, no_gap: true }))
+            .await
+            .is_ok()
+        {
             break;
         }
     }

@@ -227,7 +227,7 @@ impl Model {
                 if !self.wanted.contains_key(name) {
                     return Ok(Expected::Refused);
                 }
-                self.release(name, applied, |model| model.begins_again(name, (seq.0, index)));
+                self.release(name, applied, |model| model.begins_again(name, seq.0, index));
                 Ok(Expected::Anything)
             }
             StreamCommand::Progress(progress) => {
@@ -496,7 +496,7 @@ impl Model {
     }
 
     /// Resets a consumer: it needs only the messages from `start` on, or all live ones if `start` is zero.
-    fn begins_again(&mut self, name: &ConsumerName, (start, index): (u64, u64)) {
+    fn begins_again(&mut self, name: &ConsumerName, start: u64, index: u64) {
         self.done.retain(|(of, _)| of != name);
         self.done.extend(self.live.range(..start).map(|(seq, _)| (name.clone(), *seq)));
         if let Some(wanting) = self.wanted.get_mut(name) {

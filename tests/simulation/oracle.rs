@@ -190,8 +190,13 @@ impl Oracle {
         let looked = {
             let (mut deliveries, model) = (self.deliveries.lock(), self.model());
             let is_purged =
-                |seq: Seq| model.ever(seq.0).is_some_and(|it| machine.is_purged(seq, &it.subject));
-            deliveries.sends(number, delivery, |seq| machine.is_live(seq) && !is_purged(seq), &model)
+                |seq: Seq| model.ever(seq.0).is_some_and(|it| machine.stored().is_purged(seq, &it.subject));
+            deliveries.sends(
+                number,
+                delivery,
+                |seq| machine.stored().contains(seq) && !is_purged(seq),
+                &model,
+            )
         };
         self.judge(looked);
     }
@@ -275,7 +280,7 @@ impl Oracle {
             totals.last
         ));
         let expiry = self.deliveries.lock().expiry();
-        let applied = self.state.lock().applied(seen, payload, reply, (machine, expiry), totals);
+        let applied = self.state.lock().applied(seen, payload, reply, machine, expiry, totals);
         if let (Ok(Place::First), Some(Attached { consumer, key, copied })) = (&applied, &self.attached) {
             copied.lock().insert(consumer.clone(), machine.source(key).seq);
         }
@@ -411,7 +416,8 @@ impl State {
         seen: &Seen<'_>,
         payload: u64,
         reply: &Reply,
-        (machine, expiry): (&StreamMachine, Expiry),
+        machine: &StreamMachine,
+        expiry: Expiry,
         totals: Totals,
     ) -> Result<Place, String> {
         let index = seen.entry.index;
@@ -424,10 +430,10 @@ impl State {
                 return Err(format!("it was applied after {before}, and {next:?} comes next"));
             }
         }
-        let live: Vec<_> = machine.live_runs(1, totals.last).collect();
+        let live: Vec<_> = machine.stored().runs(1, totals.last).collect();
         match self.entries.get(&index) {
             None => {
-                self.first(seen, payload, reply, live, (machine, expiry), totals)?;
+                self.first(seen, payload, reply, live, machine, expiry, totals)?;
                 place = Place::First;
             }
             Some(known) if known.payload != payload || known.raft_term != seen.entry.raft_term => {
@@ -461,7 +467,8 @@ impl State {
         payload: u64,
         reply: &Reply,
         live: Vec<(u64, u64)>,
-        (machine, expiry): (&StreamMachine, Expiry),
+        machine: &StreamMachine,
+        expiry: Expiry,
         totals: Totals,
     ) -> Result<(), String> {
         let index = seen.entry.index;
@@ -480,7 +487,7 @@ impl State {
             let expired = self.model.expired_at_stake(seen.command, expiry);
             let expected = self.model.apply(seen.command, &self.model.observe(index, machine, expiry));
             for seq in expired {
-                self.model.follow_expired(seq, machine.is_live(Seq(seq)));
+                self.model.follow_expired(seq, machine.stored().contains(Seq(seq)));
             }
             expected
         };
@@ -494,7 +501,7 @@ impl State {
         if !self.is_copy && self.model.totals() != totals {
             return Err(format!("the model has {:?}, and the stream {totals:?}", self.model.totals()));
         }
-        match self.model.live().keys().find(|seq| !machine.is_live(Seq(**seq))) {
+        match self.model.live().keys().find(|seq| !machine.stored().contains(Seq(**seq))) {
             Some(seq) => Err(format!("the model has {seq}, and the stream has another in its place")),
             None => Ok(()),
         }

@@ -123,7 +123,9 @@ impl CheckedMachine {
     fn read_one_back(&mut self) {
         let read = self.replica.read(|machine, view| {
             let first = machine.first_seq().max(machine.tier().last().next());
-            let seq = machine.next_live(Seq(self.rng.between(first.0, machine.last_seq().max(first).0)))?;
+            let seq = machine
+                .stored()
+                .first_from(Seq(self.rng.between(first.0, machine.last_seq().max(first).0)))?;
             Some(view.record(seq).and_then(|record| record.ok_or_else(|| ReadFailed::missing(seq))))
         });
         match read {

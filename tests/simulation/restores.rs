@@ -23,6 +23,8 @@ pub(crate) struct Restore(Mutex<Progress>);
 struct Progress {
     /// The archived state, once the whole archive is sent.
     sent: Option<StreamState>,
+    /// Whether that may count purged messages, which the archive leaves out.
+    counts_purged: bool,
     is_acknowledged: bool,
 }
 
@@ -38,7 +40,10 @@ pub(crate) async fn restorer(world: Arc<World>) {
     let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, "restorer"));
     while !world.is_closing() {
         tokio::time::sleep(rng.millis(500, 4000)).await;
+        let before = world.oracle.model().entries_with_sweeps();
         if let Some((state, chunks)) = download(&client, StreamKind::Origin.name(), false).await {
+            let counts_purged = world.oracle.model().entries_with_sweeps() > before;
+            world.restore.0.lock().counts_purged = counts_purged;
             restore(&client, &mut rng, state, chunks).await;
             return;
         }
@@ -114,7 +119,8 @@ pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
         }
     }
     let last = stream.replica.read(|machine, _| machine.last_seq());
-    if (held.len() as u64, last) != (archived.messages, archived.last_seq) {
+    let least = if world.restore.0.lock().counts_purged { 0 } else { archived.messages };
+    if !(least..=archived.messages).contains(&(held.len() as u64)) || last != archived.last_seq {
         return Err(format!(
             "a part of the archive is not there: {} messages up to {last}, of {archived:?}",
             held.len()

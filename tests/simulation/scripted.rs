@@ -172,7 +172,7 @@ async fn run_backup(world: &Arc<World>, site: Site, bucket: &Bucket, step: &Valu
         yes: is_set("yes"),
         dry_run: is_set("dry_run"),
         overwrite: true,
-        gap: restore::Gap::Never,
+        no_gap: true,
         no_resources: true,
         ..restore::Options::default()
     };

@@ -124,7 +124,7 @@ impl Stream {
         let mut held = BTreeMap::new();
         let scanned = self.replica.read(|machine, view| {
             view.scan(machine.first_seq().max(Seq(1)), &mut |seq, record| {
-                if machine.is_live(seq) {
+                if machine.stored().contains(seq) {
                     held.insert(seq, Message::of(&record));
                 }
                 ControlFlow::Continue(())
@@ -137,8 +137,11 @@ impl Stream {
     pub(crate) fn fetch_tiered(&self) -> Result<(), String> {
         let _runtime = self.process.executor.handle.enter();
         let missing: Vec<Seq> = self.replica.read(|machine, view| {
-            let firsts =
-                machine.tier().objects().values().filter_map(|object| machine.next_live(object.first));
+            let firsts = machine
+                .tier()
+                .objects()
+                .values()
+                .filter_map(|object| machine.stored().first_from(object.first));
             firsts.filter(|seq| view.record(*seq).is_err()).collect()
         });
         for seq in &missing {

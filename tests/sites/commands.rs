@@ -58,7 +58,7 @@ async fn a_site_is_lost_its_standbys_take_over_and_it_comes_back() -> Result<()>
     }
     sites.east.kill()?;
 
-    let promoted = site(&sites.west, "promote --from east --all --yes").await?.success()?;
+    let promoted = site(&sites.west, "promote --from east --all --no-gap --yes").await?.success()?;
     assert!(
         promoted.contains("LAST KNOWN LAG") && promoted.contains("run there: levee site rejoin\n"),
         "{promoted}"
@@ -217,7 +217,7 @@ async fn dry_runs_change_nothing_and_commands_can_be_run_again() -> Result<()> {
     };
 
     check(&sites.west, "protect --from east --all").await?;
-    check(&sites.west, "promote --from east --all").await?;
+    check(&sites.west, "promote --from east --all --no-gap").await?;
     shows(&sites.east, "S", "role", "fenced").await?;
     check(&sites.east, "rejoin --from west --all").await?;
     check(&sites.east, "switchover --from west --all").await?;

@@ -183,7 +183,7 @@ async fn zero_loss_mode_refuses_publishes_while_the_link_is_cut_until_the_key_is
     for id in ["2", "2", "3"] {
         assert_refused(&origin, id).await?;
     }
-    origin.update(|config| config["metadata"] = json!({})).await?;
+    origin.update(|config| config["metadata"]["levee.sync_site"] = json!("")).await?;
     origin.fill("a", 2..=4).await?;
     assert_eq!(standby.contents().await?.len(), 1);
     sites.proxy().heal();

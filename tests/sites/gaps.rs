@@ -34,7 +34,7 @@ async fn until_fenced(stream: &Stream) -> Result<Value> {
 }
 
 #[tokio::test]
-async fn a_bucket_that_an_update_promotes_reuses_no_revision() -> Result<()> {
+async fn a_promoted_bucket_reuses_no_revision() -> Result<()> {
     let sites = Sites::with(Plan::new(1, 1).proxied()).await?;
     let (east, west) = (sites.east.client().await?, sites.west.client().await?);
     let config = kv::Config { bucket: "B".to_owned(), history: 1, ..Default::default() };
@@ -47,8 +47,7 @@ async fn a_bucket_that_an_update_promotes_reuses_no_revision() -> Result<()> {
     sites.proxy().cut();
     let lost = bucket.put("lock", "lost".into()).await?;
 
-    let declared = old.info().await?["config"].take();
-    new.update(|config| *config = declared).await?;
+    new.promote("east").await?;
 
     let bucket = jetstream::new(west).get_key_value("B").await?;
     let mut watcher = bucket.watch_all_from_revision(lost + 1).await?;
@@ -79,7 +78,7 @@ async fn consumers_copies_and_the_rejoin_cross_a_gap_and_a_switchover_leaves_non
     source.holds(5).await?;
     let late_ack = pull(&old, 4).await?;
 
-    site(&sites.west, "promote --from east --stream O --leave-gap --yes --json").await?.json()?;
+    site(&sites.west, "promote --from east --stream O --yes --json").await?.json()?;
     let end = last_seq(&new).await?;
     sites.west.kill()?;
     sites.west.restart().await?;

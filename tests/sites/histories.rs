@@ -101,7 +101,7 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
     sites.east.kill()?;
     sites.east.cluster.start(2)?;
     wait_until("east is recovered", PATIENCE, async || {
-        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+        sites.east.levee(&["recover", "--no-gap", "--yes"]).await?.success().map(Some)
     })
     .await?;
     let origin = Stream::named(&sites.east.client().await?, "O");
@@ -141,7 +141,7 @@ async fn copies_notice_that_a_recovery_has_committed_the_log_of_a_deposed_leader
     sites.east.kill()?;
     sites.east.cluster.start(0)?;
     wait_until("east is recovered", PATIENCE, async || {
-        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+        sites.east.levee(&["recover", "--no-gap", "--yes"]).await?.success().map(Some)
     })
     .await?;
     sites.wait_for_link().await?;
@@ -215,7 +215,7 @@ async fn a_mirror_that_is_ahead_of_a_recovered_queue_stops_and_the_queue_keeps_t
     sites.east.kill()?;
     sites.east.cluster.start(2)?;
     wait_until("east is recovered", PATIENCE, async || {
-        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+        sites.east.levee(&["recover", "--no-gap", "--yes"]).await?.success().map(Some)
     })
     .await?;
     let east = sites.east.client().await?;
@@ -269,7 +269,7 @@ async fn a_stream_from_a_backup_never_accepts_writes_beside_the_site_that_took_o
     standby.holds(2).await?;
     let [key, url] = ["key", "backups"].map(|name| sites.east.cluster.dir().join(name).display().to_string());
     std::fs::write(&key, "the key of this test, which is long enough")?;
-    let restore = ["backup", "restore", "--from", &url, "--key-file", &key, "--overwrite"];
+    let restore = ["backup", "restore", "--from", &url, "--key-file", &key, "--overwrite", "--yes"];
     sites.east.levee(&["backup", "create", "--to", &url, "--key-file", &key]).await?.success()?;
 
     sites.proxy().cut();

@@ -217,7 +217,7 @@ async fn the_servers_of_a_site_share_its_bandwidth_limit() -> Result<()> {
     let (east, west) = (sites.east.client().await?, sites.west.client().await?);
     // Placement gives each server one of the streams.
     for name in STREAMS {
-        api_ok(&east, &format!("STREAM.CREATE.{name}"), &json!({ "name": name })).await?;
+        api_ok(&east, &format!("STREAM.CREATE.{name}"), &json!({ "name": name, "num_replicas": 1 })).await?;
         for _ in 0..20 {
             let payload: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
             jetstream::new(east.clone()).publish(name, payload.into()).await?.await?;

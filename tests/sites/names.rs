@@ -149,10 +149,10 @@ async fn a_restore_continues_the_epoch_and_has_the_standby_rebuilt() -> Result<(
     run(&sites.west, "site switchover --from east --all --yes").await?;
     run(&sites.east, "site switchover --from west --all --yes").await?;
     east.fill("a", [3]).await?;
-    west.holds(3).await?;
+    let last = west.holds(3).await?[2].seq;
     east.api("STREAM.DELETE", Value::Null).await?;
     assert!(restore_and_rejoin().await? >= Some(7));
-    assert_eq!(sequences(&Stream::named(&west.client, "O_DIVERGED_5").holds(1).await?), [1_000_000_000_001]);
+    assert_eq!(sequences(&Stream::named(&west.client, "O_DIVERGED_5").holds(1).await?), [last]);
     Ok(())
 }
 
@@ -278,7 +278,7 @@ async fn a_restore_counts_the_messages_that_a_source_may_have_passed() -> Result
         origin.api("STREAM.PURGE", json!({ "seq": count + 1 })).await?;
 
         let plan =
-            backup(&sites, &sites.east, &format!("restore --stream {name} --overwrite --from")).await?;
+            backup(&sites, &sites.east, &format!("restore --stream {name} --overwrite --yes --from")).await?;
 
         ensure!(plan.contains(&format!("it gets {count} of its messages back")), "{plan}");
         assert_eq!(plan.contains("they may stay"), name == "QUEUE", "{plan}");

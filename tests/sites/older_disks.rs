@@ -627,6 +627,7 @@ async fn a_restored_work_queue_keeps_the_jobs_before_its_sources_start() -> Resu
     queue.fill("a", [5]).await?;
     has(&source, &[3, 4, 5]).await?;
     // The job follows the gap.
-    acknowledged(&queue, 1_000_000_000_001, 1).await?;
+    let last = queue.info().await?["state"]["last_seq"].as_u64().context("the last sequence")?;
+    acknowledged(&queue, last, 1).await?;
     has(&queue, &[1, 2]).await
 }

@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::{Client, HeaderMap};
-use futures::StreamExt as _;
 use levee_tests::client::{api, http_json, take_within};
 use levee_tests::sites::Sites;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -16,7 +15,6 @@ use serde_json::{Value, json};
 use crate::stream::{Stream, says};
 
 const STREAM_FENCED: u64 = 60032;
-const REPLICATION_REFUSED: u64 = 60034;
 
 /// A stream of east on the subjects `<name>.>`, and its standby in west.
 struct Pair {
@@ -202,41 +200,6 @@ async fn a_fenced_stream_refuses_gets_and_a_standby_serves_them() -> Result<()> 
     stream.take_over().await?;
     stream.rejoin().await?;
     stream.east.holds(1).await.map(drop)
-}
-
-#[tokio::test]
-async fn an_update_that_ends_a_standby_is_reported_and_can_be_forbidden() -> Result<()> {
-    let sites = Sites::linked(1, 1).await?;
-    let (west, reloaded) = (sites.west.client().await?, "Reloaded server configuration");
-    let mut advisories = west.subscribe("$JS.EVENT.ADVISORY.STREAM.STANDBY_UPDATED.>").await?;
-    let (promoted, demoted) =
-        (Pair::new(&sites, "P", json!({})).await?, Pair::new(&sites, "D", json!({})).await?);
-    let mut mirror = demoted.west.info().await?["config"].take();
-    mirror["metadata"] = json!({});
-    let updates = [("P", json!({ "name": "P", "subjects": ["P.>"] }), true), ("D", mirror, false)];
-
-    sites.west.cluster.reload(0, &[("links {", "links { promote_by_update: false")], reloaded).await?;
-    for (name, config, _) in &updates {
-        let error = api(&west, &format!("STREAM.UPDATE.{name}"), config).await?["error"].take();
-        assert!(error["err_code"] == REPLICATION_REFUSED && says(&error, "promote_by_update"), "{error}");
-    }
-    promoted.west.update(|config| config["description"] = json!("still a standby")).await?;
-
-    sites
-        .west
-        .cluster
-        .reload(0, &[("promote_by_update: false", "promote_by_update: true")], reloaded)
-        .await?;
-    for (name, config, is_promotion) in updates {
-        Stream::named(&west, name).api("STREAM.UPDATE", config).await?;
-        let advisory = tokio::time::timeout(PATIENCE, advisories.next()).await?.context("an advisory")?;
-        let advisory: Value = serde_json::from_slice(&advisory.payload)?;
-        assert_eq!(
-            [&advisory["stream"], &advisory["site"], &advisory["promoted"]],
-            [&json!(name), &json!("east"), &json!(is_promotion)]
-        );
-    }
-    sites.west.logs("a stream update has promoted standby 'P'").await.map(drop)
 }
 
 #[tokio::test]

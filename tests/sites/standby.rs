@@ -141,7 +141,7 @@ async fn a_promoted_standby_has_the_latest_configuration_and_consumers_of_its_or
 }
 
 #[tokio::test]
-async fn removing_the_mirror_of_a_standby_raises_the_epoch_and_fences_the_origin() -> Result<()> {
+async fn a_promotion_during_a_partition_raises_the_epoch_and_fences_the_origin() -> Result<()> {
     let mut sites = Sites::with(Plan::new(3, 1).proxied()).await?;
     let (east, west) = (sites.east.client().await?, sites.west.client().await?);
     let origin = Stream::origin(&east, "O", json!({ "num_replicas": 3 })).await?;
@@ -150,12 +150,7 @@ async fn removing_the_mirror_of_a_standby_raises_the_epoch_and_fences_the_origin
     standby.equals(&origin).await?;
 
     sites.proxy().cut();
-    standby
-        .update(|config| {
-            config["mirror"] = Value::Null;
-            config["subjects"] = json!(["O.>"]);
-        })
-        .await?;
+    standby.promote("east").await?;
     let state = standby.replication_until("it is an origin", |state| state["role"] == "origin").await?;
     assert_eq!((&state["epoch"], &state["unfenced_site"]), (&json!(2), &json!("east")));
     assert_eq!(standby.publish("a", "west").await?["seq"], 4);

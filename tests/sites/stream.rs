@@ -33,10 +33,10 @@ impl Stream {
         Self { client: client.clone(), name: name.to_owned() }
     }
 
-    /// Creates a stream with exactly these fields.
+    /// Creates a stream with these fields, and one replica unless they name a count.
     pub(crate) async fn create(client: &Client, name: &str, fields: Value) -> Result<Self> {
         let stream = Self::named(client, name);
-        stream.configure("STREAM.CREATE", merged(json!({ "name": name }), fields)).await?;
+        stream.configure("STREAM.CREATE", merged(json!({ "name": name, "num_replicas": 1 }), fields)).await?;
         Ok(stream)
     }
 

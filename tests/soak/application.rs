@@ -163,8 +163,11 @@ impl Application {
         }
         self.put(route, "shop", json!({ "replicas": 3 })).await?;
         self.put(route, "derived", json!({ "replicas": 3 })).await?;
-        let trigger =
-            json!({ "sink": webhook, "auth": { "bearer": WEBHOOK_SECRET }, "delivery": patient_delivery() });
+        // A trigger that holds its events keeps a poison event until valid ones follow it, so a round that ends with one would
+        // never settle.
+        let mut delivery = patient_delivery();
+        delivery["onOutage"] = "deadLetter".into();
+        let trigger = json!({ "sink": webhook, "auth": { "bearer": WEBHOOK_SECRET }, "delivery": delivery });
         self.put(route, "shop/triggers/billing", trigger).await?;
         crate::load::subscribe(route, self.name("$MQTT_messages")).await?;
         for rule in self.rules.iter().filter(|rule| rule.retention != Retention::Internal) {

@@ -16,7 +16,7 @@ mod sockets;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use levee_tests::release::Release;
+use levee_tests::release;
 use levee_tests::sites::Side;
 use levee_tests::webhook::Webhook;
 use levee_tests::{network, skip};
@@ -90,7 +90,7 @@ async fn run(options: &Options) -> Result<()> {
 async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
     let mut random = StdRng::seed_from_u64(options.seed);
     let mut schedule = Schedule::new(StdRng::from_rng(&mut random), options.faults.as_deref())?;
-    let release = options.upgrades.then(|| Release::LATEST.program()).transpose()?;
+    let release = options.upgrades.then(release::program).transpose()?;
     let (application, route) = (Application::new(&mut random), Route::new());
     println!("times are seconds since {}", time::OffsetDateTime::now_utc());
     let sites = Deployment::start(&route, release.as_ref(), &mut random).await?;

@@ -26,7 +26,7 @@ impl Sockets {
             let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
             match &*target.to_string_lossy() {
                 target if with_peers.contains(target) => sockets.with_peers += 1,
-                // Releases differ in these: 0.5.0 has none for `levee reload`.
+                // A listener, such as that for `levee reload`, is no connection.
                 target if listeners.contains(target) => {}
                 target if target.starts_with("socket:") => sockets.others += 1,
                 _ => {}

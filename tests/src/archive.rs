@@ -70,7 +70,7 @@ pub async fn backup(client: &Client, stream: &str, fields: &Value) -> Result<Bac
 /// # Errors
 /// When there is no response.
 pub async fn restore(client: &Client, request: &Value, archive: &[u8], chunk: usize) -> Result<Value> {
-    restore_with_pause(client, request, (archive, chunk), async || Ok(())).await
+    restore_with_pause(client, request, archive, chunk, async || Ok(())).await
 }
 
 /// Like [`restore`], and awaits `pause` before the last chunk of the archive.
@@ -80,7 +80,8 @@ pub async fn restore(client: &Client, request: &Value, archive: &[u8], chunk: us
 pub async fn restore_with_pause(
     client: &Client,
     request: &Value,
-    (archive, chunk): (&[u8], usize),
+    archive: &[u8],
+    chunk: usize,
     pause: impl AsyncFn() -> Result<()>,
 ) -> Result<Value> {
     let stream = request["config"]["name"].as_str().context("a name")?;

@@ -76,7 +76,7 @@ impl ObjectStore {
         format!("grace_period: \"{GRACE_PERIOD}\", {}", self.location())
     }
 
-    /// The part of [`Self::settings`] that released servers know.
+    /// The part of [`Self::settings`] that says where the objects are.
     #[must_use]
     pub fn location(&self) -> String {
         match &self.0 {

@@ -5,13 +5,11 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::program::Program;
-use crate::release::Release;
+use crate::release;
 use crate::tools::output;
 
 /// The newest feature level of this build.
 pub const LATEST_LEVEL: u64 = 8;
-/// The store format at that level.
-pub const LATEST_FORMAT: u64 = 9;
 
 /// Runs `levee upgrade` with `arguments` against the server at `url`, and returns what it printed.
 ///
@@ -31,17 +29,15 @@ pub async fn status(url: &str) -> Result<Value> {
     serde_json::from_str(&printed).with_context(|| format!("upgrade status printed {printed}"))
 }
 
-/// Finalizes the upgrade from `release`.
+/// Finalizes the upgrade from the latest release.
 ///
 /// # Errors
 /// When the command fails, or reports other levels than those of the release and of this build.
-pub async fn finalize(url: &str, release: Release) -> Result<()> {
-    let expected = if release.has_latest_level() {
-        format!("already at feature level {LATEST_LEVEL}")
-    } else {
-        format!("raised from {} to {LATEST_LEVEL}", release.level)
-    };
-    let printed = run(url, &["finalize"]).await?;
+pub async fn finalize(url: &str) -> Result<()> {
+    let expected = format!("raised from {} to {LATEST_LEVEL}", release::LEVEL);
+    let unconfirmed = run(url, &["finalize"]).await;
+    ensure!(unconfirmed.is_err(), "it was finalized without --yes: {unconfirmed:?}");
+    let printed = run(url, &["finalize", "--yes"]).await?;
     ensure!(printed.contains(&expected), "{printed}");
     Ok(())
 }

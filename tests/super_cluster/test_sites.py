@@ -16,8 +16,10 @@ from traffic import PATIENCE, Api, repeating, store
 STREAM = "ORDERS"
 
 
-async def site(node, command, other):
-    return await asyncio.to_thread(sites.site, node, command, "--from", other, "--all", "--yes")
+async def site(node, command, other, *flags):
+    return await asyncio.to_thread(
+        sites.site, node, command, "--from", other, "--all", "--keep-clients", "--yes", *flags
+    )
 
 
 @pytest.fixture
@@ -134,7 +136,7 @@ async def test_publishers_follow_a_promotion_and_avoid_the_fenced_origin(nodes):
 
     east.kill()
     async with publishing(publishers):
-        await site(west, "promote", "east")
+        await site(west, "promote", "east", "--no-gap")
         await reach("west", publishers)
 
     # The publishers pause, because an old origin accepts writes until its site link is up.
@@ -161,7 +163,7 @@ async def test_the_old_origin_is_fenced_while_only_the_site_link_is_down(nodes):
     west.start()
     await west.ready()
 
-    await site(west, "promote", "east")
+    await site(west, "promote", "east", "--no-gap")
 
     await until(lambda: east.problems("stream_fenced"))
     async with publishing(publishers):
@@ -186,13 +188,13 @@ async def test_a_late_ack_of_a_lost_message_does_not_settle_its_successor(nodes,
     west.kill()
     if stored == "by the cut-off origin":
         await replace(east, west)
-        await site(west, "promote", "east")
+        await site(west, "promote", "east", "--no-gap")
         await replace(west, east)
     await until(lambda: north.knows(east.cluster, "orders.>"))
     await store(client, "orders.lost")
     lost = await Api(client).pull(STREAM)
     await replace(east, west)
-    await site(west, "promote", "east")
+    await site(west, "promote", "east", "--no-gap")
     await until(lambda: north.knows(west.cluster, "orders.>"))
     await store(client, "orders.new")
     new = await Api(client).pull(STREAM)

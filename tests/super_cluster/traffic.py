@@ -90,6 +90,7 @@ class Api:
         return response
 
     async def create(self, name, *subjects, **config):
+        config = {"num_replicas": 1} | config
         return await self.call(f"STREAM.CREATE.{name}", name=name, subjects=subjects, **config)
 
     async def count(self, stream):

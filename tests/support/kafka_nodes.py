@@ -82,7 +82,8 @@ class Node(Levee):
         return response["error"]
 
     def create(self, name, **config):
-        return self.api(f"STREAM.CREATE.{name}", **{"name": name, "subjects": [f"{name}.>"], **config})
+        defaults = {"name": name, "subjects": [f"{name}.>"], "num_replicas": 1}
+        return self.api(f"STREAM.CREATE.{name}", **(defaults | config))
 
     def info(self, name):
         return self.api(f"STREAM.INFO.{name}")

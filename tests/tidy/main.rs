@@ -41,12 +41,12 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-kafka-wire", &["levee-protocol"]),
     ("levee-broker-core", &["levee-protocol"]),
     ("levee-storage", &["levee-protocol"]),
-    ("levee-raft", &["levee-protocol", "levee-storage"]),
+    ("levee-runtime", &["levee-protocol"]),
+    ("levee-raft", &["levee-runtime", "levee-storage"]),
     ("levee-json-schema", &[]),
     ("levee-events", &["levee-protocol", "levee-json-schema"]),
     ("levee-kafka-groups", &["levee-protocol"]),
     ("levee-reports", &["levee-protocol"]),
-    ("levee-runtime", &["levee-protocol"]),
     ("levee-tier", &["levee-protocol"]),
     ("levee-config", &["levee-runtime", "levee-tier"]),
     ("levee-auth", &["levee-config"]),
@@ -72,7 +72,7 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-client", &["levee-protocol"]),
     ("levee-failover", &["levee-protocol"]),
     ("levee-backup", &["levee-client", "levee-runtime", "levee-tier"]),
-    ("levee-connect", &["levee-client", "levee-events", "levee-kafka-wire"]),
+    ("levee-connect", &["levee-client", "levee-events", "levee-kafka-wire", "levee-runtime"]),
     (
         "levee-cli",
         &[
@@ -152,7 +152,7 @@ const NAMES: &[(&str, &[&str])] = &[
         &["broker/", "raft/", "storage/", "cli/src/check/encryption.rs", "cli/src/reload/watch.rs"],
     ),
     ("levee_raft", &["broker/", "raft/", "cli/src/logging.rs"]),
-    ("levee_broker_core", &["broker/", "cli/src/apply/plan/streams.rs"]),
+    ("levee_broker_core", &["broker/", "cli/src/apply/plan/streams.rs", "cli/src/site/republish.rs"]),
     ("levee_tier", &["broker/", "cli/backup/"]),
     // Only `write.rs` proposes messages (broker/design/streams.md). Redis has a keyword of the same name.
     (

@@ -103,7 +103,7 @@ async fn levee_store_reads_the_objects_with_the_configuration_and_otherwise_name
     let (dir, scratch) = (cluster.node(0).store().display().to_string(), Dir::new("export")?);
     let [config, partial, whole] =
         ["levee.conf", "partial", "whole"].map(|name| format!("{}/{name}", scratch.path().display()));
-    std::fs::write(&config, store.config())?;
+    std::fs::write(&config, format!("jetstream {{}}\n{}", store.config()))?;
     let expect = async |arguments: &[&str], status: i32, text: &str| {
         let (code, output) = levee(&cluster, &[&["store"], arguments].concat()).await?;
         ensure!(code == status && output.contains(text), "{arguments:?} exited with {code}: {output}");

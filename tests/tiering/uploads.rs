@@ -60,7 +60,7 @@ async fn a_restore_beyond_the_local_limit_waits_for_the_uploader() -> Result<()>
         let mut request = json!({ "config": backup.config, "state": backup.state });
         request["config"]["metadata"]["levee.local_retention"] = json!(retention);
         let pause = async || is_full(before).await;
-        archive::restore_with_pause(&tiered.client, &request, (&backup.archive, 4096), pause).await
+        archive::restore_with_pause(&tiered.client, &request, &backup.archive, 4096, pause).await
     };
     stream.api("DELETE", Value::Null).await?;
 

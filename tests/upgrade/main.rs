@@ -1,24 +1,20 @@
-//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of each release, under load.
+//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of the latest release, under load.
 //!
-//! `deploy/test --upgrade` builds the releases and names their directory in `LEVEE_RELEASES`.
+//! `deploy/test --upgrade` builds the release and names its directory in `LEVEE_RELEASES`.
 
-mod backups;
-mod compression;
-mod gateway;
+mod auto_finalize;
 mod load;
-mod metadata;
-mod older_disks;
-mod options;
-mod partitions;
+mod mqtt;
 mod sites;
 mod tiering;
 mod transactions;
 
 use anyhow::{Context as _, Result, ensure};
+use async_nats::Client;
 use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::{Cluster, Node, Setup};
 use levee_tests::program::Program;
-use levee_tests::release::Release;
+use levee_tests::release;
 use levee_tests::upgrade::{self, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
@@ -36,20 +32,24 @@ async fn replace(cluster: &mut Cluster, index: usize, program: &Program) -> Resu
     upgrade::wait_until_restart_is_safe(&cluster.node(index).url()).await
 }
 
+async fn lead_meta(client: &Client, node: &Node) -> Result<()> {
+    let preferred = json!({ "placement": { "preferred": node.name() } });
+    wait_until("the meta leader moves", PATIENCE, async || {
+        if node.monitoring("/jsz").await?["meta_cluster"]["leader"] == node.name() {
+            return Ok(Some(()));
+        }
+        api_ok(client, "META.LEADER.STEPDOWN", &preferred).await.map(|_| None)
+    })
+    .await
+}
+
 /// Gives each server in turn the leadership of the meta group and of the loaded streams, and has it create a
 /// stream that the other two then copy.
 async fn exercise(cluster: &Cluster, load: &Load, stage: &str) -> Result<()> {
     let client = cluster.any_client().await?;
     for node in cluster.nodes() {
         load.lead_on(&client, node.name()).await?;
-        let preferred = json!({ "placement": { "preferred": node.name() } });
-        wait_until("the meta leader moves", PATIENCE, async || {
-            if node.monitoring("/jsz").await?["meta_cluster"]["leader"] == node.name() {
-                return Ok(Some(()));
-            }
-            api_ok(&client, "META.LEADER.STEPDOWN", &preferred).await.map(|_| None)
-        })
-        .await?;
+        lead_meta(&client, node).await?;
 
         let name = format!("{stage}-{}", node.name());
         for (verb, replicas) in [("CREATE", 1), ("UPDATE", 3)] {
@@ -77,70 +77,28 @@ async fn finalize_is_refused(cluster: &Cluster, index: usize, reason: &str) -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_first_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::FIRST).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_second_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::SECOND).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_third_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::THIRD).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_fourth_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::FOURTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_fifth_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::FIFTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_sixth_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::SIXTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_seventh_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
-    upgrade_roll_back_and_finalize(Release::SEVENTH).await
-}
-
-async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
-    let (old, new) = (release.program()?, Program::subject()?);
+async fn three_servers_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    let (old, new) = (release::program()?, Program::subject()?);
     let mut cluster =
         Cluster::with(Setup { nodes: 3, program: Some(old.clone()), ..Setup::default() }).await?;
     let load = Load::start(&cluster).await?;
-    if release == Release::FIRST {
-        finalize_is_refused(&cluster, 0, "upgrade one server first").await?;
-    }
 
     for index in 0..3 {
         replace(&mut cluster, index, &new).await?;
         exercise(&cluster, &load, &format!("upgraded{index}")).await?;
-        ensure!(level(&cluster, 2).await? == release.level, "the level waits for the operator");
+        ensure!(level(&cluster, 2).await? == release::LEVEL, "the level waits for finalizing");
     }
 
     replace(&mut cluster, 1, &old).await?;
     exercise(&cluster, &load, "rolled-back").await?;
-    if release.has_latest_level() {
-        let status = upgrade::status(&cluster.node(0).url()).await?;
-        ensure!(status["servers"][1]["version"] == release.version, "{status}");
-    } else {
-        // The old server knows nothing of the new level, and must not be taken at its word.
-        let reason = format!("server n2 still runs version {}", release.version);
-        for index in 0..3 {
-            finalize_is_refused(&cluster, index, &reason).await?;
-        }
+    // The old server knows nothing of the new level, and must not be taken at its word.
+    let reason = format!("server n2 still runs version {}", release::VERSION);
+    for index in 0..3 {
+        finalize_is_refused(&cluster, index, &reason).await?;
     }
 
     replace(&mut cluster, 1, &new).await?;
-    upgrade::finalize(&cluster.node(0).url(), release).await?;
+    upgrade::finalize(&cluster.node(0).url()).await?;
     for index in 0..3 {
         ensure!(
             level(&cluster, index).await? == LATEST_LEVEL,
@@ -149,59 +107,20 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     }
     exercise(&cluster, &load, "finalized").await?;
 
-    if release.has_latest_level() {
-        replace(&mut cluster, 1, &old).await?;
-        exercise(&cluster, &load, "rolled-back-again").await?;
-    } else {
-        cluster.stop(1).await?;
-        cluster.start_as(1, &old)?;
-        ensure!(!cluster.ended(1).await?.success(), "the release refuses a finalized store");
-        cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
-        cluster.start_as(1, &new)?;
-        upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
-    }
+    cluster.stop(1).await?;
+    cluster.start_as(1, &old)?;
+    ensure!(!cluster.ended(1).await?.success(), "the release refuses a finalized store");
+    cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
+    cluster.start_as(1, &new)?;
+    upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
     ensure!(level(&cluster, 1).await? == LATEST_LEVEL);
 
     load.finish_and_verify(&cluster).await
 }
 
 #[tokio::test]
-async fn snapshots_pass_to_and_from_the_first_release() -> Result<()> {
-    exchange_snapshots(Release::FIRST).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_second_release() -> Result<()> {
-    exchange_snapshots(Release::SECOND).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_third_release() -> Result<()> {
-    exchange_snapshots(Release::THIRD).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_fourth_release() -> Result<()> {
-    exchange_snapshots(Release::FOURTH).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_fifth_release() -> Result<()> {
-    exchange_snapshots(Release::FIFTH).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_sixth_release() -> Result<()> {
-    exchange_snapshots(Release::SIXTH).await
-}
-
-#[tokio::test]
-async fn snapshots_pass_to_and_from_the_seventh_release() -> Result<()> {
-    exchange_snapshots(Release::SEVENTH).await
-}
-
-async fn exchange_snapshots(release: Release) -> Result<()> {
-    let (old, new) = (release.program()?, Program::subject()?);
+async fn snapshots_pass_to_and_from_the_release() -> Result<()> {
+    let (old, new) = (release::program()?, Program::subject()?);
     for (others, joining) in [(&old, &new), (&new, &old)] {
         let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
         let mut cluster = Cluster::with(setup).await?;
@@ -234,15 +153,12 @@ async fn exchange_snapshots(release: Release) -> Result<()> {
 }
 
 #[tokio::test]
-async fn no_release_with_a_lower_level_can_join_a_new_cluster() -> Result<()> {
-    for release in Release::ALL.into_iter().filter(|release| !release.has_latest_level()) {
-        let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
-        upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
+async fn the_release_cannot_join_a_new_cluster() -> Result<()> {
+    let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
+    upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
 
-        cluster.start_as(2, &release.program()?)?;
+    cluster.start_as(2, &release::program()?)?;
 
-        let refusal = format!("the cluster is at level {LATEST_LEVEL}; upgrade that server");
-        cluster.node(2).logs("the refusal", PATIENCE, &refusal).await?;
-    }
-    Ok(())
+    let refusal = format!("the cluster is at level {LATEST_LEVEL}; upgrade that server");
+    cluster.node(2).logs("the refusal", PATIENCE, &refusal).await
 }

@@ -1,4 +1,4 @@
-//! The rolling upgrade of two sites, in zero-loss mode and under load. The first release has no links.
+//! The rolling upgrade of two sites, in zero-loss mode and under load.
 
 use std::cell::{Cell, RefCell};
 
@@ -6,10 +6,9 @@ use anyhow::{Context as _, Result};
 use async_nats::HeaderMap;
 use levee_tests::client::{api_ok, lead};
 use levee_tests::program::Program;
-use levee_tests::release::Release;
 use levee_tests::sites::{Overwrites, Plan, Route, Side, Sites, contents, equal_contents};
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{tools, upgrade, workload};
+use levee_tests::{release, tools, upgrade, workload};
 use serde_json::json;
 use tokio::process::Command;
 
@@ -22,57 +21,12 @@ const PROGRESS: u64 = 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_keep_working_when_their_site_is_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::SECOND, Side::West).await
+    upgrade_both_sites(Side::West).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_keep_working_when_their_origins_are_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::SECOND, Side::East).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn standbys_of_the_third_release_keep_working() -> Result<()> {
-    upgrade_both_sites(Release::THIRD, Side::West).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn standbys_of_the_fourth_release_keep_working() -> Result<()> {
-    upgrade_both_sites(Release::FOURTH, Side::West).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn origins_of_the_fourth_release_can_be_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::FOURTH, Side::East).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn standbys_of_the_fifth_release_keep_working() -> Result<()> {
-    upgrade_both_sites(Release::FIFTH, Side::West).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn origins_of_the_fifth_release_can_be_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::FIFTH, Side::East).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn standbys_of_the_sixth_release_keep_working() -> Result<()> {
-    upgrade_both_sites(Release::SIXTH, Side::West).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn origins_of_the_sixth_release_can_be_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::SIXTH, Side::East).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn standbys_of_the_seventh_release_keep_working() -> Result<()> {
-    upgrade_both_sites(Release::SEVENTH, Side::West).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn origins_of_the_seventh_release_can_be_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Release::SEVENTH, Side::East).await
+    upgrade_both_sites(Side::East).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +39,7 @@ async fn a_source_keeps_its_position_whichever_site_is_upgraded_first() -> Resul
 
 /// Switches over at each stage, so that the source's position passes between the releases in both directions.
 async fn upgrade_with_a_source(first: Side) -> Result<()> {
-    let (old, new) = (Release::THIRD.program()?, Program::subject()?);
+    let (old, new) = (release::program()?, Program::subject()?);
     let mut sites = start(&old, 1).await?;
     let route = Route::new(&sites).await?;
     for (name, sources) in [("ORDERS", None), ("ALL", Some([json!({ "name": "ORDERS" })]))] {
@@ -120,7 +74,7 @@ async fn upgrade_with_a_source(first: Side) -> Result<()> {
         for side in [first, first.other()] {
             replace(&mut side.of(&mut sites).cluster, 0, &new).await?;
             switch_over_and_back(&mut sites).await?;
-            upgrade::run(&side.of(&mut sites).url()?, &["finalize"]).await?;
+            upgrade::finalize(&side.of(&mut sites).url()?).await?;
             switch_over_and_back(&mut sites).await?;
         }
         is_stopped.set(true);
@@ -140,8 +94,8 @@ async fn upgrade_with_a_source(first: Side) -> Result<()> {
     Ok(())
 }
 
-async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
-    let (old, new) = (release.program()?, Program::subject()?);
+async fn upgrade_both_sites(first: Side) -> Result<()> {
+    let (old, new) = (release::program()?, Program::subject()?);
     let mut sites = start(&old, SERVERS).await?;
     let load = Load::create(&mut sites, &old).await?;
     let operate = async {
@@ -156,7 +110,7 @@ async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
                 load.switch_over_and_back(&mut sites, [&new, &old]).await.context(stage)?;
             }
             // The manual finalizes last, but the sites must also work at different levels.
-            upgrade::finalize(&side.of(&mut sites).url()?, release).await?;
+            upgrade::finalize(&side.of(&mut sites).url()?).await?;
             let stage = format!("with {} finalized", side.name());
             load.switch_over_and_back(&mut sites, [&old, &new]).await.context(stage)?;
         }

@@ -1,11 +1,11 @@
-//! The tier of the second release, which has no claims, during and after a rolling upgrade.
+//! A tiered stream during and after a rolling upgrade.
 
 use anyhow::{Result, ensure};
 use async_nats::Client;
 use levee_tests::client::{api_ok, lead, read_all};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
-use levee_tests::release::Release;
+use levee_tests::release;
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
@@ -17,8 +17,8 @@ const MESSAGES_PER_ROUND: u64 = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_and_new_leaders_share_a_tier_and_the_upgraded_cluster_owns_it() -> Result<()> {
-    let (old, new, store) = (Release::SECOND.program()?, Program::subject()?, ObjectStore::directory()?);
-    let extra = format!("levee {{ tiering {{ {} }} }}", store.location());
+    let (old, new, store) = (release::program()?, Program::subject()?, ObjectStore::directory()?);
+    let extra = format!("levee {{ tiering {{ {} }} }}", store.settings());
     let mut cluster =
         Cluster::with(Setup { nodes: 3, program: Some(old), extra, ..Setup::default() }).await?;
     let config = json!({ "name": "S", "num_replicas": 3, "metadata": { "levee.local_retention": "256" } });
@@ -29,7 +29,6 @@ async fn old_and_new_leaders_share_a_tier_and_the_upgraded_cluster_owns_it() -> 
         // First the old server leads, and then the new one in its place.
         for is_upgraded in [false, true] {
             if is_upgraded {
-                cluster.reword(index, &[(&store.location(), &store.settings())])?;
                 replace(&mut cluster, index, &new).await?;
             }
             let client = cluster.client(index).await?;

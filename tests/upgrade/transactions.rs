@@ -15,7 +15,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::kafka;
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
-use levee_tests::release::Release;
+use levee_tests::release;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -27,27 +27,8 @@ const PARTITIONS: [i32; 2] = [0, 1];
 const TIMEOUT_MS: i32 = 900_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_stay_open_through_an_upgrade_from_the_fourth_release_and_its_rollback() -> Result<()> {
-    upgrade_and_roll_back(Release::FOURTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn transactions_stay_open_through_an_upgrade_from_the_fifth_release_and_its_rollback() -> Result<()> {
-    upgrade_and_roll_back(Release::FIFTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn transactions_stay_open_through_an_upgrade_from_the_sixth_release_and_its_rollback() -> Result<()> {
-    upgrade_and_roll_back(Release::SIXTH).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn transactions_stay_open_through_an_upgrade_from_the_seventh_release_and_its_rollback() -> Result<()> {
-    upgrade_and_roll_back(Release::SEVENTH).await
-}
-
-async fn upgrade_and_roll_back(release: Release) -> Result<()> {
-    let (old, new) = (release.program()?, Program::subject()?);
+async fn transactions_stay_open_through_an_upgrade_and_its_rollback() -> Result<()> {
+    let (old, new) = (release::program()?, Program::subject()?);
     let brokers = Brokers([Port::take()?, Port::take()?, Port::take()?]);
     let listen = |port: &Port| format!("levee {{ kafka {{ listen: \"127.0.0.1:{}\" }} }}", port.number());
     let single = brokers.0.iter().map(listen).collect();

@@ -58,7 +58,7 @@ fn measure(testbed: &Testbed<'_>) -> anyhow::Result<Vec<(&'static str, String)>>
     let mut client = Client::connect(testbed.address())?;
     let churn = Cost::of(testbed, || {
         (0..CHURN).try_for_each(|_| {
-            setup::api(&mut client, "STREAM.CREATE.CHURN", &json!({ "name": "CHURN" }))?;
+            setup::api(&mut client, "STREAM.CREATE.CHURN", &json!({ "name": "CHURN", "num_replicas": 1 }))?;
             setup::api(&mut client, "STREAM.DELETE.CHURN", &Value::Null).map(drop)
         })
     })?;

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use levee_broker_core::stream::{EntryId, MessageView, PublishReply, ReadFailed, Reply, StreamMachine};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -41,6 +42,8 @@ pub(super) fn stream(config: StreamConfig) -> StreamMachine {
     let mut machine = StreamMachine::new();
     let configure =
         StreamCommand::Configure { now: START, created: START, revision: 1, config: Box::new(config) };
+    let raise = StreamCommand::RaiseLevel { level: FeatureLevel::LATEST };
+    machine.apply_entry(EntryId::in_first_term(0), &raise, &Nothing).expect("nothing is read");
     machine.apply_entry(EntryId::in_first_term(1), &configure, &Nothing).expect("nothing is read");
     machine
 }

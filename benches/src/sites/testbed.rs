@@ -87,10 +87,10 @@ impl Testbed {
         Ok(west)
     }
 
-    /// Runs `levee site <action> --from east --all --yes` on `west`.
+    /// Runs `levee site <action> --from east --all --keep-clients --yes` on `west`.
     pub fn site_command(&self, west: &Servers, action: &str) -> anyhow::Result<()> {
         let mut command = Command::new(&self.binaries.levee);
-        command.args(["site", action, "--from", "east", "--all", "--yes", "--server"]);
+        command.args(["site", action, "--from", "east", "--all", "--keep-clients", "--yes", "--server"]);
         let output = command.arg(format!("nats://{}", west.address(0))).output()?;
         ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())

@@ -24,7 +24,7 @@ async fn create_filled(source: &Client, stream: &str, retention: &str) -> Result
 }
 
 /// Creates a consumer, which takes a message for each character and acknowledges those with a `+`.
-async fn work(source: &Client, (stream, name): (&str, &str), config: Value, acks: &str) -> Result<()> {
+async fn work(source: &Client, stream: &str, name: &str, config: Value, acks: &str) -> Result<()> {
     create_consumer(source, stream, name, config).await?;
     for ack in acks.chars() {
         take(source, stream, name, ack == '+').await?;
@@ -66,7 +66,7 @@ async fn consumers_get_neither_finished_messages_nor_those_before_their_start() 
         ("QUEUE", "worker", json!({"filter_subject": "QUEUE.1"}), "-+-", vec![1, 15]),
     ];
     for (stream, name, config, acks, _) in &cases {
-        work(&source, (*stream, *name), config.clone(), acks).await?;
+        work(&source, stream, name, config.clone(), acks).await?;
     }
     fill(&source, "S", 1).await?;
 
@@ -86,7 +86,7 @@ async fn a_job_that_was_pending_at_a_filter_change_is_delivered_or_named() -> Re
     create_filled(&source, "S", "limits").await?;
     let moved = [("unacked", "-", "S.3"), ("as_many", "-", "S.1"), ("acked", "+-+", "S.3")];
     for (name, acks, filter) in moved {
-        work(&source, ("S", name), json!({"filter_subject": "S.2"}), acks).await?;
+        work(&source, "S", name, json!({"filter_subject": "S.2"}), acks).await?;
         create_consumer(&source, "S", name, json!({"filter_subject": filter})).await?;
     }
     // Three deliveries for the messages 1 to 3, of which the first is not the pending one.
@@ -117,7 +117,7 @@ async fn repeats_are_counted_in_the_plan_and_need_consent_at_a_terminal() -> Res
     let streams = ["ASKED", "TYPED", "SCRIPTED"];
     for stream in streams {
         create_filled(&source, stream, "limits").await?;
-        work(&source, (stream, "billing"), json!({}), "+-++-+").await?;
+        work(&source, stream, "billing", json!({}), "+-++-+").await?;
     }
     let run = async |flags: &[&str]| migrate(&pair.reference, &pair.subject, flags).await?.succeeded();
     let count_warnings = |report: Value| report["warnings"].to_string().matches(REPEATS).count();

@@ -4,7 +4,7 @@
 //! A term, a return and a renewal of the lease are only in the logs. `fifth.py` wrote both and recorded the responses.
 
 use anyhow::Result;
-use levee_tests::release::Release;
+use levee_tests::release;
 use time::Duration;
 
 use super::fourth::Aged;
@@ -18,7 +18,7 @@ async fn a_store_of_the_fifth_release_opens_whole_and_keeps_working() -> Result<
     aged.read_and_restart().await?;
     read_and_continue(&aged).await?;
 
-    aged.can_roll_back_to(Release::FIFTH).await
+    aged.old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn a_store_of_the_fifth_release_is_whole_after_the_upgrade_is_finalized() 
     let test = "a_store_of_the_fifth_release_is_whole_after";
     let Some(mut aged) = Aged::unpack(test, "fifth", Duration::ZERO).await? else { return Ok(()) };
 
-    aged.finalize_and_restart(Release::FIFTH).await?;
+    aged.finalize_and_restart().await?;
 
     read_and_continue(&aged).await
 }

@@ -108,7 +108,7 @@ def set_partitions(client: Client, verb: str, name: str, count: int) -> None:
 def backup(west: Site, verb: str, *flags: str) -> None:
     place = ["--to" if verb == "create" else "--from", str(west.dir / "backups"), "--key-file", "key"]
     if "--overwrite" in flags:
-        flags += west.overwrite_flags
+        flags += ("--yes", *west.overwrite_flags)
     west.command("shop", "backup", verb, *place, "--no-resources", *flags)
 
 

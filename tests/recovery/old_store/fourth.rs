@@ -4,16 +4,14 @@
 //! over and back, spanning consumers, a stream that a restore has replaced, subject spans, and a ledger with progress rows.
 //! `fourth.py` wrote both and recorded the responses.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use levee_tests::ports::Port;
-use levee_tests::release::Release;
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{tools, upgrade};
+use levee_tests::{release, tools};
 use time::{Duration, OffsetDateTime};
 use tokio::process::Command;
 
 use super::second::OldStore;
-use super::store_format;
 use super::third::{
     add_kafka_port, call_hook, lose_store, reach_last_filter, read_everything, replay_kafka, restore,
 };
@@ -28,7 +26,7 @@ async fn a_store_of_the_fourth_release_opens_whole_and_keeps_working() -> Result
     aged.read_and_restart().await?;
     aged.read_and_continue().await?;
 
-    aged.can_roll_back_to(Release::FOURTH).await
+    aged.old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
@@ -36,7 +34,7 @@ async fn a_store_of_the_fourth_release_is_whole_after_the_upgrade_is_finalized()
     let test = "a_store_of_the_fourth_release_is_whole_after";
     let Some(mut aged) = Aged::unpack(test, "fourth", Duration::ZERO).await? else { return Ok(()) };
 
-    aged.finalize_and_restart(Release::FOURTH).await?;
+    aged.finalize_and_restart().await?;
 
     aged.read_and_continue().await
 }
@@ -76,8 +74,9 @@ impl Aged {
         let kafka = add_kafka_port(&mut old)?;
         old.sites.west.cluster.reword(0, &[(r#"["BANK"]"#, "[BANK, SHOP]")])?;
 
-        let written_at = old.answers["written_at"].as_i64().context("no time")?;
-        let ahead_s = written_at + age.whole_seconds() - OffsetDateTime::now_utc().unix_timestamp();
+        // The stores without transactions have no time of their recording.
+        let now = OffsetDateTime::now_utc().unix_timestamp();
+        let ahead_s = old.answers["written_at"].as_i64().unwrap_or(now) + age.whole_seconds() - now;
         let clock = old.sites.west.cluster.dir().join("clock_ahead.so").display().to_string();
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/clock_ahead.c");
         let flags = ["-shared", "-fPIC", &format!("-DAHEAD_S={ahead_s}"), "-o", &clock, source];
@@ -99,26 +98,18 @@ impl Aged {
         self.start().await
     }
 
-    pub(super) async fn finalize_and_restart(&mut self, release: Release) -> Result<()> {
+    pub(super) async fn finalize_and_restart(&mut self) -> Result<()> {
         self.start().await?;
-        upgrade::finalize(&self.old.operator_url(), release).await?;
+        self.old.finalize().await?;
         self.old.sites.west.kill()?;
         self.start().await
-    }
-
-    /// Checks that the store still has the release's level and format.
-    pub(super) async fn can_roll_back_to(&self, release: Release) -> Result<()> {
-        assert_eq!(upgrade::status(&self.old.operator_url()).await?["level"], release.level);
-        let format = store_format(&self.old.sites.west.cluster)?;
-        assert_eq!(format, format!("levee store format {}\n", release.level + 1));
-        Ok(())
     }
 
     /// Restores the latest backup into an empty store, which aborts its open transactions.
     pub(super) async fn restore_and_read(&mut self) -> Result<()> {
         lose_store(&self.old)?;
         self.start().await?;
-        let report = restore(&self.old, &["--promote", "--yes"]).await?;
+        let report = restore(&self.old, &["--promote", "--no-gap", "--yes"]).await?;
         ensure!(report.contains(r#""open 0", "open 1""#), "{report}");
         self.old.replay("restored").await?;
         self.kafka_shows("kafka_restored").await
@@ -138,7 +129,7 @@ impl Aged {
     }
 
     pub(super) async fn promote(&self, stream: &str) -> Result<()> {
-        let words = ["site", "promote", "--from", "east", "--stream", stream, "--yes"];
+        let words = ["site", "promote", "--from", "east", "--stream", stream, "--no-gap", "--yes"];
         self.old.sites.west.levee(&words).await?.success().map(drop)
     }
 

@@ -9,14 +9,13 @@ use levee_tests::client::http_request;
 use levee_tests::mqtt::{Connection, PUBCOMP, PUBREL, Publish};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
-use levee_tests::release::Release;
 use levee_tests::sites::{Plan, Site, Sites, contents};
-use levee_tests::upgrade::{LATEST_FORMAT, LATEST_LEVEL};
+use levee_tests::upgrade::LATEST_LEVEL;
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{skip, upgrade};
+use levee_tests::{release, skip, upgrade};
 use serde_json::{Value, json};
 
-use super::{accounts_with_operator, connect, extract, replay, store_format};
+use super::{accounts_with_operator, connect, extract, has_level, operator_url, replay};
 
 const ARCHIVE: &[u8] = include_bytes!("second.tar.gz");
 const ANSWERS: &str = include_str!("second.json");
@@ -36,10 +35,7 @@ async fn a_store_of_the_second_release_opens_whole_and_keeps_working() -> Result
     old.replay("opened").await?;
     old.continue_work().await?;
 
-    assert_eq!(upgrade::status(&old.operator_url()).await?["level"], 2);
-    let format = store_format(&old.sites.west.cluster)?;
-    assert_eq!(format, "levee store format 3\n", "the second release must still be able to open it");
-    Ok(())
+    old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
@@ -48,10 +44,8 @@ async fn a_store_of_the_second_release_is_whole_after_the_upgrade_is_finalized()
         return Ok(());
     };
 
-    let printed = upgrade::run(&old.operator_url(), &["finalize"]).await?;
+    old.finalize().await?;
 
-    ensure!(printed.contains(&format!("raised from 2 to {LATEST_LEVEL}")), "{printed}");
-    assert_eq!(store_format(&old.sites.west.cluster)?, format!("levee store format {LATEST_FORMAT}\n"));
     old.replay("opened").await?;
     old.sites.west.kill()?;
     old.restart().await?;
@@ -104,29 +98,36 @@ impl OldStore {
         self.sites.west.cluster.answers(0).await
     }
 
-    pub(super) fn operator_url(&self) -> String {
-        format!("nats://operator:operator@{}", self.sites.west.cluster.node(0).address())
+    pub(super) async fn has_level(&self, level: u64) -> Result<()> {
+        has_level(self.sites.west.cluster.node(0), level).await
+    }
+
+    pub(super) async fn finalize(&self) -> Result<()> {
+        upgrade::finalize(&operator_url(self.sites.west.cluster.node(0))).await?;
+        self.has_level(LATEST_LEVEL).await
+    }
+
+    pub(super) fn steps(&self, part: &str) -> Result<&[Value]> {
+        Ok(self.answers[part].as_array().context("no steps")?)
     }
 
     pub(super) async fn replay(&self, part: &str) -> Result<()> {
-        replay(&self.sites.west.cluster, self.answers[part].as_array().context("no steps")?).await
+        replay(&self.sites.west.cluster, self.steps(part)?).await
     }
 
     pub(super) async fn continue_work(&self) -> Result<()> {
         self.send_events().await?;
         self.resume_sessions().await?;
         promote(&self.sites.west).await?;
-        let mut steps = self.answers["promoted"].as_array().context("no steps")?.clone();
-        if upgrade::status(&self.operator_url()).await?["level"].as_u64() >= Some(Release::SIXTH.level) {
-            // The bucket continues after a gap, whose end depends on the time of the promotion.
-            let mut bank = connect(&self.sites.west.cluster, "bank").await?;
-            let info = bank.request("$JS.API.STREAM.INFO.KV_rates", "", "").await?;
-            let info: Value = serde_json::from_str(&info.payload)?;
-            let end = info["state"]["last_seq"].as_u64().filter(|end| *end > 1 << 32).context("no gap")?;
-            for ack in steps.iter_mut().map(|step| &mut step["answer"]["body"]) {
-                if ack["stream"] == "KV_rates" && ack["seq"] != 0 {
-                    ack["seq"] = json!(end + 1);
-                }
+        let mut steps = self.steps("promoted")?.to_vec();
+        // The bucket continues after a gap, whose end depends on the time of the promotion.
+        let mut bank = connect(&self.sites.west.cluster, "bank").await?;
+        let info = bank.request("$JS.API.STREAM.INFO.KV_rates", "", "").await?;
+        let info: Value = serde_json::from_str(&info.payload)?;
+        let end = info["state"]["last_seq"].as_u64().filter(|end| *end > 1 << 32).context("no gap")?;
+        for ack in steps.iter_mut().map(|step| &mut step["answer"]["body"]) {
+            if ack["stream"] == "KV_rates" && ack["seq"] != 0 {
+                ack["seq"] = json!(end + 1);
             }
         }
         replay(&self.sites.west.cluster, &steps).await
@@ -179,7 +180,7 @@ impl OldStore {
 }
 
 async fn promote(west: &Site) -> Result<()> {
-    let command = "site promote --from east --all --yes --user bank --password bank";
+    let command = "site promote --from east --all --no-gap --yes --user bank --password bank";
     west.levee(&command.split(' ').collect::<Vec<_>>()).await?.success().map(drop)
 }
 

@@ -4,7 +4,7 @@
 //! standby's consumer without a durable name, and a trigger with a file of keys. `seventh.py` wrote both and recorded the responses.
 
 use anyhow::{Context as _, Result};
-use levee_tests::release::Release;
+use levee_tests::release;
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 
@@ -20,7 +20,7 @@ async fn a_store_of_the_seventh_release_opens_whole_and_keeps_working() -> Resul
     aged.read_and_restart().await?;
     read_and_continue(&aged).await?;
 
-    aged.can_roll_back_to(Release::SEVENTH).await
+    aged.old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn a_store_of_the_seventh_release_is_whole_after_the_upgrade_is_finalized(
     let test = "a_store_of_the_seventh_release_is_whole_after";
     let Some(mut aged) = unpack(test, Duration::ZERO).await? else { return Ok(()) };
 
-    aged.finalize_and_restart(Release::SEVENTH).await?;
+    aged.finalize_and_restart().await?;
 
     read_and_continue(&aged).await
 }

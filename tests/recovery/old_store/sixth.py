@@ -199,7 +199,8 @@ def record_store(west: Site, parts: Parts) -> None:
         second.record_streams(opened, (*ADDED, "BUS_parcels", "ATTEMPTS_parcels", "LOGGED"))
         wait_until(lambda: shop.api("STREAM.INFO.SWEPT")["state"]["messages"] == SWEEP_STEPS)
         for stream in (*GAPPED, "SWEPT"):
-            opened.read(f"STREAM.INFO.{stream}", '{"subjects_filter": ">"}', TRANSIENT)
+            # The estimate of the compressed size changes when the swept blocks are dropped.
+            opened.read(f"STREAM.INFO.{stream}", '{"subjects_filter": ">"}', (*TRANSIENT, "stored_bytes"))
             record_messages(opened, stream)
         record_site_records(west, shop, parts["opened"])
         record_resources(west, parts["resources"])

@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, http_request};
 use levee_tests::raw::Raw;
-use levee_tests::release::Release;
+use levee_tests::release;
 use levee_tests::sites::contents;
 use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -29,7 +29,7 @@ async fn a_store_of_the_sixth_release_opens_whole_and_keeps_working() -> Result<
     aged.read_and_restart().await?;
     read_and_continue(&aged).await?;
 
-    aged.can_roll_back_to(Release::SIXTH).await
+    aged.old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn a_store_of_the_sixth_release_is_whole_after_the_upgrade_is_finalized() 
     let test = "a_store_of_the_sixth_release_is_whole_after";
     let Some(mut aged) = unpack(test, Duration::ZERO).await? else { return Ok(()) };
 
-    aged.finalize_and_restart(Release::SIXTH).await?;
+    aged.finalize_and_restart().await?;
 
     read_and_continue(&aged).await
 }
@@ -111,7 +111,7 @@ pub(super) async fn read_and_continue(aged: &Aged) -> Result<()> {
 }
 
 async fn read_resources(old: &OldStore) -> Result<()> {
-    for step in old.answers["resources"].as_array().context("no steps")? {
+    for step in old.steps("resources")? {
         let target = format!("GET {}", step["path"].as_str().context("no path")?);
         let (status, response) = http_request(address(&old.gateway), &target, "", "").await?;
         let is_equal = status == 200 && contains(&serde_json::from_str(&response)?, &step["answer"]);

@@ -3,20 +3,18 @@
 //! group, a tiered stream with a source, confirmed republishing, overlapping filters, a history of epochs, a newer hook dialect,
 //! and changes of an MQTT session. `third.py` wrote both and recorded the responses.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use levee_tests::client::http_request;
 use levee_tests::mqtt::{Connection, PUBACK, PUBLISH};
 use levee_tests::ports::Port;
-use levee_tests::program::Program;
-use levee_tests::upgrade;
+use levee_tests::release;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::process::Command;
 
+use super::connect;
 use super::second::{HOOK_SECRET, OldStore, address, next_message};
-use super::{connect, store_format};
 
 const ARCHIVE: &[u8] = include_bytes!("third.tar.gz");
 const ANSWERS: &str = include_str!("third.json");
@@ -39,34 +37,22 @@ async fn a_store_of_the_third_release_opens_whole_and_keeps_working() -> Result<
     call_hook(&old).await?;
     reach_last_filter(&old).await?;
 
-    assert_eq!(upgrade::status(&old.operator_url()).await?["level"], 3);
-    let format = store_format(&old.sites.west.cluster)?;
-    assert_eq!(format, "levee store format 4\n", "the third release must still be able to open it");
-    Ok(())
+    old.has_level(release::LEVEL).await
 }
 
 #[tokio::test]
-async fn partitions_of_the_third_release_become_one_stream_when_the_upgrade_is_finalized() -> Result<()> {
-    let test = "partitions_of_the_third_release_become_one_stream";
+async fn partitions_of_the_third_release_are_one_stream_after_the_upgrade_is_finalized() -> Result<()> {
+    let test = "partitions_of_the_third_release_are_one_stream";
     let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
     let kafka = add_kafka_port(&mut old)?;
     old.restart().await?;
-    // At its feature level, an update changes one partition.
-    set_max_msgs(&old, "sales~0", 1000).await?;
 
-    upgrade::run(&old.operator_url(), &["finalize"]).await?;
+    old.finalize().await?;
     old.sites.west.kill()?;
     old.restart().await?;
 
-    assert_eq!(max_msgs(&old).await?, [-1, 1000, -1], "nothing is shortened");
-    wait_until("the difference is reported", PATIENCE, async || {
-        let mut status = Command::new(Program::subject()?.path());
-        let printed =
-            status.args(["status", "--json", "--server", &old.operator_url()]).output().await?.stdout;
-        Ok(String::from_utf8(printed)?.contains("partitions_differ").then_some(()))
-    })
-    .await?;
     set_max_msgs(&old, "sales", 2000).await?;
+    assert_eq!(max_msgs(&old).await?, [2000; 3]);
     set_max_msgs(&old, "sales~1", -1).await?;
     assert_eq!(max_msgs(&old).await?, [-1; 3]);
     read_everything(&old, &kafka).await?;
@@ -81,7 +67,7 @@ async fn a_backup_of_the_third_release_is_restored() -> Result<()> {
     lose_store(&old)?;
     old.restart().await?;
 
-    restore(&old, &[]).await?;
+    restore(&old, &["--no-gap"]).await?;
 
     old.replay("restored").await
 }
@@ -152,7 +138,7 @@ async fn max_msgs(old: &OldStore) -> Result<Vec<i64>> {
 /// Sends the recorded frames to the Kafka port, and compares the responses byte for byte.
 pub(super) async fn replay_kafka(old: &OldStore, port: &Port, part: &str) -> Result<()> {
     let mut socket = TcpStream::connect(address(port)).await?;
-    for step in old.answers[part].as_array().context("no steps")? {
+    for step in old.steps(part)? {
         let request: Vec<u8> = serde_json::from_value(step["request"].clone())?;
         let expected: Vec<u8> = serde_json::from_value(step["response"].clone())?;
         socket.write_u32(request.len().try_into()?).await?;

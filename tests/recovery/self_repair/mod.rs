@@ -199,7 +199,7 @@ async fn the_only_copy_of_a_stream_stays_offline_until_it_is_deleted() -> Result
     let Some(mut rig) = Rig::start("an only copy").await? else { return Ok(()) };
     let marker = rig.publish_into(FileKind::WriteAheadLog, &[0, 1, 2]).await?;
     // Created after the damaged write, so the store that remains has no trace of it.
-    let config = json!({ "name": "ALONE", "subjects": ["alone"] });
+    let config = json!({ "name": "ALONE", "subjects": ["alone"], "num_replicas": 1 });
     let client = rig.client(0).await?;
     let created = api_ok(&client, "STREAM.CREATE.ALONE", &config).await?;
     client.request("alone", "the only copy".into()).await?;

@@ -38,7 +38,7 @@ pub(super) async fn restore(world: &Arc<World>, site: Site, streams: Vec<String>
         streams,
         overwrite: true,
         // The harder case for readers and standbys.
-        gap: restore::Gap::Never,
+        no_gap: true,
         yes: true,
         no_resources: true,
         ..restore::Options::default()

@@ -48,7 +48,7 @@ pub(crate) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Fai
     let catch_up =
         async |name: &String| near.poll(name, |standby| has_reached(standby, &there.streams[name])).await;
     try_join_all(names.iter().map(catch_up)).await?;
-    try_join_all(names.iter().map(|name| compare((&near, &far), name, Comparison::difference))).await?;
+    try_join_all(names.iter().map(|name| compare(&near, &far, name, Comparison::difference))).await?;
     let check = |from: &str| CheckRequest { from: from.to_owned(), planned: true, ..CheckRequest::default() };
     require_none(
         near.call(call::site_check(&CheckRequest { promote: names.clone(), ..check(there.name()) }))
@@ -62,7 +62,7 @@ pub(crate) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Fai
     let mut progress = Progress::new(&[Account { here: &here, there: &there, plan: &plan }]);
     while let Some(wave) = progress.next_wave() {
         let take = async |(at, step): (usize, Step)| {
-            (at, take_step((&near, &far), progress.members()[at].name, step).await)
+            (at, take_step(&near, &far, progress.members()[at].name, step).await)
         };
         let results = join_all(wave.steps.into_iter().map(take)).await;
         results.into_iter().for_each(|(at, result)| progress.record(at, result));
@@ -74,13 +74,13 @@ pub(crate) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Fai
     failure.map_or(Ok(()), |reason| Err(failed(reason)))
 }
 
-async fn take_step((near, far): (&Api, &Api), name: &str, step: Step) -> Result<Replication, Failure> {
+async fn take_step(near: &Api, far: &Api, name: &str, step: Step) -> Result<Replication, Failure> {
     match step {
         Step::ReadStandby => near.poll(name, |_| true).await,
         Step::Fence(request) => far.call(call::site_fence(name, &request)).await,
         Step::AwaitDrained => {
             let drained = near.poll(name, |standby| standby.is_drained).await?;
-            compare((near, far), name, Comparison::final_difference).await.map(|()| drained)
+            compare(near, far, name, Comparison::final_difference).await.map(|()| drained)
         }
         Step::Promote(request) => Ok(near.call(call::site_promote(name, &request)).await?.replication),
         Step::CallOff(request) => Ok(far.call(call::site_promote(name, &request)).await?.replication),
@@ -92,7 +92,8 @@ async fn take_step((near, far): (&Api, &Api), name: &str, step: Step) -> Result<
 }
 
 async fn compare(
-    (near, far): (&Api, &Api),
+    near: &Api,
+    far: &Api,
     name: &str,
     difference: fn(&Comparison) -> Option<String>,
 ) -> Result<(), Failure> {

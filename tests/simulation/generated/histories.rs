@@ -73,7 +73,7 @@ impl State {
         let last_seq = machine.last_seq().0;
         Self {
             last_seq,
-            live: machine.live_runs(1, last_seq).flat_map(|(first, last)| first..=last).collect(),
+            live: machine.stored().runs(1, last_seq).flat_map(|(first, last)| first..=last).collect(),
         }
     }
 }
@@ -215,7 +215,7 @@ pub(super) fn word(header: &[u8]) -> u64 {
 pub(super) fn words(machine: &StreamMachine, view: &dyn MessageView) -> Result<BTreeMap<u64, u64>, String> {
     let mut held = BTreeMap::new();
     let scanned = view.scan(machine.first_seq().max(Seq(1)), &mut |seq, record| {
-        if machine.is_live(seq) {
+        if machine.stored().contains(seq) {
             held.insert(seq.0, word(record.header));
         }
         ControlFlow::Continue(())
@@ -255,7 +255,8 @@ impl RecordedMachine {
         before: Outline,
         command: &StreamCommand,
         reply: &Reply,
-        (machine, view): (&StreamMachine, &dyn MessageView),
+        machine: &StreamMachine,
+        view: &dyn MessageView,
     ) -> Result<(), String> {
         let name = machine.config().map_or("", |config| config.name.as_str());
         let Some(node) = self.world.plan.topology().node(name) else { return Ok(()) };
@@ -293,7 +294,7 @@ impl RecordedMachine {
             let lineage = machine.site().lineage();
             let gone = histories
                 .walk(&lineage)
-                .filter(|(seq, _)| *seq <= machine.last_seq().0 && !machine.is_live(Seq(*seq)));
+                .filter(|(seq, _)| *seq <= machine.last_seq().0 && !machine.stored().contains(Seq(*seq)));
             gone.for_each(|(_, stored)| stored.was_removed.set(true));
         }
         Ok(())
@@ -307,7 +308,7 @@ impl ReplicatedMachine for RecordedMachine {
         let reply = self.inner.apply(entry)?;
         let outcome = reply.downcast_ref().expect("a stream answers with its own type");
         if let Err(why) =
-            self.replica.read(|machine, view| self.observe(before, &command, outcome, (machine, view)))
+            self.replica.read(|machine, view| self.observe(before, &command, outcome, machine, view))
         {
             self.world.oracle.violated(format!("{}: {why}", self.replica.assignment().config.name));
         }

@@ -16,6 +16,8 @@ pub(super) struct Purged {
     pub(super) counted: BTreeMap<u64, u64>,
     /// Whether a purge or a rollup had a sweep after the last entry.
     pub(super) has_sweeps: bool,
+    /// After how many entries that was so.
+    entries_with_sweeps: u64,
     /// The possible counts of the purges that have a sweep, by their log indexes.
     running: BTreeMap<u64, RangeInclusive<u64>>,
     /// The same for those that have ended.
@@ -26,6 +28,11 @@ impl Model {
     /// Whether a purge after `index` has ended with this count.
     pub(crate) fn has_purged(&self, index: u64, count: u64) -> bool {
         self.purged.ended.range(index + 1..).any(|(_, counts)| counts.contains(&count))
+    }
+
+    /// Grows with each entry after which the stream's counts may include purged messages.
+    pub(crate) fn entries_with_sweeps(&self) -> u64 {
+        self.purged.entries_with_sweeps
     }
 
     /// Takes messages away for a purge or a rollup, and returns its possible counts. One of all subjects may remove what earlier
@@ -70,7 +77,8 @@ impl Model {
             purged.ended.insert(index, counts);
         }
         purged.has_sweeps = machine.counts_purged();
-        let is_hidden = |seq: &u64| machine.is_purged(Seq(*seq), &self.ever[seq].subject);
+        purged.entries_with_sweeps += u64::from(purged.has_sweeps);
+        let is_hidden = |seq: &u64| machine.stored().is_purged(Seq(*seq), &self.ever[seq].subject);
         if let Some(seq) = purged.counted.keys().find(|seq| !is_hidden(seq)) {
             return Err(format!("the model has purged {seq}, and readers find it"));
         }

@@ -37,7 +37,7 @@ impl Applied<'_> {
     }
 
     pub(super) fn has(&self, seq: u64) -> bool {
-        self.machine.is_live(Seq(seq))
+        self.machine.stored().contains(Seq(seq))
     }
 
     pub(super) fn has_sweep_of(&self, index: u64) -> bool {
@@ -133,7 +133,7 @@ impl Model {
                 // Only the stream knows whether its consumers have passed an expired message.
                 let subject = &self.live[seq].subject;
                 applied.machine.awaits_sweep(Seq(*seq), subject)
-                    && !applied.machine.is_purged(Seq(*seq), subject)
+                    && !applied.machine.stored().is_purged(Seq(*seq), subject)
             } else {
                 self.unfinished.is_releasing(*seq) && !self.is_needed(*seq)
             };

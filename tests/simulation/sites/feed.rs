@@ -110,7 +110,8 @@ impl Feed {
     /// Lets both ends work for one step. False when the feed is over.
     pub(super) fn step(
         &mut self,
-        (origin, copy): (&Site, &mut Watched<'_>),
+        origin: &Site,
+        copy: &mut Watched<'_>,
         step: u64,
         faults: Faults,
         rng: &mut Rng,
@@ -184,7 +185,7 @@ fn store(copy: &mut Watched<'_>, mut update: Update) -> Result<(), ApiError> {
     while copy.machine().last_seq().0 < update.answer.through {
         let (stream, _) = copy.site.seed.as_ref().expect("only a standby with a seed is sent a list");
         let from = update.answer.from.max(copy.machine().last_seq().0 + 1);
-        let part = seed::resolve(&update, sent.as_ref(), from, (&stream.machine, &stream.view));
+        let part = seed::resolve(&update, sent.as_ref(), from, &stream.machine, &stream.view);
         store_messages(copy, &part.map_err(ApiError::stream_general)?)?;
     }
     Ok(())

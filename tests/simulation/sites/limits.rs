@@ -20,9 +20,9 @@ const NOW: Timestamp = Timestamp(1_000_000_000_000);
 const KEPT: i64 = 9000;
 
 /// An origin whose messages alternate between two subjects, a standby that has them all, and its feed.
-fn sites(level: FeatureLevel) -> (Site, Site, FeedSender) {
+fn sites() -> (Site, Site, FeedSender) {
     let mut origin = Site::new("east", plain_config(), FeatureLevel::LATEST, NOW);
-    let mut copy = Site::new("west", standby_config(&plain_config(), "east", 1), level, NOW);
+    let mut copy = Site::new("west", standby_config(&plain_config(), "east", 1), FeatureLevel::FLOOR, NOW);
     origin.apply_site(SiteCommand::AddStandby(RemoteStream::default()));
     origin.create_consumer(&ConsumerName::parse("c").unwrap(), "s.kept");
     let mut block = BlockBuilder::default();
@@ -61,8 +61,8 @@ fn follow(feed: &mut FeedSender, origin: &Site, copy: &mut Site) -> bool {
 }
 
 /// Whether a promotion could evict a message after the origin has dropped a subject and lowered `max_msgs`.
-fn may_evict(level: FeatureLevel, retention: RetentionPolicy, reconnects: bool) -> bool {
-    let (mut origin, mut copy, mut feed) = sites(level);
+fn may_evict(retention: RetentionPolicy, reconnects: bool) -> bool {
+    let (mut origin, mut copy, mut feed) = sites();
     if retention == RetentionPolicy::Limits {
         let request = PurgeRequest { filter: "s.gone".into(), ..PurgeRequest::default() };
         origin.apply(&StreamCommand::Purge { now: NOW, request });
@@ -83,12 +83,12 @@ fn evicts_meanwhile(feed: &mut FeedSender, origin: &mut Site, copy: &mut Site) -
     for _ in 0..4 {
         while follow(feed, origin, copy) {
             copy.restart().unwrap();
-            evicts |= !copy.promoted_copy().unwrap().unwrap().machine().is_live(Seq(1));
+            evicts |= !copy.promoted_copy().unwrap().unwrap().machine().stored().contains(Seq(1));
         }
         origin.now = origin.now.plus(Nanos::from_millis(250));
         origin.apply(&StreamCommand::Tick { now: origin.now });
     }
-    assert!(origin.machine().is_live(Seq(1)));
+    assert!(origin.machine().stored().contains(Seq(1)));
     assert_eq!(copy.machine().site().origin_config(), origin.machine().config());
     assert_eq!(copy.info().messages, origin.info().messages);
     evicts
@@ -98,7 +98,7 @@ fn evicts_meanwhile(feed: &mut FeedSender, origin: &mut Site, copy: &mut Site) -
 fn a_standby_takes_a_lower_limit_only_after_the_removals_that_made_room_for_it() {
     for retention in [RetentionPolicy::Limits, RetentionPolicy::Interest] {
         for reconnects in [false, true] {
-            assert!(!may_evict(FeatureLevel::V6, retention, reconnects), "{retention:?}, {reconnects}");
+            assert!(!may_evict(retention, reconnects), "{retention:?}, {reconnects}");
         }
     }
 }
@@ -106,7 +106,7 @@ fn a_standby_takes_a_lower_limit_only_after_the_removals_that_made_room_for_it()
 #[test]
 fn a_standby_takes_a_lower_limit_per_subject_only_after_the_deletes_that_made_room_for_it() {
     for limit in [1, 3] {
-        let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+        let (mut origin, mut copy, mut feed) = sites();
         // Each subject keeps its oldest messages.
         for seq in 2 * limit + 1..=2 * KEPT {
             origin.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(seq.unsigned_abs()) });
@@ -118,19 +118,25 @@ fn a_standby_takes_a_lower_limit_per_subject_only_after_the_deletes_that_made_ro
 }
 
 #[test]
-fn a_new_standby_waits_for_the_sweep_that_makes_room_for_a_limit() {
-    let (mut origin, ..) = sites(FeatureLevel::V6);
-    origin.configure(StreamConfig { retention: RetentionPolicy::Interest, max_msgs: KEPT, ..plain_config() });
-    assert!(origin.machine().is_sweeping());
-    let mut copy = Site::new("west", standby_config(&origin.config(), "east", 1), FeatureLevel::V6, NOW);
+fn a_new_standby_awaits_or_carries_the_sweep_that_makes_room_for_a_limit() {
+    for level in [FeatureLevel::FLOOR, FeatureLevel::LATEST] {
+        let (mut origin, ..) = sites();
+        origin.configure(StreamConfig {
+            retention: RetentionPolicy::Interest,
+            max_msgs: KEPT,
+            ..plain_config()
+        });
+        assert!(origin.machine().is_sweeping());
+        let mut copy = Site::new("west", standby_config(&origin.config(), "east", 1), level, NOW);
 
-    assert!(!evicts_meanwhile(&mut subscribe(&origin, &copy), &mut origin, &mut copy));
+        assert!(!evicts_meanwhile(&mut subscribe(&origin, &copy), &mut origin, &mut copy), "{level:?}");
+    }
 }
 
 #[test]
 fn messages_do_not_overtake_the_deletes_that_made_room_for_them() {
     for reconnects in [false, true] {
-        let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+        let (mut origin, mut copy, mut feed) = sites();
         let half = origin.machine().bytes() / 2;
         origin.configure(StreamConfig { max_bytes: (2 * half).try_into().unwrap(), ..plain_config() });
         while follow(&mut feed, &origin, &mut copy) {}
@@ -149,13 +155,8 @@ fn messages_do_not_overtake_the_deletes_that_made_room_for_them() {
 }
 
 #[test]
-fn below_level_6_a_standby_takes_it_at_once_as_its_older_replicas_do() {
-    assert!(may_evict(FeatureLevel::V5, RetentionPolicy::Limits, true));
-}
-
-#[test]
 fn a_switchover_passes_on_a_limit_that_the_origin_still_exceeds() {
-    let (mut origin, mut copy, mut feed) = sites(FeatureLevel::V6);
+    let (mut origin, mut copy, mut feed) = sites();
     origin.configure(StreamConfig { max_msgs_per_subject: KEPT - 1, max_msgs: 10, ..plain_config() });
     let identity = origin.machine().site().lineage().identity;
     origin.apply_site(SiteCommand::Fence(Fence { identity, planned: true, ..Fence::default() }));

@@ -10,6 +10,7 @@ mod feed;
 mod limits;
 mod oracle;
 mod site;
+mod sweeps;
 mod world;
 
 use self::world::World;

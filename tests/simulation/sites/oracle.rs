@@ -10,7 +10,6 @@ use levee_broker_core::feed::standby;
 use levee_broker_core::stream::{Change, Outcome, PublishReply, StreamMachine};
 use levee_protocol::api::{DiscardPolicy, StreamConfig};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -110,7 +109,7 @@ impl History {
         let live = self
             .messages
             .iter()
-            .filter(|(seq, other)| other.subject == subject && stream.is_live(Seq(**seq)));
+            .filter(|(seq, other)| other.subject == subject && stream.stored().contains(Seq(**seq)));
         limit.is_some_and(|limit| limit > 0 && live.count() >= limit)
     }
 
@@ -146,11 +145,7 @@ impl Oracle {
         ids: &BTreeMap<u64, u64>,
     ) -> Result<(), String> {
         let (machine, last) = (standby.machine(), standby.machine().last_seq().0);
-        self.held.extend(machine.live_runs(1, last).flat_map(|(first, last)| first..=last));
-        if machine.level() < FeatureLevel::V3 {
-            // It only must not have removed anything too early.
-            return self.check_messages(&origin.history, machine, (0, last));
-        }
+        self.held.extend(machine.stored().runs(1, last).flat_map(|(first, last)| first..=last));
         let confirmed = standby::confirmed_seq(machine).ok_or("the standby confirms nothing")?;
         self.between_cuts += u64::from(confirmed < last);
         let confirmed = if self.confirms_gaps { last } else { confirmed };
@@ -162,7 +157,7 @@ impl Oracle {
         // Not the per-subject limit, which clients may set after the point has passed a gap.
         let has_keys = |config: &StreamConfig| config.allow_rollup_hdrs || config.allow_msg_counter;
         let complete = if machine.site().origin_config().is_some_and(has_keys) { point } else { confirmed };
-        self.check_messages(&origin.history, promoted.machine(), (complete, point))?;
+        self.check_messages(&origin.history, promoted.machine(), complete, point)?;
         // A client retries what was not confirmed. A duplicate would tell it that the message is safe.
         for (seq, id) in ids.range(point + 1..).take_while(|(seq, _)| **seq <= last) {
             if promoted.retry(*id) == (PublishReply::Duplicate { seq: Seq(*seq) }) {
@@ -177,7 +172,8 @@ impl Oracle {
         &self,
         history: &History,
         stream: &StreamMachine,
-        (confirmed, last): (u64, u64),
+        confirmed: u64,
+        last: u64,
     ) -> Result<(), String> {
         let state = stream.state();
         let is_full = stream.config().is_some_and(|config| {
@@ -202,7 +198,7 @@ impl Oracle {
                 || history
                     .max_bytes
                     .is_some_and(|limit| newer.unsigned_abs() * MESSAGE_BYTES_MAX >= limit.unsigned_abs());
-            let is_accounted = stream.is_live(Seq(*seq))
+            let is_accounted = stream.stored().contains(Seq(*seq))
                 || history.has_expired(message, stream.clock())
                 || match message.removal {
                     None => false,

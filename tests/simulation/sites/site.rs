@@ -229,7 +229,7 @@ impl Site {
             let pending = state.pending.iter().flatten().map(|(seq, _)| Seq(*seq));
             (
                 name.clone(),
-                (state.delivered.stream_seq, pending.filter(|seq| machine.is_live(*seq)).collect()),
+                (state.delivered.stream_seq, pending.filter(|seq| machine.stored().contains(*seq)).collect()),
             )
         };
         machine.consumers().map(position).collect()
@@ -237,6 +237,6 @@ impl Site {
 }
 
 pub(super) fn messages_of(stream: &Bench) -> BTreeMap<u64, Record> {
-    let live = stream.view.records().filter(|record| stream.machine.is_live(record.seq));
+    let live = stream.view.records().filter(|record| stream.machine.stored().contains(record.seq));
     live.map(|record| (record.seq.0, record.clone())).collect()
 }

@@ -94,7 +94,7 @@ impl World {
     pub(super) fn new(seed: u64, injected_bug: InjectedBug) -> Self {
         let mut rng = Rng::new(seed, "sites");
         // Some runs are of sites that have not finalized their upgrade.
-        let level = if rng.percent(15) { FeatureLevel::V2 } else { FeatureLevel::LATEST };
+        let level = if rng.percent(15) { FeatureLevel::FLOOR } else { FeatureLevel::LATEST };
         Self::of(draw_config(&mut rng), level, rng, injected_bug)
     }
 
@@ -204,7 +204,7 @@ impl World {
             }
         };
         let mut copy = Watched { site: &mut self.copy, check: &mut check };
-        let goes_on = feed.step((&self.origin, &mut copy), self.step, self.faults, &mut self.rng);
+        let goes_on = feed.step(&self.origin, &mut copy, self.step, self.faults, &mut self.rng);
         verdict?;
         self.confirmed_seq = self.confirmed_seq.max(feed.confirmed_seq);
         if self.injected_bug == InjectedBug::AcksEarly {
@@ -242,7 +242,7 @@ impl World {
 
     /// A standby that has caught up has erased each message that it held and its origin has erased.
     fn check_erasures(&mut self) -> Result<(), String> {
-        let oracle = self.oracle.as_ref().filter(|_| self.copy.machine().level() >= FeatureLevel::V3);
+        let oracle = self.oracle.as_ref();
         for seq in self
             .origin
             .history
@@ -268,7 +268,7 @@ impl World {
         self.promote()?;
         consumers
             .values_mut()
-            .for_each(|(_, pending)| pending.retain(|seq| self.origin.machine().is_live(*seq)));
+            .for_each(|(_, pending)| pending.retain(|seq| self.origin.machine().stored().contains(*seq)));
         let promoted = self.origin.consumers();
         check!(
             promoted == consumers,
@@ -317,7 +317,8 @@ impl World {
         for (seq, id) in self.ids.clone() {
             let reply = self.origin.retry(id);
             check!(reply == PublishReply::Duplicate { seq: Seq(seq) }, "the retry of {seq} got {reply:?}");
-            self.counts.retries_of_removed_messages += u64::from(!self.origin.machine().is_live(Seq(seq)));
+            self.counts.retries_of_removed_messages +=
+                u64::from(!self.origin.machine().stored().contains(Seq(seq)));
         }
         Ok(())
     }

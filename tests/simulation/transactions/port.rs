@@ -10,8 +10,8 @@ use futures::future::join_all;
 use kafka_protocol::ResponseError;
 use levee_jetstream::JetStream;
 use levee_kafka_groups::{
-    Access, Caller, Coordinator, Decision, Effects, Enlist, Format, PartitionLog, Request, Resolve, Response,
-    Topic, Topics, Write,
+    Access, Caller, Coordinator, Decision, Effects, Enlist, PartitionLog, Request, Resolve, Response, Topic,
+    Topics, Write,
 };
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, code};
@@ -216,7 +216,6 @@ async fn drive(
     let now_ms = || began_ms + i64::try_from(began.elapsed().as_millis()).expect("a run is short");
     let (mut coordinator, last_loss) = (Coordinator::new(seed), writable()?.lineage.last_loss());
     let mut last = load(&log, &mut coordinator).await.ok()?;
-    coordinator.set_format(Format::V4);
     coordinator.set_last_loss(last_loss);
     coordinator.start(now_ms());
     let (mut calls, mut delivered, mut deliveries) = (Vec::<Call>::new(), Vec::new(), JoinSet::new());

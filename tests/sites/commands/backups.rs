@@ -81,8 +81,11 @@ async fn a_running_restore_stops_a_switchover_and_yields_to_a_promotion() -> Res
         anyhow::Ok(report)
     };
 
-    let restore =
-        leaves_out(&sites.east, "restore --overwrite --bandwidth 128KB", "its origin is in site west now");
+    let restore = leaves_out(
+        &sites.east,
+        "restore --overwrite --yes --bandwidth 128KB",
+        "its origin is in site west now",
+    );
     let (report, ()) = tokio::try_join!(fail_over, restore)?;
 
     assert_row(&report, "S", "failed", "a restore in east is about to replace it");
@@ -115,7 +118,8 @@ async fn a_restore_to_a_time_asks_only_if_a_source_was_switched_over_before_that
     )
     .await?;
     reader.holds(3).await?;
-    let text = backup(&sites.east, &format!("restore --overwrite --until {before}")).await?.success()?;
+    let text =
+        backup(&sites.east, &format!("restore --overwrite --yes --until {before}")).await?.success()?;
     assert!(text.contains("run there: levee site rejoin --stream READER"), "{text}");
     reader.holds(2).await?;
     Ok(())

@@ -3,12 +3,11 @@
 use anyhow::Result;
 use async_nats::Client;
 use levee_tests::client::{api, api_ok};
-use levee_tests::sites::{Output, Sites};
+use levee_tests::sites::Sites;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
-use super::{create, create_with, publish, results, site};
+use super::{create_with, publish, results, site};
 use crate::stream::Stream;
 
 /// Creates and updates a stream and its consumer, and returns the stream's resulting configuration.
@@ -112,39 +111,4 @@ async fn zero_loss_mode_turns_around_and_no_declaration_undoes_that() -> Result<
     assert_eq!(sync_site(&east).await?, Value::Null);
     in_east.fill("a", [2]).await?;
     in_east.holds(2).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_commands_warn_of_the_sites_in_which_an_update_promotes() -> Result<()> {
-    let sites = Sites::linked(1, 1).await?;
-    create(&sites.east.client().await?, "O", 1).await?;
-    results(&sites.west, "protect --from east --all").await?;
-    let warned = async |command: &str| {
-        let text = site(&sites.west, command).await?.success()?;
-        anyhow::Ok(
-            ["east", "west"].map(|name| text.contains(&format!("promote_by_update: false` in {name}"))),
-        )
-    };
-    let check_warns = async || {
-        let cluster = &sites.east.cluster;
-        let file = cluster.dir().join(format!("{}.conf", cluster.node(0).name()));
-        let output =
-            Output::of(Command::new(cluster.program().path()).args(["check", "-c"]).arg(file)).await?;
-        anyhow::Ok(
-            output.stdout.lines().any(|line| line.contains("warning") && line.contains("promote_by_update")),
-        )
-    };
-    let (drill, plan) = ("drill --from east", "switchover --from east --all --dry-run");
-    assert_eq!((warned(drill).await?, warned(plan).await?), ([true, true], [true, false]));
-    assert!(check_warns().await?);
-
-    sites
-        .east
-        .cluster
-        .reload(0, &[("links {", "links { promote_by_update: false")], "Reloaded server configuration")
-        .await?;
-
-    assert_eq!((warned(drill).await?, warned(plan).await?), ([false, true], [false, false]));
-    assert!(!check_warns().await?);
-    Ok(())
 }

@@ -127,8 +127,12 @@ async fn an_empty_stream_gets_partitions_after_it_has_got_a_standby() -> Result<
     stored(&east, "USED", 1).await?;
     results(&sites.west, "protect --from east --all").await?;
 
-    let refusal = sites.east.levee(&["option", "set", "USED", "partitions=2"]).await?.failure()?;
-    sites.east.levee(&["option", "set", "CLICKS", "partitions=2", "key=token:2"]).await?.success()?;
+    let refusal = sites.east.levee(&["option", "set", "USED", "partitions=2", "--yes"]).await?.failure()?;
+    sites
+        .east
+        .levee(&["option", "set", "CLICKS", "partitions=2", "key=token:2", "--yes"])
+        .await?
+        .success()?;
 
     assert!(refusal.contains("except an empty one"), "{refusal}");
     for key in ["a", "b", "c", "d"] {

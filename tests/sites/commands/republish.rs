@@ -8,7 +8,7 @@ use levee_tests::client::api_ok;
 use levee_tests::sites::Sites;
 use serde_json::{Value, json};
 
-use super::{assert_row, create, failed, results, site};
+use super::{assert_row, failed, results, site};
 use crate::stream::Stream;
 
 /// Protects east's streams, stores what `write` sends only there, promotes west, and rejoins. Returns a client of west.
@@ -91,7 +91,7 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
     let east = sites.east.client().await?;
     Stream::origin(&east, "KV_B", json!({ "max_msgs_per_subject": 2, "allow_rollup_hdrs": true })).await?;
     Stream::origin(&east, "S", json!({ "allow_rollup_hdrs": true, "allow_atomic": true })).await?;
-    create(&east, "OBJ_O", 1).await?;
+    Stream::origin(&east, "OBJ_O", json!({ "subjects": ["$O.O.>"] })).await?;
     put(&east, "KV_B.a", "a1", &[]).await?;
     let west = diverge(&mut sites, async {
         put(&east, "KV_B.a", "a2", &[("Nats-Expected-Last-Subject-Sequence", "1")]).await?;
@@ -103,7 +103,7 @@ async fn what_could_harm_newer_messages_is_kept_and_named() -> Result<()> {
         put(&east, "S.a", "batch", &batch).await?;
         put(&east, "S.a", "record", &[("Kafka-Timestamp", "1")]).await?;
         put(&east, "S.a", "derived", &[("ce-leveehops", "1")]).await?;
-        put(&east, "OBJ_O", "chunk", &[]).await
+        put(&east, "$O.O.C.a", "chunk", &[]).await
     })
     .await?;
     put(&west, "KV_B.b", "b2", &[]).await?;
@@ -194,8 +194,7 @@ async fn the_positions_of_connectors_are_never_published() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
     let east = sites.east.client().await?;
     Stream::origin(&east, "KV_levee-connect", json!({})).await?;
-    Stream::origin(&east, "KV_own", json!({ "description": "Leases and positions of levee connect" }))
-        .await?;
+    Stream::origin(&east, "KV_own", json!({ "metadata": { "_levee.connectors": "true" } })).await?;
     put(&east, "KV_levee-connect.a", "5", &[]).await?;
     put(&east, "KV_own.a", "5", &[]).await?;
     let west = diverge(&mut sites, async {

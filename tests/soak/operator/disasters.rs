@@ -42,7 +42,10 @@ impl Operator {
             self.say("  west is down");
         }
         self.sites
-            .run(lost.other(), &format!("site promote --from {} --all-accounts --yes", lost.name()))
+            .run(
+                lost.other(),
+                &format!("site promote --from {} --all-accounts --keep-clients --no-gap --yes", lost.name()),
+            )
             .await?;
         self.route.balancer().active = lost.other();
         self.say("  promoted");
@@ -75,7 +78,7 @@ impl Operator {
         self.sites[side].start()?;
         self.sites[side].wait_until_healthy().await?;
         self.record_rollback(Cause::Restore, side, from);
-        self.sites.run(side, "backup restore").await?;
+        self.sites.run(side, "backup restore --no-gap").await?;
         self.say("  restored");
         let (count, _) = describe_visits(&self.route).await?;
         ensure!(
@@ -108,7 +111,7 @@ impl Operator {
         }
         self.wait(1000..3000).await;
         self.record_rollback(Cause::Recovery, side, from);
-        self.sites.run(side, "recover --yes").await?;
+        self.sites.run(side, "recover --no-gap --yes").await?;
         self.say("  recovered");
         self.shared_objects[side as usize] =
             Some(SharedObjects { names: self.objects(side)?, since: Instant::now() });

@@ -18,7 +18,11 @@ const REPAIRED: i32 = 3;
 impl Operator {
     pub(crate) async fn protect(&self) -> Result<()> {
         for account in ACCOUNTS {
-            insist(self.sites.levee(Side::West, account, "site protect --from east --all"), &[0]).await?;
+            insist(
+                self.sites.levee(Side::West, account, "site protect --from east --all --keep-clients"),
+                &[0],
+            )
+            .await?;
         }
         Ok(())
     }
@@ -61,11 +65,7 @@ impl Operator {
         }
         let active = self.route.active();
         let change = |config: &mut Value| {
-            if is_on {
-                config["metadata"][SYNC_SITE] = active.other().name().into();
-            } else if let Some(metadata) = config["metadata"].as_object_mut() {
-                metadata.remove(SYNC_SITE);
-            }
+            config["metadata"][SYNC_SITE] = if is_on { active.other().name() } else { "" }.into();
         };
         let mut session = self.session(active);
         for name in self.application.streams() {
@@ -77,9 +77,10 @@ impl Operator {
     pub(super) async fn switch_over(&mut self) -> Result<()> {
         self.application.grow_visits(&self.route).await?;
         let (from, route, load) = (self.route.active(), self.route.clone(), self.load.clone());
-        let command = self
-            .sites
-            .run(from.other(), &format!("site switchover --from {} --all-accounts --yes", from.name()));
+        let command = self.sites.run(
+            from.other(),
+            &format!("site switchover --from {} --all-accounts --keep-clients --yes", from.name()),
+        );
         let switch = async {
             load.rush(Duration::from_secs(2));
             command.await?;

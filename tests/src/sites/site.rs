@@ -217,8 +217,16 @@ impl Site {
     /// # Errors
     /// When the command can not be started or does not end.
     pub async fn levee(&self, arguments: &[&str]) -> Result<Output> {
-        let mut command = Command::new(self.cluster.program().path());
-        self.run(command.args(arguments).arg("--server").arg(self.url()?)).await
+        let path = self.cluster.program().path();
+        let mut command = Command::new(path);
+        command.args(arguments);
+        // These tests have clients in both sites. An earlier release leaves them there without the flag.
+        let moves_clients = matches!(arguments, ["site", "protect" | "promote" | "switchover", ..])
+            && arguments.iter().any(|word| matches!(*word, "--all" | "--all-accounts"));
+        if moves_clients && path == crate::program::Program::subject()?.path() {
+            command.arg("--keep-clients");
+        }
+        self.run(command.arg("--server").arg(self.url()?)).await
     }
 
     /// Runs `nats --server <this site> <arguments>`. Check [`tools::nats_cli`] first to skip a test without
