@@ -1,7 +1,6 @@
 # promtool test rules alerts.test.yml
 #
-# Each check lists all alerts that fire at that time, so it also fails if another rule fires on the same input. An input without
-# `levee_problems` is that of an earlier release.
+# Each check lists all alerts that fire at that time, so it also fails if another rule fires on the same input.
 rule_files:
   - alerts.yml
 evaluation_interval: 1m
@@ -48,8 +47,8 @@ tests:
   - name: a server may catch up for ten minutes
     interval: 1m
     input_series:
-      - {series: 'levee_healthy{job="levee", instance="n1"}', values: 0x15}
-      - {series: 'levee_healthy{job="levee", instance="n2"}', values: 0x5 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="server_unhealthy"}', values: 1x15}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="server_unhealthy"}', values: 1x5 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 9m
@@ -59,57 +58,10 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeServerUnhealthy", job="levee", instance="n1"}', value: 1}
 
-  - name: the meta leader is missing only when no server sees one
-    interval: 1m
-    input_series:
-      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
-      - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x4 0x5}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 7m
-        exp_samples:
-          - {labels: '{alertname="LeveeNoMetaLeader", job="levee"}', value: 1}
-
-  - name: an isolated server does not make streams unavailable, but a lost quorum does
-    interval: 1m
-    input_series:
-      - {series: 'levee_streams_without_quorum{job="levee", instance="n1"}', values: 4x10}
-      - {series: 'levee_stream_replicas{job="levee", instance="n1", role="leaderless"}', values: 4x10}
-      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
-      - {series: 'levee_streams_without_quorum{job="levee", instance="n2"}', values: 0x4 1x5}
-      - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x10}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 7m
-        exp_samples:
-          - {labels: '{alertname="LeveeStreamsUnavailable", job="levee"}', value: 1}
-
-  - name: a stream without a leader is unavailable although its servers are connected
-    interval: 1m
-    input_series:
-      - {series: 'levee_streams_without_quorum{job="levee", instance="n1"}', values: 0x10}
-      - {series: 'levee_stream_replicas{job="levee", instance="n1", role="leaderless"}', values: 0x4 1x5}
-      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 1x10}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 7m
-        exp_samples:
-          - {labels: '{alertname="LeveeStreamsUnavailable", job="levee"}', value: 1}
-
   - name: a quorum is at risk for longer than a restart takes
     interval: 1m
     input_series:
-      - {series: 'levee_streams_quorum_at_risk{job="levee", instance="n1"}', values: 3 3 0 0 3x10}
-      - {series: 'levee_meta_quorum_at_risk{job="levee", instance="n1"}', values: 0x14}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="quorum_at_risk", account="A", stream="S"}', values: 1 1 stale _ 1x10}
     promql_expr_test:
       - expr: *firing
         eval_time: 8m
@@ -173,6 +125,7 @@ tests:
     input_series:
       - {series: 'levee_certificate_expiry_timestamp_seconds{job="levee", instance="n1", file="n1.pem"}', values: 1000000x15}
       - {series: 'levee_certificate_expiry_timestamp_seconds{job="levee", instance="n1", file="ca.pem"}', values: 2000000x15}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="certificate_expiring", file="n1.pem"}', values: 1x15}
     promql_expr_test:
       - expr: *firing
         eval_time: 11m
@@ -182,8 +135,8 @@ tests:
   - name: an upgrade is not finalized after a day
     interval: 5m
     input_series:
-      - {series: 'levee_feature_level{job="levee", instance="n1"}', values: 1x300}
-      - {series: 'levee_feature_level_supported{job="levee", instance="n1"}', values: 2x300}
+      - {series: 'levee_feature_level{job="levee", instance="n1"}', values: 7x300}
+      - {series: 'levee_feature_level_supported{job="levee", instance="n1"}', values: 8x300}
     promql_expr_test:
       - expr: *firing
         eval_time: 23h
@@ -196,7 +149,7 @@ tests:
   - name: a full disk
     interval: 1m
     input_series:
-      - {series: 'levee_storage_disk_full{job="levee", instance="n1"}', values: 0 0 1x5}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="disk_full"}', values: _ _ 1x5}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -215,27 +168,13 @@ tests:
       - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n1"}', values: 1000x30}
       - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n2"}', values: 1000x30}
       - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n3"}', values: 1000x30}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="disk_filling"}', values: 1x30}
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="LeveeDiskFilling", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeDiskFilling", job="levee", instance="n2"}', value: 1}
-
-  - name: only a configured limit of storage or memory alerts
-    interval: 1m
-    input_series:
-      - {series: 'nats_varz_jetstream_stats_storage{job="levee", instance="n1", server_id="A"}', values: 95x10}
-      - {series: 'levee_storage_max_file_bytes{job="levee", instance="n1"}', values: 100x10}
-      - {series: 'nats_varz_jetstream_stats_memory{job="levee", instance="n2", server_id="B"}', values: 95x10}
-      - {series: 'levee_storage_max_mem_bytes{job="levee", instance="n2"}', values: 100x10}
-      - {series: 'nats_varz_jetstream_stats_storage{job="levee", instance="n3", server_id="C"}', values: 95x10}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples:
-          - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n1"}', value: 1}
-          - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n2"}', value: 1}
 
   - name: slow syncs
     interval: 1m
@@ -259,8 +198,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'levee_corruption_found_total{job="levee", instance="n1"}', values: 0 0 1x15}
-      - {series: 'levee_corruption_unresolved{job="levee", instance="n1"}', values: 0 0 1x15}
-      - {series: 'levee_rebuilds_blocked{job="levee", instance="n2"}', values: 0 0 1x15}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="corruption"}', values: _ _ 1x15}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -274,16 +212,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeCorruptionFound", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n1"}', value: 1}
-          - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n2"}', value: 1}
 
-  - name: uploads alert if they fail or are far behind, and not for the next object of a busy stream
+  - name: uploads may lag for a quarter of an hour
     interval: 1m
     input_series:
-      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n1"}', values: 1000x20}
-      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="put", kind="unavailable"}', values: 0+4x20}
-      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n2"}', values: 2000000000x20}
-      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n3"}', values: 16000000x20}
-      - {series: 'levee_tier_request_errors_total{job="levee", instance="n3", operation="put", kind="unavailable"}', values: 0 1x19}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_uploads_lagging", account="A", stream="S"}', values: 1x20}
     promql_expr_test:
       - expr: *firing
         eval_time: 14m
@@ -292,19 +225,18 @@ tests:
         eval_time: 17m
         exp_samples:
           - {labels: '{alertname="LeveeTierUploadsLagging", job="levee", instance="n1"}', value: 1}
-          - {labels: '{alertname="LeveeTierUploadsLagging", job="levee", instance="n2"}', value: 1}
 
   - name: a damaged object alerts at once, and failed reads only if they continue
     interval: 1m
     input_series:
-      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="get", kind="corrupt"}', values: 0 1x10}
       - {series: 'levee_tier_request_errors_total{job="levee", instance="n2", operation="get", kind="unavailable"}', values: 0+5x10}
       - {series: 'levee_tier_request_errors_total{job="levee", instance="n3", operation="get", kind="unavailable"}', values: 0 5x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_object_damaged"}', values: _ 1x10}
     promql_expr_test:
       - expr: *firing
         eval_time: 7m
         exp_samples:
-          - {labels: '{alertname="LeveeTierObjectDamaged", job="levee", instance="n1", operation="get", kind="corrupt"}', value: 1}
+          - {labels: '{alertname="LeveeTierObjectDamaged", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeTierReadsFailing", job="levee", instance="n2", operation="get", kind="unavailable"}', value: 1}
 
   - name: a lagging consumer alerts across a leader change, unless it is paused
@@ -372,31 +304,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeMetricsOmitted", job="levee", instance="n1", kind="consumer"}', value: 1}
 
-  - name: a link is down when no server reaches a site that is still configured
-    interval: 1m
-    input_series:
-      - {series: 'levee_link_up{job="levee", instance="n1", site="removed"}', values: 0x10}
-      - {series: 'levee_link_configured{job="levee", instance="n1", site="west"}', values: 1x10}
-      - {series: 'levee_link_configured{job="levee", instance="n2", site="west"}', values: 1x10}
-      - {series: 'levee_link_up{job="levee", instance="n1", site="west"}', values: 0x10}
-      - {series: 'levee_link_up{job="levee", instance="n2", site="west"}', values: 1x4 0x5}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 8m
-        exp_samples:
-          - {labels: '{alertname="LeveeLinkDown", job="levee", site="west"}', value: 1}
-
   - name: a copy is behind or disconnected
     interval: 1m
     input_series:
-      - {series: 'levee_mirror_lag_seconds{job="levee", instance="n1", stream="LATE"}', values: 100x10}
-      - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="LATE"}', values: 1x10}
-      - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="CUT"}', values: 0x10}
-      - {series: 'levee_mirror_lag_seconds{job="levee", instance="n1", stream="FINE"}', values: 1x10}
-      - {series: 'levee_standby_lag_seconds{job="levee", instance="n1", stream="ORIGIN"}', values: 100x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="replication_lagging", stream="LATE", site="west"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="mirror_broken", stream="CUT", site="west"}', values: 1x10}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -404,9 +316,9 @@ tests:
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="ORIGIN"}', value: 1}
-          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE"}', value: 1}
-          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT"}', value: 1}
+          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE", site="west"}', value: 1}
+          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT", site="west"}', value: 1}
+          - {labels: '{alertname="LeveeMirrorBroken", job="levee", stream="CUT", site="west"}', value: 1}
 
   - name: dead letters of a trigger alert, and retries do not
     interval: 1m
@@ -421,18 +333,6 @@ tests:
         eval_time: 6m
         exp_samples:
           - {labels: '{alertname="LeveeTriggerDeadLettering", job="levee", trigger="billing"}', value: 1}
-
-  - name: a server with a list alerts by that alone
-    interval: 1m
-    input_series:
-      - {series: 'levee_problems{job="levee", instance="n1"}', values: 0x20}
-      - {series: 'levee_healthy{job="levee", instance="n1"}', values: 0x20}
-      - {series: 'levee_corruption_unresolved{job="levee", instance="n1"}', values: 1x20}
-      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="get", kind="missing"}', values: 0 1x19}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 20m
-        exp_samples: []
 
   - name: a clock is wrong for longer than a time service takes to set it
     interval: 1m
@@ -463,7 +363,6 @@ tests:
   - name: the problems of an isolated server are not those of its cluster
     interval: 1m
     input_series:
-      - {series: 'levee_problems{job="levee", instance="n1"}', values: 3x10}
       - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
       - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x4 0x5}
       - {series: 'levee_link_up{job="levee", instance="n2", site="west"}', values: 1x4 0x5}
@@ -497,7 +396,6 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="transaction_blocking", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partition_missing", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partitions_differ", account="A", stream="S"}', values: 1x6}
-      - {series: 'levee_problem{job="levee", instance="n1", kind="option_dropped", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_copies_dropped_total{job="levee", instance="n1"}', values: 0 0 3x4}
       - {series: 'levee_problem{job="levee", instance="n1", kind="kafka_failing", account="A"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="hook_suspended", account="A", hook="h"}', values: 1x6}
@@ -524,7 +422,6 @@ tests:
           - {labels: '{alertname="LeveeTransactionBlocking", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionMissing", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionsDiffer", job="levee", account="A", stream="S"}', value: 1}
-          - {labels: '{alertname="LeveeOptionDropped", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesDropped", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeKafkaFailing", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeHookSuspended", job="levee", account="A", hook="h"}', value: 1}
@@ -649,7 +546,6 @@ tests:
     input_series:
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_suspended", trigger="billing"}', values: 1x8}
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_failing", trigger="mail"}', values: 1x8}
-      - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_events_expiring", trigger="mail"}', values: 1x8}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -659,7 +555,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
           - {labels: '{alertname="LeveeTriggerFailing", job="levee", trigger="mail"}', value: 1}
-          - {labels: '{alertname="LeveeTriggerEventsExpiring", job="levee", trigger="mail"}', value: 1}
 
   - name: MQTT clients that fail or are rejected alert, and those that leave do not
     interval: 1m
@@ -747,18 +642,14 @@ tests:
         eval_time: 6m
         exp_samples: []
 
-  - name: a missing domain or jetstream block and an ineffective setting alert at once
+  - name: an ineffective setting alerts at once
     interval: 1m
     input_series:
-      - {series: 'levee_problem{job="levee", instance="n1", kind="domain_missing", severity="warning", server="n1"}', values: 1 1 stale}
-      - {series: 'levee_problem{job="levee", instance="n1", kind="jetstream_by_default", severity="warning", server="n1"}', values: 1 1 stale}
       - {series: 'levee_problem{job="levee", instance="n1", kind="setting_ineffective", severity="warning", stream="S"}', values: 1 1 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples:
-          - {labels: '{alertname="LeveeDomainMissing", job="levee", instance="n1", server="n1"}', value: 1}
-          - {labels: '{alertname="LeveeJetStreamByDefault", job="levee", instance="n1", server="n1"}', value: 1}
           - {labels: '{alertname="LeveeSettingIneffective", job="levee", instance="n1", stream="S"}', value: 1}
       - expr: *firing
         eval_time: 3m

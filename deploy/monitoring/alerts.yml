@@ -1,8 +1,7 @@
 # Alerting rules for Levee. Each scrape job is one cluster. `promtool test rules alerts.test.yml` tests them.
 #
-# A rule on `levee_problem` fires for the problems that `levee status` and the console show. Its part with `unless ... levee_problems`
-# is for servers of earlier releases, which have no such list. The other rules watch connectors, or rates and trends, which the
-# servers also list with the thresholds that are shipped here.
+# A rule on `levee_problem` fires for the problems that `levee status` and the console show. The other rules watch connectors,
+# or rates and trends, which the servers also list with the thresholds that are shipped here.
 #
 # The links lead to the manual as the Debian package installs it. Replace their prefix if you serve it elsewhere.
 groups:
@@ -68,9 +67,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveelinksaturated
 
       - alert: LeveeServerUnhealthy
-        expr: |
-          max without (kind, severity, server, account, stream) (levee_problem{kind="server_unhealthy"})
-          or levee_healthy == 0 unless on (job, instance) levee_problems
+        expr: max without (kind, severity, server, account, stream) (levee_problem{kind="server_unhealthy"})
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -78,9 +75,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverunhealthy
 
       - alert: LeveeNoMetaLeader
-        expr: |
-          (max by (job) (levee_problem{kind="no_meta_leader"}) unless on (job) levee_meta_has_leader == 1)
-          or max by (job) (levee_meta_has_leader) == 0 unless on (job) levee_problems
+        expr: max by (job) (levee_problem{kind="no_meta_leader"}) unless on (job) levee_meta_has_leader == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -93,9 +88,6 @@ groups:
             levee_problem{kind="stream_unavailable"}
             unless on (job, instance) (levee_meta_has_leader == 0 and on (job) levee_meta_has_leader == 1)
           ))
-          or min by (job) (levee_streams_without_quorum) > 0 unless on (job) levee_problems
-          or max by (job) (levee_stream_replicas{role="leaderless"} and on (job, instance) levee_meta_has_leader == 1) > 0
-            unless on (job) levee_problems
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -103,9 +95,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsunavailable
 
       - alert: LeveeQuorumAtRisk
-        expr: |
-          count by (job) (max by (job, account, stream) (levee_problem{kind="quorum_at_risk"}))
-          or sum by (job) (levee_streams_quorum_at_risk + levee_meta_quorum_at_risk unless on (job, instance) levee_problems) > 0
+        expr: count by (job) (max by (job, account, stream) (levee_problem{kind="quorum_at_risk"}))
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -135,14 +125,6 @@ groups:
         annotations:
           summary: "The partitions of stream {{ $labels.stream }} have different configurations."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionsdiffer
-
-      - alert: LeveeOptionDropped
-        expr: max by (job, account, stream) (levee_problem{kind="option_dropped"})
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "An update has dropped an option that protected the data of stream {{ $labels.stream }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeoptiondropped
 
       - alert: LeveeReplicaLagging
         expr: |
@@ -191,7 +173,6 @@ groups:
         expr: |
           levee_certificate_expiry_timestamp_seconds - time()
             and on (job, instance, file) levee_problem{kind=~"certificate_expiring|certificate_expired"}
-          or levee_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless on (job, instance) levee_problems
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -219,9 +200,7 @@ groups:
   - name: levee-storage
     rules:
       - alert: LeveeDiskFull
-        expr: |
-          max without (kind, severity, server) (levee_problem{kind="disk_full"})
-          or levee_storage_disk_full == 1 unless on (job, instance) levee_problems
+        expr: max without (kind, severity, server) (levee_problem{kind="disk_full"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -235,7 +214,6 @@ groups:
             levee_storage_disk_free_bytes / levee_storage_disk_size_bytes < 0.4
             and predict_linear(levee_storage_disk_free_bytes[1h], 4 * 3600) < 0
           )
-          or levee_storage_disk_free_bytes / levee_storage_disk_size_bytes < 0.1 unless on (job, instance) levee_problems
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -259,12 +237,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesubjectsrefused
 
       - alert: LeveeStorageLimitNear
-        expr: |
-          max without (kind, severity, server) (levee_problem{kind=~"storage_limit_near|storage_limit_reached"})
-          or (
-            nats_varz_jetstream_stats_storage / ignoring (server_id) levee_storage_max_file_bytes > 0.9
-            or on (job, instance) nats_varz_jetstream_stats_memory / ignoring (server_id) levee_storage_max_mem_bytes > 0.9
-          ) unless on (job, instance) levee_problems
+        expr: max without (kind, severity, server) (levee_problem{kind=~"storage_limit_near|storage_limit_reached"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -311,9 +284,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionfound
 
       - alert: LeveeCorruptionUnresolved
-        expr: |
-          max without (kind, severity, server, account, stream) (levee_problem{kind="corruption"})
-          or (levee_corruption_unresolved > 0 or levee_rebuilds_blocked > 0) unless on (job, instance) levee_problems
+        expr: max without (kind, severity, server, account, stream) (levee_problem{kind="corruption"})
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -329,13 +300,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierunreachable
 
       - alert: LeveeTierUploadsLagging
-        expr: |
-          max without (kind, severity, server, account, stream) (levee_problem{kind="tier_uploads_lagging"})
-          or (
-            levee_tier_upload_lag_bytes > 2^30
-            or levee_tier_upload_lag_bytes > 0
-              and on (job, instance) increase(levee_tier_request_errors_total{operation=~"put|check"}[5m]) > 0
-          ) unless on (job, instance) levee_problems
+        expr: max without (kind, severity, server, account, stream) (levee_problem{kind="tier_uploads_lagging"})
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -351,10 +316,7 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierreadsfailing
 
       - alert: LeveeTierObjectDamaged
-        expr: |
-          max without (kind, severity) (levee_problem{kind="tier_object_damaged"})
-          or increase(levee_tier_request_errors_total{operation="get", kind=~"missing|corrupt"}[1h]) > 0
-            unless on (job, instance) levee_problems
+        expr: max without (kind, severity) (levee_problem{kind="tier_object_damaged"})
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has found a missing or corrupt object in the object store."
@@ -507,9 +469,7 @@ groups:
   - name: levee-sites-and-gateway
     rules:
       - alert: LeveeLinkDown
-        expr: |
-          (max by (job, site) (levee_problem{kind="link_down"}) unless on (job, site) levee_link_up == 1)
-          or max by (job, site) (levee_link_up and levee_link_configured) == 0 unless on (job) levee_problems
+        expr: max by (job, site) (levee_problem{kind="link_down"}) unless on (job, site) levee_link_up == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -528,8 +488,6 @@ groups:
         expr: |
           max by (job, account, stream, site, remote_stream) (
             levee_problem{kind=~"replication_lagging|mirror_broken", site!=""}
-            or (levee_mirror_lag_seconds > 60 or levee_mirror_connected == 0 or levee_standby_lag_seconds > 60)
-              unless on (job, instance) levee_problems
           )
         for: 5m
         labels: {severity: warning}
@@ -592,14 +550,6 @@ groups:
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} delivers no events."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerfailing
-
-      - alert: LeveeTriggerEventsExpiring
-        expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_events_expiring"})
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "The limits of bus {{ $labels.bus }} will remove events that trigger {{ $labels.trigger }} has not delivered."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggereventsexpiring
 
       - alert: LeveeTriggerDeadLettering
         expr: |
@@ -724,20 +674,6 @@ groups:
         annotations:
           summary: "Server {{ $labels.instance }} reports that messages between clusters are lost."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclustergatewaydown
-
-      - alert: LeveeDomainMissing
-        expr: max without (kind, severity) (levee_problem{kind="domain_missing"})
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.server }} is in a super-cluster, and its JetStream has no domain."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedomainmissing
-
-      - alert: LeveeJetStreamByDefault
-        expr: max without (kind, severity) (levee_problem{kind="jetstream_by_default"})
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.server }} may store streams, although its file has no jetstream block."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveejetstreambydefault
 
       - alert: LeveeSettingIneffective
         expr: max without (kind, severity) (levee_problem{kind="setting_ineffective"})
