@@ -15,8 +15,9 @@ use anyhow::{Context as _, bail, ensure};
 use levee_client::Client;
 use levee_protocol::api::{GetRequest, StoredMessage, StreamInfo, call, code};
 use levee_protocol::ids::Seq;
+use levee_protocol::subject::{is_subset, is_valid_filter};
 use levee_stream_handle::redrive::{
-    DeadLetter, Destination, ORIGINAL_IS_GONE, Outcome, Redriven, Return, Sender,
+    DeadLetter, Destination, ORIGINAL_IS_GONE, Outcome, Redriven, Return, Sender, is_selected,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ use self::user::User;
 use crate::connection::AccountConnection;
 
 const CLIENT_NAME: &str = "levee redrive";
+const ALL: &str = ">";
 /// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The wait for workers ends when none has finished the next returned job for this long.
@@ -49,8 +51,8 @@ pub(crate) struct Redrive {
     /// Do not ask before publishing a message that other consumers get too.
     #[arg(long, short)]
     yes: bool,
-    /// Only dead letters on subjects that match.
-    #[arg(long, default_value = ">")]
+    /// Only dead letters whose own subject or original subject matches.
+    #[arg(long, default_value = ALL)]
     filter: String,
     /// First sequence in the stream of dead letters.
     #[arg(long, default_value_t = 1)]
@@ -94,6 +96,7 @@ impl Redrive {
     }
 
     async fn redrive(&self) -> anyhow::Result<()> {
+        ensure!(is_valid_filter(self.filter.as_bytes()), "--filter {:?} is no subject filter", self.filter);
         let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         let client = self.connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
@@ -131,6 +134,9 @@ impl Redrive {
         };
         let result = run.redrive_all(parts).await;
         println!("{}", run.summary());
+        if result.is_ok() && self.filter != ALL && run.sent + run.duplicates + run.skipped == 0 {
+            println!("No dead letter matches {}, by its own subject or by its original subject.", self.filter);
+        }
         run.report_published();
         run.report_kept();
         if run.skipped > 0 {
@@ -174,7 +180,9 @@ impl Run<'_> {
                 break;
             };
             let seq = message.seq.0;
-            self.redrive_one(message).await.with_context(|| format!("dead letter {seq}"))?;
+            if is_selected(&self.options.filter, message.subject.as_bytes(), &message.header) {
+                self.redrive_one(message).await.with_context(|| format!("dead letter {seq}"))?;
+            }
             (self.last_handled, next) = (Some(seq), seq + 1);
             if self.awaited.len() == AWAITED_MAX {
                 self.delete_finished().await?;
@@ -189,9 +197,13 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The first selected message at or after a sequence.
+    /// The first message at or after a sequence that the filter may select.
     async fn read_from(&mut self, seq: u64) -> anyhow::Result<Option<StoredMessage>> {
-        let request = GetRequest { seq, next_by_subj: self.options.filter.clone(), ..GetRequest::default() };
+        // Originals are in other streams, so a filter within this stream's subjects can use its index. Headers have none.
+        let filter = self.options.filter.as_str();
+        let is_own = self.stream.config.subjects.iter().any(|own| is_subset(filter.as_bytes(), own.as_bytes()));
+        let next_by_subj = if is_own { filter } else { ALL }.to_owned();
+        let request = GetRequest { seq, next_by_subj, ..GetRequest::default() };
         tokio::select! {
             biased;
             () = interrupted(&mut self.signals) => bail!("interrupted"),

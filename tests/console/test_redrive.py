@@ -87,3 +87,22 @@ async def test_a_dead_letter_that_would_be_lost_or_do_harm_stays(node, program):
     for reason in letters:
         assert any(reason in line for line in reasons), reasons
     assert (await count(node, "S"), await count(node, "FAILED")) == (0, 5)
+
+
+async def test_a_filter_selects_by_the_original_subject_too(node, program):
+    await node.api.jetstream("STREAM.CREATE.JOBS", {"name": "JOBS", "subjects": ["jobs.>"]})
+    subjects = [b"jobs.acme.a", b"jobs.other.a", b"jobs.acme.b"]
+    await store_dead_letters(node, *(b"Levee-Dead-Subject: %s\r\n" % subject for subject in subjects))
+
+    async def listed(subject):
+        page = await node.api.get("messages", stream="FAILED", dead_subject=subject, **{"from": "all"})
+        return [message["seq"] for message in page["messages"]]
+
+    if program == "console":
+        assert (await listed("jobs.acme.>"), await listed("jobs.none.>")) == ([1, 3], [])
+        assert await listed("failed") == [1, 2, 3]
+        await node.api.get("messages", expect=400, stream="FAILED", dead_subject="jobs..a")
+    else:
+        assert "No dead letter matches jobs.x" in await node.levee("redrive", "FAILED", "--filter", "jobs.x")
+        assert "2 redriven" in await node.levee("redrive", "FAILED", "--republish", "--filter", "jobs.acme.>")
+        assert (await count(node, "JOBS"), await listed(">")) == (2, [2])

@@ -264,6 +264,13 @@ impl<'a> DeadLetter<'a> {
     }
 }
 
+/// Whether a filter matches the subject on which a dead letter is stored, or that of its original.
+#[must_use]
+pub fn is_selected(filter: &str, stored_on: &[u8], header: &[u8]) -> bool {
+    let matches = |candidate: &[u8]| subject::matches(filter.as_bytes(), candidate);
+    matches(stored_on) || HeaderBlock(header).get(SUBJECT).is_some_and(matches)
+}
+
 /// The lines of a header block, without their ends.
 fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;

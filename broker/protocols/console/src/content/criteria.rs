@@ -5,8 +5,10 @@ use levee_events::codec::stored;
 use levee_events::filter::{Candidate, Filter};
 use levee_gateway::Problem;
 use levee_protocol::record::Record;
+use levee_protocol::subject::is_valid_filter;
 use levee_protocol::topic::PartitionName;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_stream_handle::redrive::is_selected;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -35,6 +37,8 @@ pub(crate) struct Wanted {
     dead_stream: String,
     /// The consumer that a dead letter is from.
     dead_consumer: String,
+    /// A filter for a dead letter's own subject or its original subject.
+    dead_subject: String,
 }
 
 #[derive(Clone)]
@@ -45,12 +49,13 @@ pub(super) struct Criteria {
     filter: Option<Filter>,
     dead_stream: String,
     dead_consumer: String,
+    dead_subject: String,
 }
 
 impl Criteria {
     /// `None` if every message matches.
     pub(super) fn of(wanted: Wanted) -> Result<Option<Self>, Problem> {
-        let Wanted { payload, header, value, filters, dead_stream, dead_consumer } = wanted;
+        let Wanted { payload, header, value, filters, dead_stream, dead_consumer, dead_subject } = wanted;
         let texts = [
             ("payload", &payload, TEXT_BYTES_MAX),
             ("header", &header, TEXT_BYTES_MAX),
@@ -58,6 +63,7 @@ impl Criteria {
             ("filters", &filters, FILTERS_BYTES_MAX),
             ("dead_stream", &dead_stream, TEXT_BYTES_MAX),
             ("dead_consumer", &dead_consumer, TEXT_BYTES_MAX),
+            ("dead_subject", &dead_subject, TEXT_BYTES_MAX),
         ];
         if let Some((name, _, bytes_max)) = texts.iter().find(|(_, text, bytes_max)| text.len() > *bytes_max)
         {
@@ -66,12 +72,15 @@ impl Criteria {
         if header.contains(':') {
             return Err(Problem::bad_request("header: a name has no colon; give the rest as the value"));
         }
+        if !dead_subject.is_empty() && !is_valid_filter(dead_subject.as_bytes()) {
+            return Err(Problem::bad_request("dead_subject: expected a subject filter, such as jobs.acme.>"));
+        }
         if texts.iter().all(|(_, text, _)| text.is_empty()) {
             return Ok(None);
         }
         let filter = (!filters.is_empty()).then(|| parse_filters(&filters)).transpose()?;
         let (payload, value) = (Text::new(&payload), Text::new(&value));
-        Ok(Some(Self { payload, header, value, filter, dead_stream, dead_consumer }))
+        Ok(Some(Self { payload, header, value, filter, dead_stream, dead_consumer, dead_subject }))
     }
 
     /// The records of `stream` that match.
@@ -83,6 +92,7 @@ impl Criteria {
         let mut selected = Vec::new();
         for record in records {
             if self.has_origin(&record.header)
+                && (self.dead_subject.is_empty() || is_selected(&self.dead_subject, &record.subject, &record.header))
                 && self.has_header(&record.header)
                 && self.payload.is_in(&record.payload)
                 && self.passes_filter(stream, record)?

@@ -59,6 +59,8 @@ export interface Selection {
   /** Only the dead letters of this consumer. */
   dead_stream?: string;
   dead_consumer?: string;
+  /** Only the dead letters whose own or original subject matches this filter. */
+  dead_subject?: string;
 }
 
 export interface Scan extends Selection {

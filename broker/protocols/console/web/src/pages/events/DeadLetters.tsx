@@ -9,7 +9,7 @@ import { useSession } from "../../api/session";
 import { storingStream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
-import { Select } from "../../components/Field";
+import { Search, Select } from "../../components/Field";
 import { Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
@@ -63,19 +63,19 @@ export function DeadLetters({ stream }: { stream: string | undefined }) {
 }
 
 function Letters({ stream }: { stream: string }) {
-  const { seq, partition, account, dead_stream, dead_consumer } = useRoute().params;
+  const { seq, partition, account, dead_stream, dead_consumer, q } = useRoute().params;
   const refusal = readRefusal(useSession(), account);
   if (refusal) return <Empty title="Not permitted">{refusal}</Empty>;
   return (
     <div class="split">
-      <LetterList selection={{ stream, dead_stream, dead_consumer }} />
+      <LetterList selection={{ stream, dead_stream, dead_consumer, dead_subject: q }} />
       {seq !== undefined && <MessagePanel stream={storingStream(stream, partition)} seq={seq} />}
     </div>
   );
 }
 
 function LetterList({ selection }: { selection: Selection }) {
-  const { stream, dead_stream, dead_consumer } = selection;
+  const { stream, dead_stream, dead_consumer, dead_subject } = selection;
   const query = useSlice(selection, POLL_MS);
   const letters = query.data?.messages ?? [];
   const columns: Column<Message>[] = [
@@ -117,12 +117,15 @@ function LetterList({ selection }: { selection: Selection }) {
     <Card
       title={stream}
       actions={
-        letters.length > 1 && (
-          <Action
-            kind="small"
-            dialog={<RedriveDialog stream={stream} letters={letters} />}
-          >{`Redrive these ${letters.length}`}</Action>
-        )
+        <>
+          <Search label="Subject filter" />
+          {letters.length > 1 && (
+            <Action
+              kind="small"
+              dialog={<RedriveDialog stream={stream} letters={letters} />}
+            >{`Redrive these ${letters.length}`}</Action>
+          )}
+        </>
       }
     >
       {dead_stream && dead_consumer && (
@@ -153,7 +156,7 @@ function LetterList({ selection }: { selection: Selection }) {
             {slice.messages.length > 0 ? (
               <MessageTable label="Dead letters" columns={columns} messages={slice.messages} />
             ) : (
-              <Empty title="No dead letters" />
+              <Empty title={dead_subject ? "No dead letters match" : "No dead letters"} />
             )}
             <SlicePager slice={slice} />
           </>
