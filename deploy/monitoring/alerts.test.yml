@@ -541,11 +541,12 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeTwoOrigins", job="levee", account="A", stream="S", site="west"}', value: 1}
 
-  - name: triggers that stay suspended or keep failing
+  - name: triggers that stay suspended, do not run or keep failing, of which the last is not critical
     interval: 1m
     input_series:
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_suspended", trigger="billing"}', values: 1x8}
       - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_failing", trigger="mail"}', values: 1x8}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="triggers_not_running", bus="orders"}', values: 1x8}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -555,6 +556,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
           - {labels: '{alertname="LeveeTriggerFailing", job="levee", trigger="mail"}', value: 1}
+          - {labels: '{alertname="LeveeTriggersNotRunning", job="levee", bus="orders"}', value: 1}
+      - expr: sum by (trigger) (ALERTS{alertstate="firing", severity="warning"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{trigger="mail"}', value: 1}
 
   - name: MQTT clients that fail or are rejected alert, and those that leave do not
     interval: 1m

@@ -543,10 +543,18 @@ groups:
           summary: "Hook {{ $labels.hook }} refuses events, because its author has no access."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveehooksuspended
 
+      - alert: LeveeTriggersNotRunning
+        expr: max by (job, account, bus) (levee_problem{kind="triggers_not_running"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No server runs the triggers and schedules of bus {{ $labels.bus }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersnotrunning
+
       - alert: LeveeTriggerFailing
         expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_failing"})
         for: 5m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} delivers no events."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerfailing

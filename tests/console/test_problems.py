@@ -25,7 +25,7 @@ from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3, "apart": 2, "config": 3}
-JOBS |= {"application": 1, "replica": 3, "power": 1, "member": 3}
+JOBS |= {"application": 1, "replica": 3, "power": 1, "member": 3, "buses": 2}
 JOBS |= dict.fromkeys(
     ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded", "memory"], 1
 )
@@ -127,6 +127,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink, c
         scenarios.create_task(an_unreachable_cluster(scraped, tmp_path))
         scenarios.create_task(mistakes_in_the_configuration(scraped, tmp_path / "mistakes"))
         scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
+        scenarios.create_task(a_bus_whose_leader_has_no_gateway(scraped))
 
 
 async def test_impaired_servers_are_named_while_streams_work(scraped, tmp_path):
@@ -888,6 +889,23 @@ async def a_bucket_in_both_clusters(watcher, node, other):
     await watcher.sees_end("bucket_shadowed")
     for client in (here, there):
         await client.close()
+
+
+async def a_bus_whose_leader_has_no_gateway(scraped):
+    watcher, *nodes = scraped("buses")
+    first, second = nodes
+    second.config.write_text(re.sub(r"event_gateway \{[^}]*\}", "", second.config.read_text()))
+    await run(*nodes)
+    stream = {"subjects": ["bus.orders.>"], "placement": {"tags": ["az:2"]}}
+    await until(lambda: succeeds(first, "STREAM.CREATE.S", {"name": "S", **stream}))
+    await first.create("/v1/buses/orders", {"stream": "S"})
+    await first.create("/v1/buses/orders/triggers/t", {"sink": f"http://127.0.0.1:{free_port()}"})
+    await watcher.sees(triggers_not_running="buses2 leads its stream, and has no event_gateway")
+
+    second.kill()
+    second.configure(nodes)
+    await run(second)
+    await watcher.sees_end(*watcher.alerts)
 
 
 async def mqtt_connect(port):

@@ -115,7 +115,7 @@ async def test_a_backlog_is_held_while_the_sink_refuses_everything(node, sink, s
     await node.create(TRIGGER, spec)
     await node.send([event(n) for n in range(400)])
     await until(lambda: is_holding(node))
-    assert "holds its events" in await node.levee("status", expect=3)
+    assert "holds its events" in await node.levee("status"), "the cluster stays healthy"
     assert len(sink.received) < 50
 
     if end == "restart":

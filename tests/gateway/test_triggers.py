@@ -6,7 +6,6 @@ import collections
 import json
 import os
 import random
-import re
 import subprocess
 
 import aiohttp
@@ -275,10 +274,13 @@ async def test_wrapped_messages_have_different_ids(node, sink):
     assert len(ids) == 10 and "own" in ids
 
 
-async def failing_triggers(node):
+async def problems(node, kind):
     async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
-        problems = (await response.json())["problems"]
-    return {one["trigger"]: one["cause"] for one in problems if one["kind"] == "trigger_failing"}
+        return [one for one in (await response.json())["problems"] if one["kind"] == kind]
+
+
+async def failing_triggers(node):
+    return {one["trigger"]: one["cause"] for one in await problems(node, "trigger_failing")}
 
 
 @pytest.mark.slow
@@ -296,7 +298,7 @@ async def test_a_trigger_without_progress_is_a_problem_and_an_idle_or_paused_one
 
     failing = await until(lambda: failing_triggers(node), timeout=120)
     assert list(failing) == ["stuck"] and "makes no progress" in failing["stuck"]
-    assert "makes no progress" in await node.levee("status", expect=3)
+    assert "makes no progress" in await node.levee("status")
     assert "429" in (await node.status("stuck"))["failing"]
 
 
@@ -318,28 +320,6 @@ async def test_a_trigger_that_waits_for_a_transaction_is_no_problem(node, sink):
     assert await failing_triggers(node) == {}
     producer.commit_transaction(60)
     await sink.wait(2)
-
-
-@pytest.mark.slow
-async def test_a_trigger_whose_leader_has_no_gateway_is_a_problem(new_node, sink):
-    nodes = [new_node(name) for name in ("n1", "n2")]
-    for node in nodes:
-        node.configure(nodes, top=f"server_tags: [{node.name}]")
-    nodes[1].config.write_text(re.sub(r"event_gateway \{[^}]*\}", "", nodes[1].config.read_text()))
-    for node in nodes:
-        node.start()
-    await asyncio.gather(*(node.ready() for node in nodes))
-    client = await nodes[0].nats()
-    config = json.dumps({"name": "S", "subjects": ["bus.orders.>"], "placement": {"tags": ["n2"]}}).encode()
-
-    async def is_created():
-        return "error" not in json.loads((await client.request("$JS.API.STREAM.CREATE.S", config, 60)).data)
-
-    await until(is_created)
-    await nodes[0].create("/v1/buses/orders", {"stream": "S"})
-    await nodes[0].create(TRIGGERS + "t", {"sink": sink.url})
-
-    assert "n2 leads its stream" in (await until(lambda: failing_triggers(nodes[0])))["t"]
 
 
 async def leader_of(nodes, stream):

@@ -13,7 +13,9 @@ use crate::catalog::BusNode;
 use crate::gateway::Gateway;
 
 const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended");
-const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
+/// Any user can write a trigger whose sink is down, and its events wait, so that is no fault of the cluster.
+const FAILING: Kind = kinds::warning("trigger_failing", "LeveeTriggerFailing");
+const NOT_RUNNING: Kind = kinds::error("triggers_not_running", "LeveeTriggersNotRunning");
 const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended");
 const DEAD_LETTERING: Kind = kinds::warning("trigger_dead_lettering", "LeveeTriggerDeadLettering");
 /// How long a dead letter is listed after its trigger has recovered.
@@ -26,7 +28,7 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         let running = gateway.triggers.running.lock();
         running.values().map(|one| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
     };
-    // A trigger has one error and one warning of these at most, however many of its partitions report it.
+    // A trigger has each of these once at most, however many of its partitions report it.
     let mut reported = BTreeSet::new();
     let problems = running.iter().filter_map(|(route, progress)| {
         let (kind, cause) = if let Some(reason) = progress.suspension() {
@@ -41,7 +43,7 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         };
         let affected = affected(&route.account, &route.bus.value.name, route.name());
         reported
-            .insert((route.account.clone(), route.consumer.clone(), kind.severity))
+            .insert((route.account.clone(), route.consumer.clone(), kind.name))
             .then(|| kind.of(affected, cause))
     });
     let schedules = gateway.schedule_problems.lock().clone();
@@ -123,13 +125,12 @@ fn without_dispatcher(gateway: &Gateway) -> Vec<Problem> {
             continue;
         };
         let server = gateway.jetstream.nodes.name(server);
-        let cause = format!("makes no progress: {server} leads its stream, and has no event_gateway");
-        for schedule in bus.schedules.keys() {
-            found.push(of_schedule(account, &bus.bus.value.name, schedule, cause.clone()));
-        }
-        for trigger in bus.triggers.keys() {
-            found.push(FAILING.of(affected(account, &bus.bus.value.name, trigger), cause.clone()));
-        }
+        let name = &bus.bus.value.name;
+        let cause = format!(
+            "the triggers and schedules of bus {name} wait: {server} leads its stream, and has no event_gateway"
+        );
+        let affected = Affected { account: Some(account.to_string()), bus: Some(name.clone()), ..Affected::default() };
+        found.push(NOT_RUNNING.of(affected, cause));
     }
     found
 }
