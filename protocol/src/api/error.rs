@@ -334,7 +334,7 @@ api_errors! {
     60010 400 feature_level_too_low(feature, needed, level) "{feature} needs feature level {needed} and the cluster is at level {level}; upgrade all servers, then run `levee upgrade finalize`" => FEATURE_LEVEL_TOO_LOW;
     60011 409 upgrade_not_finalized(reason) "the upgrade can not be finalized: {reason}";
     60015 409 resource_changed() "the resource was changed at the same time; read it and try again" => RESOURCE_CHANGED;
-    60016 400 resource_limit_reached(count, mib) "an account has at most {count} resources, of {mib} MiB together";
+    60016 400 resource_limit_reached(count, mib) "an account has at most {count} resources, of {mib} MiB together; delete some, or use another account";
     60025 503 remote_request_failed(site, cause) "the request to site {site} failed: {cause}" => REMOTE_REQUEST_FAILED;
     60026 403 remote_request_refused(site, reason) "site {site} refused the request: {reason}" => REMOTE_REQUEST_REFUSED;
     60027 429 remote_limit_reached(site, limit, what) "this server already has {limit} {what} for site {site} in this account";

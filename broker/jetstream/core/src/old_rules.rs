@@ -68,6 +68,8 @@ rules! {
     V8 has_default_replicas;
     /// An evacuated node got new replicas.
     V8 drains_last;
+    /// An account had at most 10,000 resources, which left no room for a bus beside as many triggers.
+    V8 has_room_for_triggers;
 
     // Publishes.
 
@@ -133,6 +135,8 @@ rules! {
     V6 keeps_dead_without_a_subject;
     /// A consumer of an interest stream or a work queue could not ask for fewer replicas than its stream had.
     V8 allows_fewer_consumer_replicas;
+    /// Triggers shared the default limit of 1000 consumers with all others.
+    V8 counts_triggers_apart;
 
     // Mirrors and sources.
 

@@ -271,6 +271,6 @@ async fn write(
     config.metadata.insert(NEXT.to_owned(), next.map_or_else(|| "never".to_owned(), |next| next.to_string()));
     let request =
         ConsumerCreateRequest { stream_name: bus.rules.stream.clone(), config, action, pedantic: false };
-    client.streams.call(&call::consumer_create(&request)).await?;
+    trigger::consumer::write(client, &request).await?;
     Ok(request.config)
 }

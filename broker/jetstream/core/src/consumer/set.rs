@@ -9,6 +9,7 @@ use std::ops::Deref;
 use std::sync::OnceLock;
 
 use levee_protocol::api::ConsumerConfig;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::command::{ConsumerProgress, Undecodable};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -34,6 +35,8 @@ pub(crate) struct Consumers {
     direct: usize,
     /// The number of sourcing consumers that are not direct.
     sourcing: usize,
+    /// The number of the other consumers that belong to triggers and schedules.
+    triggers: usize,
     /// The total number of their filters.
     filters: usize,
     /// Built on the first lookup. With limits retention, only evictions look it up.
@@ -105,6 +108,11 @@ impl Consumers {
     /// The number of consumers that count against a limit: all but those that servers create internally.
     pub(crate) fn count_limited(&self) -> usize {
         self.len() - self.direct - self.sourcing
+    }
+
+    /// How many of those belong to triggers and schedules.
+    pub(crate) fn count_triggers(&self) -> usize {
+        self.triggers
     }
 
     /// The number of consumers for which [`only_copies`] holds.
@@ -183,8 +191,8 @@ impl Consumers {
         }
         let copies = self.values().filter(|ledger| only_copies(&ledger.config, FeatureLevel::LATEST)).count();
         require(
-            (self.direct, self.filters, self.count_copies(FeatureLevel::LATEST))
-                == (rebuilt.direct, rebuilt.filters, copies),
+            (self.direct, self.triggers, self.filters, self.count_copies(FeatureLevel::LATEST))
+                == (rebuilt.direct, rebuilt.triggers, rebuilt.filters, copies),
             "the counts agree with the consumers",
         )?;
         let unfiltered = self.iter().filter(|(_, ledger)| ledger.filters.is_empty()).map(|(name, _)| name);
@@ -203,6 +211,7 @@ impl Consumers {
     fn index(&mut self, ledger: &Ledger) {
         self.direct += usize::from(ledger.config.direct);
         self.sourcing += usize::from(ledger.config.sourcing && !ledger.config.direct);
+        self.triggers += usize::from(is_trigger(&ledger.name, &ledger.config));
         self.filters += ledger.filters.len();
         if let Some(by_filter) = self.by_filter.get_mut() {
             by_filter.add(&ledger.name, &ledger.filters);
@@ -212,11 +221,17 @@ impl Consumers {
     fn unindex(&mut self, ledger: &Ledger) {
         self.direct -= usize::from(ledger.config.direct);
         self.sourcing -= usize::from(ledger.config.sourcing && !ledger.config.direct);
+        self.triggers -= usize::from(is_trigger(&ledger.name, &ledger.config));
         self.filters -= ledger.filters.len();
         if let Some(by_filter) = self.by_filter.get_mut() {
             by_filter.remove(&ledger.name, &ledger.filters);
         }
     }
+}
+
+/// Whether a consumer counts against the limit of triggers.
+pub(super) fn is_trigger(name: &ConsumerName, config: &ConsumerConfig) -> bool {
+    name.as_str().starts_with(TRIGGER_PREFIX) && !config.direct && !config.sourcing
 }
 
 impl Deref for Consumers {

@@ -12,11 +12,15 @@ use levee_protocol::subject::find_collision;
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
+use crate::consumer::set::is_trigger;
 use crate::consumer::start::initial_ack_state;
 use crate::consumer::{Consumers, span};
 use crate::old_rules::{self, Rules};
 use crate::stream::retention::only_copies;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
+
+/// The triggers and schedules of a stream for which no limit is configured. An idle one costs less than another consumer.
+const TRIGGERS_MAX_DEFAULT: usize = 10_000;
 
 /// A request to create or update a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -143,7 +147,7 @@ pub(crate) fn check(
             check_extensions(existing, &config, level)?;
         }
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
-        (None, _) => check_consumer_limit(&config, consumers, stream_config, request.default_max)?,
+        (None, _) => check_consumer_limit(request, consumers, stream_config, level)?,
     }
     if stream_config.retention == RetentionPolicy::WorkQueue && !only_copies(&config, level) {
         check_work_queue(request.name, &config, consumers, level)?;
@@ -219,11 +223,12 @@ pub(super) fn check_extensions(
     Ok(())
 }
 
+/// A configured limit counts all consumers. Without one, triggers have their own.
 fn check_consumer_limit(
-    config: &ConsumerConfig,
+    CreateRequest { name, config, default_max, .. }: CreateRequest<'_>,
     consumers: &Consumers,
     stream: &StreamConfig,
-    default_max: i64,
+    level: FeatureLevel,
 ) -> Result<(), ApiError> {
     // Consumers that servers create internally do not count against the limit.
     if config.direct || config.sourcing {
@@ -231,7 +236,14 @@ fn check_consumer_limit(
     }
     let max = if stream.max_consumers > 0 { stream.max_consumers } else { consumers_max(default_max) };
     let Ok(max) = usize::try_from(max) else { return Ok(()) };
-    if consumers.count_limited() >= max { Err(ApiError::maximum_consumers_reached()) } else { Ok(()) }
+    let is_full = if stream.max_consumers > 0 || default_max != 0 || !level.counts_triggers_apart() {
+        consumers.count_limited() >= max
+    } else if is_trigger(name, config) {
+        consumers.count_triggers() >= TRIGGERS_MAX_DEFAULT
+    } else {
+        consumers.count_limited() - consumers.count_triggers() >= max
+    };
+    if is_full { Err(ApiError::maximum_consumers_reached()) } else { Ok(()) }
 }
 
 /// Every message of a work queue has exactly one consumer, besides those of mirrors and sources.
@@ -277,7 +289,11 @@ mod tests {
             };
             let mut consumers = Consumers::default();
             consumers.insert(name, ledger);
-            check_consumer_limit(&config(new), &consumers, &stream, 0).is_ok()
+            let (name, action) = (ConsumerName::parse("new").unwrap(), ConsumerCreateAction::Create);
+            let (config, now) = (config(new), Timestamp::ZERO);
+            let request =
+                CreateRequest { name: &name, config: &config, action, default_max: 0, log_index: 2, now };
+            check_consumer_limit(request, &consumers, &stream, FeatureLevel::LATEST).is_ok()
         };
 
         assert!(has_room(true, false) && has_room(false, true) && has_room(true, true));

@@ -212,7 +212,7 @@ impl MetaMachine {
                 self.advance_clock(*now);
                 self.change_partition_roles(account, limits, config, steps, alive)
             }
-            MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
+            MetaCommand::ChangeResource(change) => self.resources.change(log_index, change, self.level),
             MetaCommand::ChangeProtectedName(change) if self.keeps_names() => {
                 self.protected.change(log_index, change)
             }
@@ -221,10 +221,10 @@ impl MetaMachine {
             }
             // The releases of older levels decoded these commands as changes of resources.
             MetaCommand::ChangeProtectedName(change) => {
-                self.resources.change(log_index, &change.to_resource_change())
+                self.resources.change(log_index, &change.to_resource_change(), self.level)
             }
             MetaCommand::ChangeSiteRecord(change) => {
-                self.resources.change(log_index, &change.to_resource_change())
+                self.resources.change(log_index, &change.to_resource_change(), self.level)
             }
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders, gaps } => {

@@ -6,14 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::codec::meta::DocumentKey;
 use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
 use super::{MetaMachine, MetaReply, document_rows};
+use crate::old_rules::Rules;
 use crate::rows::StateRow;
 
 /// The limit on the resources of an account.
-const COUNT_MAX: usize = 10_000;
+const COUNT_MAX: usize = 20_000;
+/// That on its site records, and on its resources at earlier levels.
+pub(super) const RECORDS_MAX: usize = 10_000;
 /// The limit on their documents together. Every server keeps them in memory.
 const BYTES_MAX: usize = 64 << 20;
 
@@ -59,7 +63,7 @@ impl MetaMachine {
 }
 
 impl Resources {
-    pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
+    pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange, level: FeatureLevel) -> Result<MetaReply, ApiError> {
         let ResourceChange { account, path, revision, body } = change;
         let parent = path
             .len()
@@ -83,7 +87,8 @@ impl Resources {
         };
         let account_key = (account.clone(), Vec::new());
         let others = self.within(&account_key).filter(|(other, _)| **other != key);
-        check_capacity(others.map(|(_, other)| &other.body).chain([body]))?;
+        let count_max = if level.has_room_for_triggers() { COUNT_MAX } else { RECORDS_MAX };
+        check_capacity(others.map(|(_, other)| &other.body).chain([body]), count_max)?;
         self.load(Resource {
             account: account.clone(),
             path: path.clone(),
@@ -120,10 +125,10 @@ impl Resources {
 }
 
 /// Fails if an account may not have all these documents. Its resources and its site records count separately.
-pub(super) fn check_capacity<'a>(documents: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
+pub(super) fn check_capacity<'a>(documents: impl Iterator<Item = &'a String>, count_max: usize) -> Result<(), ApiError> {
     let (count, bytes) = documents.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.len()));
-    if count > COUNT_MAX || bytes > BYTES_MAX {
-        return Err(ApiError::resource_limit_reached(COUNT_MAX, BYTES_MAX >> 20));
+    if count > count_max || bytes > BYTES_MAX {
+        return Err(ApiError::resource_limit_reached(count_max, BYTES_MAX >> 20));
     }
     Ok(())
 }
@@ -158,6 +163,21 @@ mod tests {
         assert!(change(&mut machine, 5, "buses/a/triggers/t", 0, Some("{}")));
 
         assert_eq!(paths(&machine), ["buses/a@4", "buses/a/triggers/t@5"]);
+    }
+
+    #[test]
+    fn an_account_has_room_for_a_bus_with_ten_thousand_triggers() {
+        crate::old_rules::tests::changes_at(8, [false, true], |level| {
+            let mut machine = MetaMachine::new();
+            machine.apply(1, &MetaCommand::RaiseLevel { level });
+            assert!(change(&mut machine, 2, "buses/a", 0, Some("{}")));
+            for index in 1..10_000 {
+                let path = vec!["buses".into(), "a".into(), "triggers".into(), index.to_string()];
+                let (account, body) = (AccountName::global(), "{}".into());
+                machine.resources.load(Resource { account, path, revision: 2 + index, body });
+            }
+            change(&mut machine, 20_000, "buses/a/triggers/last", 0, Some("{}"))
+        });
     }
 
     #[test]

@@ -11,7 +11,7 @@ use levee_protocol::command::codec::meta::DocumentKey;
 use levee_protocol::command::meta::SiteRecordChange;
 use levee_protocol::ids::AccountName;
 
-use super::resources::check_capacity;
+use super::resources::{RECORDS_MAX, check_capacity};
 use super::{MetaMachine, MetaReply, document_rows};
 use crate::rows::StateRow;
 
@@ -103,7 +103,7 @@ impl SiteRecords {
         }
         if let Some(document) = document {
             let others = self.of(account).filter(|(other, _)| **other != key);
-            check_capacity(others.map(|(_, other)| &other.document).chain([document]))?;
+            check_capacity(others.map(|(_, other)| &other.document).chain([document]), RECORDS_MAX)?;
             self.load(key.clone(), log_index, document.clone());
             self.dirty.insert(key);
         } else if self.all.remove(&key).is_some() {

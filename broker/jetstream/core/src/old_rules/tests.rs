@@ -116,6 +116,15 @@ fn accepts(stream: &mut Bench, config: ConsumerConfig) -> bool {
 }
 
 #[test]
+fn triggers_shared_the_default_limit_of_consumers() {
+    changes_at(8, [false, true], |level| {
+        let mut stream = stream(level, plain());
+        assert!((0..1000).all(|index| accepts(&mut stream, worker(&format!("trigger:bus:{index}")))));
+        accepts(&mut stream, worker("C"))
+    });
+}
+
+#[test]
 fn a_worker_had_to_ask_for_all_replicas_of_its_queue() {
     changes_at(8, [false, true], |level| {
         let queue = StreamConfig { retention: RetentionPolicy::WorkQueue, num_replicas: 3, ..plain() };

@@ -7,7 +7,7 @@ use levee_events::Invalid;
 use levee_events::resource::{Order, Start, Trigger};
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::api::{
-    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
+    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call, code,
 };
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -108,9 +108,24 @@ pub(crate) async fn provide(
     config.max_ack_pending = (trigger.max_in_flight + PREFETCH).into();
     if existing.as_ref() != Some(&config) {
         let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
-        client.streams.call(&call::consumer_create(&request)).await?;
+        write(client, &request).await?;
     }
     Ok(is_paused)
+}
+
+/// Creates or updates the consumer of a trigger or a schedule.
+pub(crate) async fn write(client: &Client, request: &ConsumerCreateRequest) -> Result<(), Problem> {
+    client.streams.call(&call::consumer_create(request)).await.map(drop).map_err(|error| {
+        let mut problem = Problem::from(error);
+        if problem.err_code == Some(code::MAXIMUM_CONSUMERS_REACHED) {
+            problem.detail = format!(
+                "{}: each trigger and schedule needs a consumer of stream {}; delete some, use another bus, or raise \
+                 max_consumers of the stream and of its account",
+                problem.detail, request.stream_name
+            );
+        }
+        problem
+    })
 }
 
 pub(crate) async fn resume(client: &Client, bus: &LiveBus, trigger: &str) -> Result<(), Problem> {

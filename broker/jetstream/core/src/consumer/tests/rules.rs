@@ -250,6 +250,27 @@ fn the_server_bounds_consumers_of_streams_that_do_not() {
 }
 
 #[test]
+fn a_stream_takes_ten_thousand_triggers_besides_its_other_consumers_unless_a_limit_is_set() {
+    let consumer = |name: String| {
+        (ConsumerName::parse(&name).unwrap(), ConsumerConfig { durable_name: name, ..explicit() })
+    };
+    let mut consumers = ConsumerPreview::default();
+    let triggers = (1..10_000).map(|index| format!("trigger:bus:{index}"));
+    for (name, config) in triggers.chain((1..1000).map(|index| format!("c{index}"))).map(consumer) {
+        consumers.insert(name, config);
+    }
+
+    for (last, beyond) in [("trigger:bus:last", "trigger:bus:beyond"), ("last", "beyond")] {
+        let stream = StreamConfig::default();
+        let ((name, config), (other, of_other)) = (consumer(last.into()), consumer(beyond.into()));
+        assert!(consumers.check(&name, &config, &stream, 0).is_ok(), "{last}");
+        assert!(consumers.check(&name, &config, &stream, 10_000).is_err(), "a limit counts all");
+        consumers.insert(name, config);
+        assert_eq!(consumers.check(&other, &of_other, &stream, 0).unwrap_err().err_code, 10026);
+    }
+}
+
+#[test]
 fn consumers_of_a_work_queue_do_not_share_messages() {
     let mut world =
         World::empty(StreamConfig { retention: RetentionPolicy::WorkQueue, ..StreamConfig::default() });
