@@ -135,7 +135,10 @@ impl Redrive {
         let result = run.redrive_all(parts).await;
         println!("{}", run.summary());
         if result.is_ok() && self.filter != ALL && run.sent + run.duplicates + run.skipped == 0 {
-            println!("No dead letter matches {}, by its own subject or by its original subject.", self.filter);
+            println!(
+                "No dead letter matches {}, by its own subject or by its original subject.",
+                self.filter
+            );
         }
         run.report_published();
         run.report_kept();
@@ -201,7 +204,8 @@ impl Run<'_> {
     async fn read_from(&mut self, seq: u64) -> anyhow::Result<Option<StoredMessage>> {
         // Originals are in other streams, so a filter within this stream's subjects can use its index. Headers have none.
         let filter = self.options.filter.as_str();
-        let is_own = self.stream.config.subjects.iter().any(|own| is_subset(filter.as_bytes(), own.as_bytes()));
+        let is_own =
+            self.stream.config.subjects.iter().any(|own| is_subset(filter.as_bytes(), own.as_bytes()));
         let next_by_subj = if is_own { filter } else { ALL }.to_owned();
         let request = GetRequest { seq, next_by_subj, ..GetRequest::default() };
         tokio::select! {

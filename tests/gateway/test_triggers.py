@@ -274,6 +274,28 @@ async def test_wrapped_messages_have_different_ids(node, sink):
     assert len(ids) == 10 and "own" in ids
 
 
+@pytest.mark.slow
+async def test_a_bus_takes_more_triggers_than_consumers_and_its_limit_names_a_remedy(node, sink):
+    def spec(index):
+        filters = [{"exact": {"type": f"of.{index}"}}]
+        return {"sink": sink.url, "filters": filters, "order": "key" if index % 2 else "none"}
+
+    for first in range(0, 1020, 20):
+        await asyncio.gather(*(node.create(f"{TRIGGERS}t{n}", spec(n)) for n in range(first, first + 20)))
+    await node.send([event("0", "of.0"), event("1019", "of.1019")])
+
+    assert sorted(delivery.id for delivery in await sink.wait(2)) == ["0", "1019"]
+    streams = (await node.nats()).jetstream(timeout=60)
+    await streams.add_consumer("BUS_orders", durable_name="worker")
+    idle = await streams.consumer_info("BUS_orders", "trigger:orders:t1")
+    assert idle.delivered.consumer_seq == 0, "a keyed trigger pulls no event that it does not want"
+    await streams.add_stream(name="SMALL", subjects=["bus.small.>"], max_consumers=1)
+    await node.create("/v1/buses/small", {"stream": "SMALL"})
+    await node.create("/v1/buses/small/triggers/first", spec(0))
+    refused = await node.request("PUT", "/v1/buses/small/triggers/second", spec(0), expect=400)
+    assert "raise max_consumers of the stream" in refused.body["detail"]
+
+
 async def problems(node, kind):
     async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
         return [one for one in (await response.json())["problems"] if one["kind"] == kind]

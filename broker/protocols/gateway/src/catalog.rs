@@ -17,6 +17,7 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use crate::access::TIMEOUT;
 use crate::gateway::Gateway;
@@ -32,6 +33,9 @@ pub(crate) const TYPES: &str = "types";
 pub(crate) const SCHEDULES: &str = "schedules";
 pub(crate) const HOOKS: &str = "hooks";
 pub(crate) const KEYS: &str = "keys";
+
+/// How many triggers of a bus ask for their consumer, or move it, at the same time.
+const TRIGGER_CHECKS_MAX: usize = 64;
 
 /// What the meta state has of a resource. The field names are stored.
 #[derive(Deserialize, Serialize)]
@@ -91,6 +95,8 @@ pub(crate) struct LiveBus {
     pub(crate) buckets: Buckets,
     pub(crate) recorder: Recorder,
     pub(crate) metrics: BusMetrics,
+    /// After a leader change, thousands of triggers would otherwise ask at once, time out, and ask again.
+    pub(crate) trigger_checks: Semaphore,
     /// When a schema violation was last logged, in the clock's ticks.
     pub(crate) warned_at: AtomicU64,
     /// When it last got an MQTT message whose acknowledgment has not waited for it, in the clock's ticks, or 0.
@@ -115,14 +121,14 @@ impl BusNode {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct AccountResources {
     pub(crate) buses: BTreeMap<String, Arc<BusNode>>,
     pub(crate) hooks: Entries<HookSpec>,
 }
 
 /// All resources at one moment.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Snapshot(pub(crate) HashMap<AccountName, AccountResources>);
 
 impl Snapshot {
@@ -136,7 +142,10 @@ impl Snapshot {
     fn take_roles(&mut self, meta: &Meta) {
         for (account, resources) in &mut self.0 {
             for node in resources.buses.values_mut() {
-                Arc::make_mut(node).standby_of = standby_of(meta, account, node);
+                let site = standby_of(meta, account, node);
+                if node.standby_of != site {
+                    Arc::make_mut(node).standby_of = site;
+                }
             }
         }
     }
@@ -195,18 +204,22 @@ impl Catalog {
     pub(crate) fn refresh(&self, meta: &Meta) {
         let mut known = self.compiled.lock();
         let has_roles = self.snapshot.load().has_roles_of(meta);
-        let resources = meta.read(|meta| {
-            let is_unchanged = has_roles
-                && meta.resources().count() == known.len()
-                && meta.resources().all(|one| known.contains_key(&one.revision));
-            let resources = meta.resources().map(|one| {
+        // While none is changed or deleted, new resources are added to the last snapshot.
+        let (keeps_all, resources) = meta.read(|meta| {
+            let keeps_all =
+                meta.resources().filter(|one| known.contains_key(&one.revision)).count() == known.len();
+            let needed = meta.resources().filter(|one| !keeps_all || !known.contains_key(&one.revision));
+            let resources = needed.map(|one| {
                 let body = if known.contains_key(&one.revision) { String::new() } else { one.body.clone() };
                 (one.account.clone(), one.path.clone(), one.revision, body)
             });
-            (!is_unchanged).then(|| resources.collect::<Vec<_>>())
+            (keeps_all, resources.collect::<Vec<_>>())
         });
-        let Some(resources) = resources else { return };
-        let (mut snapshot, mut compiled) = (Snapshot::default(), HashMap::new());
+        if keeps_all && has_roles && resources.is_empty() {
+            return;
+        }
+        let mut snapshot = if keeps_all { Snapshot::clone(&self.snapshot()) } else { Snapshot::default() };
+        let mut compiled = HashMap::new();
         for (account, path, revision, body) in resources {
             let resource = known.remove(&revision).unwrap_or_else(|| {
                 compile(&self.workers, &account, &path, revision, &body).unwrap_or_else(|error| {
@@ -220,7 +233,10 @@ impl Catalog {
             compiled.insert(revision, resource.clone());
             snapshot.0.entry(account).or_default().insert(&path, resource);
         }
-        *known = compiled;
+        if !keeps_all {
+            known.clear();
+        }
+        known.extend(compiled);
         snapshot.take_roles(meta);
         self.snapshot.store(Arc::new(snapshot));
     }
@@ -315,6 +331,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
         buckets,
         metrics,
         recorder: Recorder::default(),
+        trigger_checks: Semaphore::new(TRIGGER_CHECKS_MAX),
         unconfirmed_at: AtomicU64::new(0),
         warned_at: AtomicU64::new(0),
     }

@@ -63,7 +63,12 @@ impl MetaMachine {
 }
 
 impl Resources {
-    pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange, level: FeatureLevel) -> Result<MetaReply, ApiError> {
+    pub(super) fn change(
+        &mut self,
+        log_index: u64,
+        change: &ResourceChange,
+        level: FeatureLevel,
+    ) -> Result<MetaReply, ApiError> {
         let ResourceChange { account, path, revision, body } = change;
         let parent = path
             .len()
@@ -125,7 +130,10 @@ impl Resources {
 }
 
 /// Fails if an account may not have all these documents. Its resources and its site records count separately.
-pub(super) fn check_capacity<'a>(documents: impl Iterator<Item = &'a String>, count_max: usize) -> Result<(), ApiError> {
+pub(super) fn check_capacity<'a>(
+    documents: impl Iterator<Item = &'a String>,
+    count_max: usize,
+) -> Result<(), ApiError> {
     let (count, bytes) = documents.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.len()));
     if count > count_max || bytes > BYTES_MAX {
         return Err(ApiError::resource_limit_reached(count_max, BYTES_MAX >> 20));

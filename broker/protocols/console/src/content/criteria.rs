@@ -92,7 +92,8 @@ impl Criteria {
         let mut selected = Vec::new();
         for record in records {
             if self.has_origin(&record.header)
-                && (self.dead_subject.is_empty() || is_selected(&self.dead_subject, &record.subject, &record.header))
+                && (self.dead_subject.is_empty()
+                    || is_selected(&self.dead_subject, &record.subject, &record.header))
                 && self.has_header(&record.header)
                 && self.payload.is_in(&record.payload)
                 && self.passes_filter(stream, record)?

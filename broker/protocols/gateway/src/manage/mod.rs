@@ -182,11 +182,11 @@ impl<'a, T> Change<'a, T> {
         }
         self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;
 
-        let revision = gateway.jetstream.nodes.meta().read(|meta| {
-            meta.resources()
-                .find(|one| one.account == *client.account() && one.path == *path)
-                .map_or(0, |one| one.revision)
-        });
+        let revision = gateway
+            .jetstream
+            .nodes
+            .meta()
+            .read(|meta| meta.resource(client.account(), path).map_or(0, |one| one.revision));
         let status = if self.existing.is_some() { StatusCode::OK } else { StatusCode::CREATED };
         Ok((status, with_etag(revision, secrets::redacted(&document.spec))).into_response())
     }

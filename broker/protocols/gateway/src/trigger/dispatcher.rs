@@ -27,6 +27,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Received};
+use levee_runtime::rng::Rng;
 use levee_runtime::tasks::Stop;
 use levee_runtime::{clock, nuid};
 use tokio::sync::watch;
@@ -48,7 +49,7 @@ use crate::shares::budget::Permit;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that go back during a pause outwait the open pull, which would bring them again at once.
 const RETURN_DELAY: Duration = Duration::from_secs(2);
-/// A parked trigger records its position this often, and notices if an operator moved its consumer.
+/// A parked trigger records its position at least this often, and notices if an operator moved its consumer.
 pub(super) const PARKED_MAX: Duration = Duration::from_secs(30);
 /// A task yields after 128 units of its budget, which makes 2 MiB of events.
 const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
@@ -584,6 +585,7 @@ impl Dispatcher {
             self.update_route();
             let route = Arc::clone(&self.route);
             let client = route.settings.access.own_client(&route.account);
+            let turn = route.bus.value.trigger_checks.acquire().await;
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
             if self.attempts.take_over(&self.gateway, &self.progress, &info) {
                 self.inherit();
@@ -596,7 +598,7 @@ impl Dispatcher {
             }
             self.observe(&info).await;
             let (mut next, may_skip) =
-                (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
+                (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route, &info));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
                 return Ok(());
             }
@@ -618,13 +620,16 @@ impl Dispatcher {
                     return Ok(());
                 }
             }
+            drop(turn);
+            // Triggers that have started together must not keep asking together.
+            let timeout = Rng::new().jitter(PARKED_MAX, 0.7..1.0);
             self.progress.is_holding.store(false, Ordering::Relaxed);
             self.progress.stuck.store(0, Ordering::Relaxed);
             self.progress.metrics.lag.set(0);
             self.progress.is_parked.store(true, Ordering::Relaxed);
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.
             scanned = tokio::select! {
-                found = scanner::wait(&self.gateway, &route, next, may_skip, PARKED_MAX) => Some((next, found)),
+                found = scanner::wait(&self.gateway, &route, next, may_skip, timeout) => Some((next, found)),
                 () = route.returned.notified() => Some((next, scanner::Found { seq: next, is_match: true })),
                 Ok(()) = self.routes.changed() => {
                     self.progress.advance();

@@ -129,7 +129,8 @@ fn without_dispatcher(gateway: &Gateway) -> Vec<Problem> {
         let cause = format!(
             "the triggers and schedules of bus {name} wait: {server} leads its stream, and has no event_gateway"
         );
-        let affected = Affected { account: Some(account.to_string()), bus: Some(name.clone()), ..Affected::default() };
+        let affected =
+            Affected { account: Some(account.to_string()), bus: Some(name.clone()), ..Affected::default() };
         found.push(NOT_RUNNING.of(affected, cause));
     }
     found

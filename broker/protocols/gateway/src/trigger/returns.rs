@@ -1,7 +1,7 @@
 //! Events that a redrive or a resend has returned to a trigger's consumer. They add no message to the stream, so the scanner
 //! does not see them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) async fn watch(gateway: Arc<Gateway>) {
         }
         for (group, routes) in groups {
             let Some(replica) = gateway.jetstream.host.replica(group) else { continue };
-            let names: Vec<String> = replica.read(|machine, _| {
+            let names: HashSet<String> = replica.read(|machine, _| {
                 let found = machine.consumers().filter(|(_, ledger)| ledger.ack_state().has_returned());
                 found.map(|(name, _)| name.to_string()).collect()
             });

@@ -8,7 +8,7 @@ use levee_events::budget::{Budget, Exhausted};
 use levee_events::codec::stored::WRAPPED_TYPE;
 use levee_events::filter::Candidate;
 use levee_events::resource::Order;
-use levee_protocol::api::RetentionPolicy;
+use levee_protocol::api::{ConsumerInfo, RetentionPolicy};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::wire::headers::HeaderBlock;
@@ -57,16 +57,18 @@ pub(super) struct Found {
     pub(super) is_match: bool,
 }
 
-/// Whether a trigger's consumer can be moved past messages. Keyed consumers hold skipped messages, and other retention
-/// policies need every ack.
-pub(super) fn may_skip(gateway: &Gateway, route: &Route) -> bool {
+/// Whether a trigger's consumer can be moved past messages. Other retention policies than limits need every ack. A keyed
+/// consumer must have no key that is behind, and no other partition that waits for its ack floor.
+pub(super) fn may_skip(gateway: &Gateway, route: &Route, info: &ConsumerInfo) -> bool {
     let Ok(name) = StreamName::parse(route.stream()) else { return false };
     let retention = gateway
         .jetstream
         .nodes
         .meta()
         .read(|meta| meta.stream(&route.account, &name).map(|stream| stream.config.retention));
-    route.trigger.value.spec.order == Order::None && retention == Some(RetentionPolicy::Limits)
+    let is_settled = route.partition.is_none() && info.ack_floor.stream_seq == info.delivered.stream_seq;
+    (route.trigger.value.spec.order == Order::None || is_settled)
+        && retention == Some(RetentionPolicy::Limits)
 }
 
 /// Whether an open transaction holds back all of the bus's messages from `next` on. They count as pending meanwhile.

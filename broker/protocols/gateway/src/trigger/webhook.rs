@@ -26,6 +26,7 @@ use levee_frontend::nats::Sessions;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_runtime::net::authorities;
+use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -51,6 +52,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 10;
 const AWS_RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// How much of it is kept, for a dead letter.
 const KEPT_BYTES_MAX: usize = 768;
+/// Enough for the one host of a pool. The default would allocate a table of 32 hosts for each trigger.
+const TLS_SESSIONS_MAX: usize = 16;
 /// Headers that frame the request or carry the event, which `auth.headers` can not set.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
@@ -201,8 +204,9 @@ impl Webhook {
         let auth = auth.cloned().unwrap_or_default();
         let (shares, account) = (&gateway.shares, &owner.key.0);
         let pool = |uri: Uri, auth: &Auth| {
-            let connector =
-                HttpsConnectorBuilder::new().with_tls_config(tls(auth, uri.scheme_str() == Some("https"))?);
+            let mut config = tls(auth, uri.scheme_str() == Some("https"))?;
+            config.resumption = Resumption::in_memory_sessions(TLS_SESSIONS_MAX);
+            let connector = HttpsConnectorBuilder::new().with_tls_config(config);
             let connector =
                 connector.https_or_http().enable_http1().enable_http2().wrap_connector(Connector {
                     policy: Arc::clone(&owner.settings.sinks),
