@@ -304,7 +304,7 @@ async def test_without_accounts_the_operators_requests_do_not_widen_a_users_perm
     app = await east.nats(user="app", password="pw")
 
     enclosed = await app.request("$JS.API.LEVEE.SITE.ACCOUNT.$G", b'{"request": "STREAM.INFO.S"}', 30)
-    assert json.loads(enclosed.data)["error"]["err_code"] == 60034
+    assert json.loads(enclosed.data)["error"]["err_code"] == 60003
     await app.publish("$JS.API.LEVEE.BACKUP.REPORT", b'{"is_complete": true}', "reply")
     await until(lambda: "permissions violation" in str(app.last_error))
     await app.close()

@@ -4,6 +4,7 @@ mod commands;
 mod decoding;
 mod events;
 mod fixture;
+mod operators;
 mod reports;
 mod requests;
 mod sharing;

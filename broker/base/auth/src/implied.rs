@@ -9,8 +9,7 @@ use levee_protocol::api::site::rejoin::enclosed_subject;
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
 const ROLE_CHANGES: [&str; 5] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN", "SYNC"];
 /// Stands for the right to read and write the event gateway's stored documents, and to record a backup, which ends an alert.
-/// Without accounts every user may call the system account's endpoints, and `$JS.API.>` is a common permission of
-/// applications.
+/// A user of the system account that only monitors often has `$JS.API.>`.
 const BACKUP_SECRETS: &str = "$SYS.REQ.BACKUP.SECRETS";
 
 /// The subject that a user must also be allowed to publish to, if it publishes to `subject`.

@@ -21,7 +21,7 @@ pub struct Accounts {
     tiers: BTreeMap<AccountName, BTreeMap<usize, AccountLimits>>,
     /// In operator mode, the names in the accounts' JWTs.
     name_tags: BTreeMap<AccountName, String>,
-    /// Whether all clients share one account, which then also operates the cluster.
+    /// Whether all clients share one account, whose unrestricted users then operate the cluster.
     is_shared: bool,
 }
 
@@ -117,14 +117,17 @@ impl Accounts {
         self.known.iter().filter_map(|(name, limits)| Some((name.clone(), (*limits)?)))
     }
 
-    /// Whether this account may make the request.
+    /// Whether a client of this account may make the request. `is_unrestricted` says that its user is known to have no
+    /// permissions, which makes it an operator if there are no accounts.
     #[must_use]
-    pub fn may_request(&self, account: &AccountName, request: &Request<'_>) -> bool {
-        let is_system = self.is_shared || *account == self.system;
+    pub fn may_request(&self, account: &AccountName, is_unrestricted: bool, request: &Request<'_>) -> bool {
+        let is_system = *account == self.system;
+        let is_operator = is_system || (self.is_shared && is_unrestricted);
         match request.endpoint.caller() {
             Caller::Anyone => true,
-            Caller::System => is_system,
-            Caller::Owner => is_system || account.as_str() == request.account,
+            Caller::Owner => is_operator || account.as_str() == request.account,
+            Caller::System => is_operator,
+            Caller::SystemOnly => is_system,
         }
     }
 }
@@ -145,11 +148,11 @@ mod tests {
     }
 
     fn may_call(accounts: &Accounts, account: &AccountName, call: &str) -> bool {
-        accounts.may_request(account, &Endpoint::parse(&format!("$JS.API.{call}"), None).unwrap())
+        accounts.may_request(account, true, &Endpoint::parse(&format!("$JS.API.{call}"), None).unwrap())
     }
 
     #[test]
-    fn without_accounts_everybody_has_streams_and_operates_the_cluster() {
+    fn without_accounts_all_users_have_streams_and_unrestricted_ones_operate_the_cluster() {
         let accounts = Accounts::of(&Config::default());
 
         assert!(accounts.limits(&AccountName::global()).is_some());

@@ -220,6 +220,9 @@ pub struct ClientInfo {
     pub user: String,
     /// That user's permissions; `None` if unrestricted, or if another server checks them.
     pub permissions: Option<Arc<Permissions>>,
+    /// Whether a user without permissions has chosen its subjects. False for a link, which also carries the messages of the
+    /// other side's restricted users, and for the server's own clients, whose subjects come from users' settings.
+    pub is_unrestricted: bool,
     /// The application's name for the connection, or its MQTT client id.
     pub name: String,
     /// The client library's language.
@@ -288,6 +291,7 @@ impl ClientInfo {
             kind: ConnectionKind::Nats,
             user: String::new(),
             permissions: None,
+            is_unrestricted: false,
             name: String::new(),
             lang: String::new(),
             version: String::new(),

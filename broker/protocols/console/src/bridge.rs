@@ -76,17 +76,18 @@ pub(crate) async fn jetstream(
 ) -> Result<Json<Value>, Problem> {
     let call: ApiCall = input::json(body, BODY_BYTES_MAX).await?;
     let subject = format!("{SUBJECT_START}{}", call.endpoint);
-    let endpoint = Endpoint::parse(&subject, None).map(|request| request.endpoint);
-    let endpoint = endpoint.filter(|endpoint| READS.contains(endpoint) || WRITES.contains(endpoint));
-    let endpoint = endpoint.ok_or_else(|| forbidden("the console does not use this endpoint"))?;
+    let request = Endpoint::parse(&subject, None)
+        .filter(|request| READS.contains(&request.endpoint) || WRITES.contains(&request.endpoint))
+        .ok_or_else(|| forbidden("the console does not use this endpoint"))?;
+    let endpoint = request.endpoint;
     let is_write = WRITES.contains(&endpoint);
     if is_write {
         console.require_read_write()?;
     }
     let is_for_cluster = endpoint.caller() == Caller::System;
     let client = if is_for_cluster { &actor.own } else { &actor.client };
-    // JetStream would ignore the request.
-    if is_for_cluster && *client.account() != console.policy().accounts.operator() {
+    // JetStream may ignore such a request.
+    if !console.policy().accounts.may_request(client.account(), client.identity.permissions.is_none(), &request) {
         return Err(needs_system_account());
     }
     client.require(&subject)?;

@@ -190,28 +190,33 @@ pub struct Client {
 
 impl Client {
     pub(crate) fn new(sessions: &Sessions, identity: Identity) -> Arc<Self> {
-        Self::named(sessions, identity, CLIENT_NAME)
+        Self::start(sessions, identity, None, |_| {})
     }
 
-    /// Starts a client with this name in advisories.
+    /// Starts a client with this name in advisories. Its user chooses the subjects, so it may operate the cluster. The gateway's
+    /// own clients may not, because their subjects come from buses that another user may have written.
     pub fn named(sessions: &Sessions, identity: Identity, name: &str) -> Arc<Self> {
-        Self::start(sessions, identity, name, None)
+        let is_unrestricted = identity.permissions.is_none();
+        Self::start(sessions, identity, None, |client| {
+            name.clone_into(&mut client.name);
+            client.is_unrestricted = is_unrestricted;
+        })
     }
 
     fn until(sessions: &Sessions, identity: Identity, token_expires: Timestamp) -> Arc<Self> {
-        Self::start(sessions, identity, CLIENT_NAME, Some(token_expires))
+        Self::start(sessions, identity, Some(token_expires), |_| {})
     }
 
     fn start(
         sessions: &Sessions,
         identity: Identity,
-        name: &str,
         token_expires: Option<Timestamp>,
+        describe: impl FnOnce(&mut ClientInfo),
     ) -> Arc<Self> {
         let admission = Admission::uncounted(sessions, &identity);
         let max_payload = admission.max_payload();
         let mut user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
-        name.clone_into(&mut user.client.name);
+        describe(&mut user.client);
         let throttle = admission.throttle().clone();
         let streams =
             Streams::start(sessions.router(), user, Options { timeout: TIMEOUT, ..Options::default() });

@@ -70,7 +70,7 @@ impl Endpoint {
 impl Target {
     /// The accounts that may send a request to it.
     #[must_use]
-    pub const fn caller(&self) -> Caller {
+    pub fn caller(&self) -> Caller {
         self.endpoint.caller()
     }
 

@@ -152,7 +152,12 @@ pub(crate) fn accept(
                 None => messages.items.push(*item),
             },
             endpoint => {
-                let may_call = jetstream.server.accounts().may_request(&from.account, &request);
+                // It may be an operator's response, to a request whose sender chose this as the reply subject.
+                if batch.reply(item).is_empty() && endpoint.caller() == endpoints::Caller::System {
+                    continue;
+                }
+                let may_call =
+                    jetstream.server.accounts().may_request(&from.account, from.is_unrestricted, &request);
                 if !may_call && ignores_wrong_account(jetstream, &from.account, endpoint, batch.subject(item))
                 {
                     continue;
@@ -226,15 +231,15 @@ pub(crate) fn accept(
 }
 
 /// nats-server ignores a request that is for the system account. Levee's own endpoints name the mistake instead, unless an
-/// import takes the request to an account that responds.
+/// import takes the request to an account that responds. So do all endpoints if only the user's permissions are in the way.
 fn ignores_wrong_account(
     jetstream: &JetStream,
     account: &AccountName,
     endpoint: Endpoint,
     subject: &[u8],
 ) -> bool {
-    !endpoint.words().starts_with("LEVEE.")
-        || jetstream.server.router().account(account).imports_service(subject)
+    let responds = endpoint.words().starts_with("LEVEE.") || *account == jetstream.server.accounts().operator();
+    !responds || jetstream.server.router().account(account).imports_service(subject)
 }
 
 /// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.

@@ -24,6 +24,9 @@ struct Client {
     remote: Option<SocketAddr>,
     is_websocket: bool,
     user: String,
+    /// Servers of 0.7.0 do not send it, and let all their clients operate a cluster without accounts.
+    #[serde(default)]
+    is_restricted: bool,
     name: String,
     lang: String,
     version: String,
@@ -31,19 +34,19 @@ struct Client {
 
 /// Describes a client to the server that handles its requests.
 pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
-    let ClientInfo { account: _, cid, remote, kind, user, permissions: _, name, lang, version } =
-        from.clone();
-    let is_websocket = kind == ConnectionKind::WebSocket;
-    serde_json::to_vec(&Client { cid, remote, is_websocket, user, name, lang, version })
+    let ClientInfo { cid, remote, kind, user, is_unrestricted, name, lang, version, .. } = from.clone();
+    let (is_websocket, is_restricted) = (kind == ConnectionKind::WebSocket, !is_unrestricted);
+    serde_json::to_vec(&Client { cid, remote, is_websocket, user, is_restricted, name, lang, version })
         .expect("plain data encodes")
 }
 
 /// Decodes the output of `encode_client`.
 pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
-    let Client { cid, remote, is_websocket, user, name, lang, version } =
+    let Client { cid, remote, is_websocket, user, is_restricted, name, lang, version } =
         serde_json::from_slice(json).ok()?;
     let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
-    Some(ClientInfo { account, cid, remote, kind, user, permissions: None, name, lang, version })
+    let is_unrestricted = !is_restricted;
+    Some(ClientInfo { cid, remote, kind, user, is_unrestricted, name, lang, version, ..ClientInfo::node(account) })
 }
 
 /// Packs requests about one stream; [`GroupId::META`] stands for none.

@@ -12,7 +12,7 @@ use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Incoming, Ser
 use levee_copies::replication::names;
 use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use levee_meta::resources::export;
-use levee_protocol::api::endpoints::{Caller, Endpoint};
+use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{AckReply, ApiError};
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
@@ -241,13 +241,8 @@ impl Requests {
             );
         }
         // Unlike local clients, those of another site do not operate this cluster when it has no accounts configured.
-        let is_allowed = match endpoint.caller() {
-            Caller::Anyone => true,
-            _ if self.account == *self.jetstream.server.accounts().system() => true,
-            Caller::System => false,
-            Caller::Owner => crate::api::parse(&self.jetstream, subject)
-                .is_some_and(|request| request.account == self.account.as_str()),
-        };
+        let is_allowed = crate::api::parse(&self.jetstream, subject)
+            .is_none_or(|request| self.jetstream.server.accounts().may_request(&self.account, false, &request));
         if !is_allowed {
             return Some(format!("{} needs the system account", endpoint.words()));
         }

@@ -166,6 +166,7 @@ pub(crate) fn client_info(identity: &Identity, described: ClientInfo) -> ClientI
         account: identity.account.clone(),
         user: identity.user.clone(),
         permissions: identity.permissions.clone(),
+        is_unrestricted: identity.permissions.is_none(),
         ..described
     }
 }

@@ -96,8 +96,8 @@ impl Link {
             name: terms.counterpart.name.clone(),
             ..ClientInfo::unnamed(local_client::next_cid(), address)
         };
-        let subscriber =
-            Subscriber::for_leaf(admission::client_info(&terms.identity, client), outbound, Arc::clone(&end));
+        let client = ClientInfo { is_unrestricted: false, ..admission::client_info(&terms.identity, client) };
+        let subscriber = Subscriber::for_leaf(client, outbound, Arc::clone(&end));
         subscriber.headers.store(terms.takes_headers, Ordering::Relaxed);
         let handle = Arc::new(LinkHandle {
             id: terms.id,

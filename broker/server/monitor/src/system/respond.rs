@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_frontend::nats::ClientControlError;
+use levee_protocol::api::endpoints::Caller;
 use levee_protocol::ids::AccountName;
 use levee_reports::encode;
 use levee_reports::jsz::Jsz;
@@ -56,7 +57,7 @@ impl Request {
         let subject =
             Subject::parse(&self.subject).ok_or_else(|| Failure::new(404, "unknown system request"))?;
         let denial = match self.access {
-            Access::Reports if subject.is_command() => {
+            Access::Reports if Caller::of_system_subject(&self.subject) == Caller::SystemOnly => {
                 Some("this request needs a user of the system account")
             }
             Access::OwnAccount if !subject.is_for_every_account() => {

@@ -97,11 +97,6 @@ impl<'a> Subject<'a> {
         matches!(self.endpoint, Endpoint::Report(Report::Connz | Report::Accstatz))
             && matches!(self.target, Target::All | Target::OwnAccount)
     }
-
-    /// Whether the request acts on the server, rather than reading from it.
-    pub(super) fn is_command(self) -> bool {
-        matches!(self.endpoint, Endpoint::Kick | Endpoint::LameDuck | Endpoint::Reload)
-    }
 }
 
 /// The filters to which a server subscribes. No two overlap, and they match only known endpoints, so that any other

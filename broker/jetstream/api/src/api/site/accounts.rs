@@ -54,7 +54,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     let account = AccountName::parse(cx.request.account).ok();
     let account = account.filter(|account| homes::may_move(&cx.jetstream.server, account));
     let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
-    // Without accounts, any user would get around the permissions for the enclosed request.
+    // In its own account, a user would get around the permissions for the enclosed request.
     if account == *cx.account {
         return Err(ApiError::replication_refused("send requests for the user's own account directly"));
     }

@@ -1,0 +1,75 @@
+//! Who operates a server without accounts.
+
+use anyhow::{Result, ensure};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::raw::Raw;
+use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::{Value, json};
+
+use crate::fixture::{login, server_id};
+
+const USERS: &str = r#"no_auth_user: ops
+authorization { users [{ user: ops, password: secret }, { user: app, password: secret, permissions { publish { deny: x } } }] }"#;
+const PURGE: &str = "$JS.API.ACCOUNT.PURGE.$G";
+
+/// The subjects in the manual's table, which a unit test compares with the server's.
+fn system_requests() -> impl Iterator<Item = &'static str> {
+    let manual = include_str!("../../deploy/docs/system-account.md");
+    let rows = manual.lines().filter(|line| line.starts_with("| `$"));
+    rows.filter_map(|row| row.split('|').nth(1)).flat_map(|cell| cell.split('`').skip(1).step_by(2))
+}
+
+async fn api(client: &mut Raw, request: &str, body: &Value) -> Result<Value> {
+    let response = client.request_json(&format!("$JS.API.{request}"), &body.to_string()).await?;
+    ensure!(response.get("error").is_none(), "{request}: {response}");
+    Ok(response)
+}
+
+#[tokio::test]
+async fn a_restricted_user_is_refused_each_request_of_the_system_account() -> Result<()> {
+    let cluster = Cluster::with(Setup { extra: USERS.to_owned(), ..Setup::default() }).await?;
+    let mut app = login(cluster.node(0), "app").await?;
+    let id = server_id(&app)?;
+
+    for filter in system_requests() {
+        let response = app.request(&filter.replace('>', "*.JSZ").replace('*', &id), "", "").await?;
+        if filter.contains("CLAIMS") {
+            ensure!(response.status().starts_with("503"), "{filter}: {response:?}");
+        } else {
+            let response: Value = serde_json::from_str(&response.payload)?;
+            ensure!(response["error"]["code"] == 403, "{filter}: {response}");
+        }
+    }
+
+    assert!(system_requests().count() > 30);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restricted_user_cannot_have_such_a_request_sent_for_it() -> Result<()> {
+    let cluster = Cluster::with(Setup { extra: USERS.to_owned(), ..Setup::default() }).await?;
+    let (mut ops, mut app) = (login(cluster.node(0), "ops").await?, login(cluster.node(0), "app").await?);
+    let mut watcher = login(cluster.node(0), "ops").await?;
+    watcher.send(format!("SUB {PURGE} 1\r\n").as_bytes()).await?;
+    watcher.until_pong().await?;
+    let copying = json!({ "name": "S", "subjects": ["s"], "republish": { "src": "s", "dest": PURGE } });
+    api(&mut app, "STREAM.CREATE.S", &copying).await?;
+    let pushing = json!({ "stream_name": "S", "config": { "deliver_subject": PURGE, "ack_policy": "none" } });
+    api(&mut app, "CONSUMER.CREATE.S", &pushing).await?;
+
+    // The PubAck, the republished copy, the delivery, and the response of an unrestricted service.
+    app.publish("s", PURGE, "", "{}").await?;
+    ops.publish(PURGE, "", "", "{}").await?;
+    for _ in 0..4 {
+        watcher.next_message(PATIENCE).await?;
+    }
+
+    // A purge that had begun would be committed before this.
+    api(&mut ops, "STREAM.CREATE.LATER", &json!({ "name": "LATER" })).await?;
+    assert_eq!(api(&mut ops, "STREAM.INFO.S", &json!({})).await?["state"]["messages"], 1);
+    assert_eq!(ops.request_json(PURGE, "").await?["initiated"], true);
+    wait_until("an operator's purge", PATIENCE, async || {
+        Ok(ops.request_json("$JS.API.STREAM.INFO.S", "").await?.get("error").map(drop))
+    })
+    .await
+}
