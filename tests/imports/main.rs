@@ -7,3 +7,4 @@ mod jetstream;
 mod leaves;
 mod messages;
 mod mirrors;
+mod permissions;

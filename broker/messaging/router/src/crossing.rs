@@ -18,6 +18,7 @@
 //! | [`rules`] | one account's mappings and active imports, indexed by subject |
 //! | [`registry`] | builds the rules of all accounts from the configuration |
 //! | [`imported_api`] | imports of the JetStream API under its own subjects |
+//! | [`reach`] | the subjects of another account on which a publisher may write |
 //! | [`replies`] | the reply subjects of imported requests |
 //! | [`caller`] | the `Nats-Request-Info` header |
 //! | [`latency`] | latency samples |
@@ -26,6 +27,7 @@ pub mod caller;
 mod imported_api;
 pub(crate) mod latency;
 pub(crate) mod registry;
+mod reach;
 pub(crate) mod replies;
 pub(crate) mod rules;
 
@@ -149,7 +151,10 @@ impl<'a> RouteBuilder<'a> {
             route.responders &= !route.sinks.is_empty();
         }
         if let Some(rules) = rules.as_ref().filter(|_| route.verdict != Verdict::Denied) {
+            let is_first = self.stage.crossing.origin.is_none();
+            self.stage.crossing.origin.get_or_insert_with(|| table.name.clone());
             self.add_crossings(route, rules, subject, entry);
+            self.stage.crossing.origin.take_if(|_| is_first);
         }
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard

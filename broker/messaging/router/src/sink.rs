@@ -223,12 +223,21 @@ pub struct ClientInfo {
     /// Whether a user without permissions has chosen its subjects. False for a link, which also carries the messages of the
     /// other side's restricted users, and for the server's own clients, whose subjects come from users' settings.
     pub is_unrestricted: bool,
+    /// Set if its messages have come through an import. See [`Router::may_publish_all`](crate::Router::may_publish_all).
+    pub imported_from: Option<ImportOrigin>,
     /// The application's name for the connection, or its MQTT client id.
     pub name: String,
     /// The client library's language.
     pub lang: String,
     /// The client library's version.
     pub version: String,
+}
+
+/// A publisher in its own account, from which an import has taken its messages.
+#[derive(Clone, Debug)]
+pub struct ImportOrigin {
+    pub(crate) account: AccountName,
+    pub(crate) permissions: Option<Arc<Permissions>>,
 }
 
 impl ClientInfo {
@@ -292,6 +301,7 @@ impl ClientInfo {
             user: String::new(),
             permissions: None,
             is_unrestricted: false,
+            imported_from: None,
             name: String::new(),
             lang: String::new(),
             version: String::new(),

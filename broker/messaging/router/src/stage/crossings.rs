@@ -27,6 +27,8 @@ pub(crate) struct CrossingState {
     pub(crate) is_secondary_copy: bool,
     /// Whether messages come from another cluster, which names the importers whose streams take them.
     pub(crate) is_from_cluster: bool,
+    /// The account in which a route begins, while its imports are built.
+    pub(crate) origin: Option<AccountName>,
     times: ConnectionTimes,
     caller: Option<Arc<Caller>>,
     /// The roll for the next mapping, if the permission check has already drawn it.

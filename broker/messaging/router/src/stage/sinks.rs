@@ -10,12 +10,14 @@ use levee_protocol::ids::AccountName;
 use super::Stage;
 use super::crossings::Capture;
 use crate::route::Route;
-use crate::{ClientInfo, Inbound, InboundItem, MessageRef, RequestOrigin, Sink, SinkId};
+use crate::{ClientInfo, ImportOrigin, Inbound, InboundItem, MessageRef, RequestOrigin, Sink, SinkId};
 
 /// The messages for one sink in one account.
 pub(super) struct SinkSlot {
     pub(super) to: Arc<dyn Sink>,
     account: AccountName,
+    /// The account in which its messages were published, if that is another one.
+    origin: Option<AccountName>,
     items: Vec<InboundItem>,
     /// The positions in `items` of the messages that are in `copies`, ascending.
     copied: Vec<usize>,
@@ -33,12 +35,17 @@ pub(crate) struct SinkEnd {
 impl Stage {
     pub(crate) fn sink_slot(&mut self, account: &AccountName, to: Arc<dyn Sink>) -> u32 {
         let id = to.id();
-        let known = self.sinks.iter().position(|known| known.to.id() == id && known.account == *account);
+        let origin = self.crossing.origin.as_ref().filter(|origin| *origin != account).cloned();
+        let known = self
+            .sinks
+            .iter()
+            .position(|known| known.to.id() == id && known.account == *account && known.origin == origin);
         known.unwrap_or_else(|| {
             let account = account.clone();
             self.sinks.push(SinkSlot {
                 to,
                 account,
+                origin,
                 items: Vec::new(),
                 copied: Vec::new(),
                 copies: Vec::new(),
@@ -130,10 +137,10 @@ impl Stage {
             let slots = self.sinks.iter_mut().filter(|slot| !slot.items.is_empty());
             for slot in slots.filter(|slot| is_last || !slot.to.is_flushed_last()) {
                 let batch = slot.take(chunk);
-                full.extend(if slot.account == from.account {
+                full.extend(if slot.account == from.account && slot.origin.is_none() {
                     slot.to.accept(from, batch)
                 } else {
-                    slot.to.accept(&importer(from, &slot.account), batch)
+                    slot.to.accept(&importer(from, slot), batch)
                 });
             }
         }
@@ -170,7 +177,10 @@ impl SinkSlot {
 
 /// A client as the services of another account see it. The export grants its rights there, and its details stay
 /// private.
-fn importer(client: &ClientInfo, account: &AccountName) -> Arc<ClientInfo> {
+fn importer(client: &ClientInfo, slot: &SinkSlot) -> Arc<ClientInfo> {
     let origin = if client.may_request() { RequestOrigin::Internal } else { RequestOrigin::Server };
-    Arc::new(ClientInfo { cid: client.cid, kind: client.kind, ..ClientInfo::new(origin, account.clone()) })
+    let imported_from =
+        slot.origin.clone().map(|account| ImportOrigin { account, permissions: client.permissions.clone() });
+    let unknown = ClientInfo::new(origin, slot.account.clone());
+    Arc::new(ClientInfo { cid: client.cid, kind: client.kind, imported_from, ..unknown })
 }

@@ -49,14 +49,16 @@ impl Forwarder {
         }
     }
 
-    /// Answers and removes the rollups whose wildcards match subjects on which their user may not publish. The route has
-    /// checked only the literal subject.
+    /// Answers and removes the rollups whose wildcards match subjects on which their user may not publish, or which its
+    /// import does not cover. The route has checked only the literal subject.
     pub(super) fn refuse_wide_rollups(&self, group: GroupId, from: &ClientInfo, batch: &mut Inbound) {
-        let Some(permissions) = &from.permissions else { return };
+        if from.permissions.is_none() && from.imported_from.is_none() {
+            return;
+        }
         let Inbound { chunk, items } = batch;
         let is_wide = |item: &mut InboundItem| {
             Rollup::wildcard(item.subject.of(chunk), item.header.of(chunk))
-                .is_some_and(|filter| !permissions.may_publish_all(filter.as_bytes()))
+                .is_some_and(|filter| !self.router.may_publish_all(from, filter.as_bytes()))
         };
         let items: Vec<_> = items.extract_if(.., is_wide).collect();
         if !items.is_empty() {

@@ -1,0 +1,48 @@
+//! A publisher of another account changes only the subjects that its imports and its permissions cover.
+
+use anyhow::{Context as _, Result};
+use levee_tests::raw::Raw;
+use serde_json::{Value, json};
+
+use crate::fixture::{client, create_stream, raw, start};
+
+const ACCOUNTS: &str = r#"accounts {
+  A {
+    users [{ user: a, password: a }], jetstream: enabled
+    exports [{ service: "k.*" }, { service: "$JS.API.CONSUMER.CREATE.>" }]
+  }
+  B {
+    users [{ user: b, password: b }, { user: clerk, password: clerk, permissions { publish { deny: "a.k.root" } } }]
+    imports [
+      { service { account: A, subject: "k.*" }, to: "a.k.*" }
+      { service { account: A, subject: "$JS.API.CONSUMER.CREATE.>" }, to: "a.create.>" }
+    ]
+  }
+}
+no_auth_user: a"#;
+
+/// The response to the rollup of a subject.
+async fn roll_up(client: &mut Raw, subject: &str) -> Result<Value> {
+    let response = client.request(subject, "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "").await?;
+    serde_json::from_str(&response.payload).with_context(|| format!("{response:?}"))
+}
+
+#[tokio::test]
+async fn a_rollup_with_a_wildcard_must_lie_within_the_import_and_the_permissions() -> Result<()> {
+    let cluster = start(1, ACCOUNTS).await?;
+    let config = json!({ "name": "K", "subjects": ["k.>"], "allow_rollup_hdrs": true });
+    create_stream(&client(&cluster, 0, "a").await?, config).await?;
+    let mut a = raw(&cluster, 0, "a", "").await?;
+    let (mut b, mut clerk) = (raw(&cluster, 0, "b", "").await?, raw(&cluster, 0, "clerk", "").await?);
+    for subject in ["k.root", "k.private.key"] {
+        a.request_json(subject, "").await?;
+    }
+
+    assert_eq!(roll_up(&mut b, "a.k.>").await?["error"]["err_code"], 10111);
+    assert_eq!(roll_up(&mut clerk, "a.k.*").await?["error"]["err_code"], 10111);
+    assert_eq!(roll_up(&mut b, "a.k.*").await?["seq"], 3);
+
+    let info = a.request_json("$JS.API.STREAM.INFO.K", r#"{"subjects_filter":">"}"#).await?;
+    assert_eq!(info["state"]["subjects"], json!({ "k.*": 1, "k.private.key": 1 }));
+    Ok(())
+}
