@@ -13,7 +13,7 @@ from test_options import FROM_EAST, keys, options, own, worker
 
 USERS = """no_auth_user: admin, authorization { users [
   { user: admin, password: pw }
-  { user: team, password: pw, permissions { publish { allow: "$JS.>", deny: "PAY.>" } } }
+  { user: team, password: pw, permissions { publish { allow: ["$JS.>", "DEAD.>", "PAY.b"], deny: "PAY.b" } } }
   { user: reader, password: pw, permissions { publish { deny: ["$JS.API.*.NAMES", "$JS.API.*.RESET.>"] } } }
 ] }"""
 
@@ -197,7 +197,7 @@ class ThirdWithoutJetStream(Node):
 
 
 @pytest.mark.parametrize("way", ["direct", "proxy", "site"])
-def test_a_user_cannot_newly_set_a_dead_letter_subject_that_it_is_denied(servers, way):
+def test_a_user_cannot_newly_set_a_dead_letter_subject_that_it_may_not_publish_to(servers, way):
     prefix = "$JS.east.API" if way == "site" else "$JS.API"
     if way == "site":
         node, entry = servers.start_sites(top=USERS)
@@ -226,15 +226,15 @@ def test_a_user_cannot_newly_set_a_dead_letter_subject_that_it_is_denied(servers
         "endpoint": "CONSUMER.CREATE.S"
     }
     for request in [*requests("PAY.a"), unnamed]:
-        assert "is denied" in error(**request), request
+        assert "may not publish" in error(**request), request
     if way != "site":
-        assert "is denied" in error(
+        assert "may not publish" in error(
             "STREAM.RESTORE.T", config=own("T", metadata=defaults(dead_letter="PAY.a"))
         )
     for request in requests("PAY.a"):
         node.api(**request)
         assert error(**request) == "", "an application repeats what is stored"
     for request in requests("PAY.b"):
-        assert "is denied" in error(**request), request
+        assert "may not publish" in error(**request), request
     for request in requests("DEAD.a")[:3]:
-        assert error(**request) == "", "a subject need not be allowed"
+        assert error(**request) == "", request

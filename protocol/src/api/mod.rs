@@ -18,6 +18,7 @@
 //! | [`consumer_config`], [`consumer_check`] | a consumer's configuration; its defaults and rules |
 //! | [`consumer_extension`] | what Levee's consumers can do beyond NATS's, asked for in metadata |
 //! | `consumer_policy` | the options in effect for a consumer: its own, and its stream's defaults |
+//! | `dead_letter_request` | the dead-letter subject that a request sets, and the mark of one that its user may not write |
 //! | [`consumer_span`] | consumers that span the partitions of a stream |
 //! | [`stream_info`], [`consumer_info`], [`account_info`] | what info calls answer |
 //! | [`stream_request`], [`consumer_request`], [`message`] | bodies of requests |
@@ -56,6 +57,7 @@ pub mod consumer_policy;
 pub(crate) mod consumer_request;
 pub mod consumer_return;
 pub mod consumer_span;
+pub mod dead_letter_request;
 mod decimal;
 pub mod dry_run;
 pub mod duration_text;

@@ -157,12 +157,6 @@ impl Permissions {
             && !rules.deny.iter().any(|rule| subject::collides(filter, rule.as_bytes()))
     }
 
-    /// Whether a deny rule matches `subject`. Unlike [`Self::may_publish`], it ignores the allowed subjects.
-    #[must_use]
-    pub fn denies_publish(&self, subject: &[u8]) -> bool {
-        self.publish_deny.has_match(subject)
-    }
-
     /// Whether a subscription to `filter` is allowed in queue group `queue` (empty for a plain subscription).
     ///
     /// If any allow entry for the filter names queue groups, only those groups may be joined. A plain

@@ -340,7 +340,7 @@ impl Sink for Proxy {
         if !from.may_request() {
             return None;
         }
-        let batch = denied_dead_letter::marked(from, self.leaves.domain(), batch);
+        let batch = denied_dead_letter::marked(&self.router, from, batch);
         let target = |item: &InboundItem| Target::of(batch.subject(item), self.leaves.domain());
         let runs = batch.items.chunk_by(|a, b| target(a) == target(b));
         let nodes: BTreeSet<NodeId> = runs

@@ -35,6 +35,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
+use levee_protocol::api::dead_letter_request;
 use levee_protocol::permission::change_of_whole;
 use levee_runtime::rng::Rng;
 
@@ -137,11 +138,14 @@ impl<'a> RouteBuilder<'a> {
         guard: Option<&PermissionChecker>,
     ) {
         route.verdict = guard.map_or(Verdict::Allowed, |guard| guard.authorize_publish(subject));
+        let is_declaration = guard.is_some() && dead_letter_request::declaration(subject).is_some();
         let rules = table.rules.load();
         if let (Some(rules), Entry::Client | Entry::Request) = (&*rules, entry)
             && let Some(mapping) = rules.mapping(subject)
         {
-            return self.map(route, &rules.table, subject, mapping, entry, guard);
+            self.map(route, &rules.table, subject, mapping, entry, guard);
+            route.checks_dead_letters = is_declaration;
+            return;
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
         // No user of this account chose to call one of its services, such as the JetStream API.
@@ -156,6 +160,9 @@ impl<'a> RouteBuilder<'a> {
             self.add_crossings(route, rules, subject, entry);
             self.stage.crossing.origin.take_if(|_| is_first);
         }
+        // Behind an import, the dead-letter subject has another name.
+        route.checks_dead_letters =
+            is_declaration && route.crossings.iter().all(|next| matches!(next.kind, CrossingKind::Stream));
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)

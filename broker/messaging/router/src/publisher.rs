@@ -7,11 +7,12 @@ mod leaf;
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
+use levee_protocol::api::dead_letter_request;
 
 pub use self::confirmed::ConfirmingStream;
 use crate::route::{Route, RouteCache, RouteScope, settle};
 use crate::stage::{Recipients, Stage, Staged};
-use crate::{AccountTable, InboundItem, Router, Subscriber};
+use crate::{AccountTable, InboundItem, MessageRef, Router, Subscriber};
 
 /// One client's route cache and staged messages, with the checks that apply to its publishes.
 pub struct Publisher {
@@ -179,7 +180,15 @@ impl Publisher {
         if let Some(misdirection) = &mut route.misdirection {
             misdirection.note(&self.router, &account.name, self.subscriber.cid);
         }
-        let copies = self.stage.deliver(&account.name, at, route, staged, Recipients::All);
+        let guard = self.guard.as_deref().filter(|_| route.checks_dead_letters);
+        let copies = match guard.and_then(|guard| dead_letter_mark(guard, staged)) {
+            None => self.stage.deliver(&account.name, at, route, staged, Recipients::All),
+            Some(header) => {
+                let message = MessageRef { header: &header, ..staged.message };
+                let marked = Staged { message, to: staged.to, tail: &[] };
+                self.stage.deliver(&account.name, at, route, &marked, Recipients::All)
+            }
+        };
         // A client retries after "no responders", so this publish must have no effect, even if a stream has a
         // leader by now.
         let has_no_responders =
@@ -240,6 +249,14 @@ impl Publisher {
     pub fn take_looked_up(&mut self) -> usize {
         self.routes.take_looked_up()
     }
+}
+
+/// The headers for a request whose dead-letter subject the user may not write. A server behind a link does not know the user.
+#[cold]
+fn dead_letter_mark(guard: &PermissionChecker, staged: &Staged<'_>) -> Option<Vec<u8>> {
+    let MessageRef { subject, header, payload, .. } = staged.message;
+    let may_publish = |subject: &[u8]| guard.permissions().may_publish_all(subject);
+    dead_letter_request::marked_header(subject, header, payload, may_publish)
 }
 
 /// Subjects of the system itself, which no client may use.

@@ -44,6 +44,8 @@ pub struct Route {
     pub(crate) imports_any_stream: bool,
     /// Whether the publisher may publish on the subject.
     pub(crate) verdict: Verdict,
+    /// Whether a restricted user's request on it can set a dead-letter subject in its own account.
+    pub(crate) checks_dead_letters: bool,
     /// Whether it is on the stage's list of routes with deliveries to count.
     pub(crate) is_uncounted: bool,
     /// Set if it is meant for a fenced stream or a standby.
@@ -123,6 +125,7 @@ impl Route {
     pub(super) fn clear(&mut self) {
         self.crossings.clear();
         self.is_mapped = false;
+        self.checks_dead_letters = false;
         self.plain.clear();
         self.queues.clear();
         self.links.clear();

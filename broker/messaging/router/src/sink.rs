@@ -281,6 +281,12 @@ impl ClientInfo {
             && (1..crate::local_client::FIRST_CID).contains(&self.cid)
     }
 
+    /// Whether permissions or imports limit the subjects on which it may publish.
+    #[must_use]
+    pub fn has_limited_subjects(&self) -> bool {
+        self.permissions.is_some() || self.imported_from.is_some()
+    }
+
     /// Whether services may take its messages as requests.
     #[must_use]
     pub fn may_request(&self) -> bool {

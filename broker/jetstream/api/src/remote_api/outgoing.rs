@@ -127,7 +127,7 @@ impl Outgoing {
             remote.write_served(&mut subject);
             let (reply, header, payload) = (batch.reply(item), batch.header(item), batch.payload(item));
             let request = MessageRef { subject: &subject, reply, header, payload };
-            let marked = marked_header(from, None, request);
+            let marked = marked_header(&self.router, from, request);
             let request = MessageRef { header: marked.as_deref().unwrap_or(header), ..request };
             match Purpose::of(&subject) {
                 Some(_) if reply.is_empty() => frame::encode(&mut state.buffer, Kind::Request, 0, request),

@@ -52,7 +52,7 @@ impl Forwarder {
     /// Answers and removes the rollups whose wildcards match subjects on which their user may not publish, or which its
     /// import does not cover. The route has checked only the literal subject.
     pub(super) fn refuse_wide_rollups(&self, group: GroupId, from: &ClientInfo, batch: &mut Inbound) {
-        if from.permissions.is_none() && from.imported_from.is_none() {
+        if !from.has_limited_subjects() {
             return;
         }
         let Inbound { chunk, items } = batch;
