@@ -275,6 +275,11 @@ async fn a_refused_command_changes_nothing() -> Result<()> {
         (
             "echo 'accounts { OPS { users [{ user: ops }] } }' >>n2/levee.conf",
             "add-account B",
+            "would drop users or permissions",
+        ),
+        (
+            "cp accounts.conf n2/own.conf; sed -i s/accounts.conf/own.conf/ n2/levee.conf",
+            "add-account B",
             "has other accounts",
         ),
         ("rm certs/ca.key", "add-server n4=127.0.0.4", "ca.key"),

@@ -32,6 +32,7 @@ async fn contradictory_settings_are_refused_with_their_cause_and_without_secrets
         (format!("{trusted}{MEMORY}\nresolver_preload {{ {key}: a.b.c }}"), "invalid account JWT"),
         (format!("{trusted}{MEMORY}\ndefault_sentinel: {signing_user}"), "must be a bearer token"),
         (format!("{trusted}resolver {{ type: full }}"), "needs a directory"),
+        (format!("{trusted}resolver {{ type: cache, dir: jwts }}"), "add `resolver_preload {"),
         (callout(&seed, "A"), "issuer must be a public key"),
         (callout(&key, "NONE"), "\"NONE\" not found"),
     ] {

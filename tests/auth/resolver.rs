@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
+use levee_tests::place::Dir;
 use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use nkeys::KeyPair;
@@ -209,20 +210,18 @@ async fn a_memory_resolver_follows_its_preloads_on_reload() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_system_user_connects_to_push_the_system_accounts_first_jwt() -> Result<()> {
-    let operator = Operator::new();
-    let cluster = start_servers(1, format!("{}{FULL}", operator.config())).await?;
-    let (node, revoked) = (cluster.node(0), User::new(&operator.system, &json!({})));
-    node.logs("the warning", PATIENCE, "JWT of the system account .* is not known yet").await?;
-    let mut early = revoked.login(node).await?;
-    let posing = json!({ "nats": { "issuer_account": operator.system.public_key() } });
-    refused(User::new(&KeyPair::new_account(), &posing).login(node).await)?;
-
+async fn a_stored_jwt_of_the_system_account_needs_no_preload() -> Result<()> {
+    let (operator, dir) = (Operator::new(), Dir::new("stored-jwts")?);
+    let revoked = User::new(&operator.system, &json!({}));
     let claims = json!({ "nats": { "revocations": { revoked.key.public_key(): now() } } });
-    operator.push(node, &operator.system, &claims).await?;
+    let file = dir.path().join(format!("{}.jwt", operator.system.public_key()));
+    std::fs::write(file, operator.account(&operator.system, &claims))?;
 
-    assert_eq!(closing_errors(&mut early).await?, ["User Authentication Revoked"]);
-    refused(revoked.login(node).await)
+    let resolver = format!("resolver {{ type: full, dir: \"{}\" }}", dir.path().display());
+    let cluster = start_servers(1, format!("{}{resolver}", operator.config())).await?;
+
+    operator.admin(cluster.node(0)).await?;
+    refused(revoked.login(cluster.node(0)).await)
 }
 
 #[tokio::test]

@@ -42,19 +42,20 @@ async def test_unknown_fields_are_ignored_while_jetstream_is_not_strict(node, na
     assert await outcome() == ({10025}, True)
 
 
-async def test_a_function_in_permissions_is_reported_and_cannot_be_added(start):
-    old, new = user_denied("a.{{name()}}"), user_denied("b.{{name()}}")
-    node = await start(top=old)
+async def test_a_file_that_would_lose_its_protection_is_refused(start):
+    node = await start(top=user_denied("a"))
 
-    checked = check(node)
-    assert checked.returncode == 0
-    assert "has no effect" in checked.stderr
-    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as problems:
-        assert "a.{{name()}}" in await problems.text()
-    await node.reload(top=old)
-    node.configure([node], top=new)
-    node.process.send_signal(signal.SIGHUP)
-    await until(lambda: "Failed to reload server configuration: the permission" in node.log.read_text())
+    for top, cause in [
+        (user_denied("a.{{name()}}"), "would have no effect"),
+        (user_denied("a") + "\nauthorization { timeout: 3 }", "would drop users or permissions"),
+    ]:
+        node.configure([node], top=top)
+        checked = check(node)
+        assert checked.returncode != 0 and cause in checked.stderr
+        node.process.send_signal(signal.SIGHUP)
+        await until(lambda cause=cause: cause in node.log.read_text())
+
+    assert "Reloaded server configuration" not in node.log.read_text()
 
 
 async def test_the_account_hash_in_a_deny_list_denies_that_subject_alone(start, nats):

@@ -138,7 +138,7 @@ impl Draft {
             config.unmentioned_jetstream = config.jetstream.take().map(Box::new);
         }
         config.validate()?;
-        config.notes.extend(config.unexpanded_permissions());
+        config.check_permissions()?;
         if self.has_sync_interval {
             config.notes.extend(config.fsync_advice());
         }

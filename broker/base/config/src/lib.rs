@@ -25,7 +25,7 @@ mod encryption;
 mod flags;
 pub mod frontends;
 pub mod grammar;
-mod hazards;
+mod permission_functions;
 pub mod jwt;
 mod leafnodes;
 pub mod levee;
@@ -533,7 +533,7 @@ impl Config {
             if block.is_empty() {
                 draft.config.warnings.push(format!("{path}: config has no values or is empty"));
             }
-            draft.config.notes.extend(grammar::repeats::notes(&block));
+            draft.config.notes.extend(grammar::repeats::check(&block).map_err(ConfigError::File)?);
             let problems = options::apply(&mut draft, &block);
             if !problems.is_empty() {
                 return Err(ConfigError::File(problems));

@@ -89,7 +89,6 @@ impl Config {
         let [old_tls, new_tls] = [websocket, &new.websocket].map(|port| port.as_ref()?.tls.as_ref());
         check_tls_reload("Websocket TLSConfig", old_tls, new_tls)?;
         self.check_frontend_reload(new)?;
-        self.check_added_permissions(new)?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
         let [old_operator, new_operator] =
             [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));

@@ -140,8 +140,6 @@ impl Monitor {
             found.append(&mut of_jetstream);
         }
         found.append(&mut self.configuration.list(&self.name, &active.config));
-        let permission = active.config.unexpanded_permissions().pop_first();
-        found.extend(permission.map(|cause| kinds::SETTING_INEFFECTIVE.of(server(), cause)));
         for ((account, stream), count) in self.sessions.router().count_misdirected() {
             let clients = if count == 1 { "client still writes" } else { "clients still write" };
             let cause = format!("is fenced or a standby, but {count} {clients} to it through this server");

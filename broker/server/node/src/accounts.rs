@@ -21,11 +21,10 @@ use crate::protocols::Frontends;
 
 /// Opens the resolver, if there is an operator, and puts its accounts into the configuration.
 pub(super) fn open_resolver(config: &mut Config, now: Timestamp) -> Result<Option<Resolver>, StartError> {
-    let open = |operator| Resolver::open(operator, config.system_account.as_ref());
     let resolver = config
         .operator
         .as_ref()
-        .map(open)
+        .map(Resolver::open)
         .transpose()
         .map_err(|error| StartError::Resolver(error.to_string()))?;
     if let Some(resolver) = &resolver {

@@ -52,13 +52,13 @@ pub struct RunningResolver {
 }
 
 impl Resolver {
-    /// Loads the stored and preloaded accounts. `system` is the configured system account.
-    pub fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
+    /// Loads the stored and preloaded accounts.
+    pub fn open(operator: &Operator) -> Result<Self, Error> {
         let http = match &operator.resolver {
             operator::Resolver::Url(settings) => Some(url::HttpSource::new(settings)?),
             operator::Resolver::Memory | operator::Resolver::Full(_) => None,
         };
-        Ok(Self { store: Arc::new(Store::open(operator, system)?), http })
+        Ok(Self { store: Arc::new(Store::open(operator)?), http })
     }
 
     /// Serves other servers and the clients of the system account. Call before `peers` starts.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_config::jwt::{self, AccountClaims, DeletionClaims, Limits, Token};
+use levee_config::jwt::{self, DeletionClaims, Token};
 use levee_config::operator::{AccountToken, AccountTokens, Operator, Resolver, Trust};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
@@ -83,8 +83,6 @@ pub struct Store {
     pub(super) trust: Trust,
     pub(super) kind: Resolver,
     entries: RwLock<BTreeMap<AccountName, Entry>>,
-    /// Stands in for the system account until its JWT is known, so that its users can connect and push that.
-    provisional_system: Option<Arc<Converted>>,
     /// Locked for a whole change, so that files are written in the order of their versions.
     directory: Mutex<Option<Directory>>,
     /// The number of changes, and how many of them are in effect.
@@ -93,7 +91,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub(super) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
+    pub(super) fn open(operator: &Operator) -> Result<Self, Error> {
         let directory = match &operator.resolver {
             Resolver::Full(full) => Some(Directory::open(&full.dir)?),
             Resolver::Memory | Resolver::Url(_) => None,
@@ -103,20 +101,11 @@ impl Store {
             trust: operator.trust.clone(),
             kind: operator.resolver.clone(),
             entries: RwLock::new(stored.unwrap_or_default()),
-            provisional_system: system.filter(|_| directory.is_some()).map(provisional_account),
             directory: Mutex::new(directory),
             changed: watch::Sender::new(0),
             applied: watch::Sender::new(0),
         };
         store.preload(&operator.preload)?;
-        if let Some(system) =
-            system.filter(|key| store.provisional_system.is_some() && store.get(key).is_none())
-        {
-            tracing::warn!(
-                "the JWT of the system account {system} is not known yet; until it is pushed, all users that \
-                 the account's own key has issued may connect"
-            );
-        }
         Ok(store)
     }
 
@@ -252,11 +241,7 @@ impl Store {
 
     /// The accounts in the form that the node applies.
     pub fn active(&self, system: &AccountName, now: Timestamp) -> ActiveAccounts {
-        let mut accounts = self.live();
-        if accounts.iter().all(|account| account.token.key != *system) {
-            accounts.extend(self.provisional_system.clone());
-        }
-        ActiveAccounts::of(&accounts, system, now)
+        ActiveAccounts::of(&self.live(), system, now)
     }
 
     /// The number of changes so far. Its owner reports with [`Self::set_applied`] when they are in effect.
@@ -288,13 +273,4 @@ pub(super) fn check_issue_time(token: &AccountToken, now: i64) -> Result<(), Err
         return Err(Error::IssuedInFuture);
     }
     Ok(())
-}
-
-/// An account without a JWT: it has no limits and no signing keys.
-fn provisional_account(key: &AccountName) -> Arc<Converted> {
-    let limits = Limits { subs: -1, payload: -1, conn: -1, leaf: -1, ..Limits::default() };
-    let claims = AccountClaims { limits, ..AccountClaims::default() };
-    let token = Token { subject: key.to_string(), claims, ..Token::default() };
-    let token = AccountToken { encoded: String::new(), key: key.clone(), token, requires_signing_key: false };
-    Arc::new(Converted::new(Arc::new(token)))
 }

@@ -1,16 +1,33 @@
 //! Keys that a file repeats.
 //!
-//! nats-server keeps the last of them and discards the others, and so does Levee, with a note that names the lost settings. The
-//! exception is Levee's own block: repeated `levee` blocks are merged, and so are the blocks inside them.
+//! nats-server keeps the last of them and discards the others, and so does Levee, with a note that names the lost settings. A
+//! repeat that would drop users or permissions is refused. Repeated `levee` blocks are merged, and so are the blocks inside them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::mem::take;
 
-use super::{Block, Entry, Value};
+use super::{Block, Entry, Problem, Value};
 
 const LEVEE: &str = "levee";
 /// Other names of top-level blocks.
 const ALIASES: [(&str, &str); 3] = [("leaf", "leafnodes"), ("maps", "mappings"), ("ws", "websocket")];
+/// Other names of the rules in a block of permissions.
+const RULE_ALIASES: [(&str, &str); 4] =
+    [("pub", "publish"), ("import", "publish"), ("sub", "subscribe"), ("export", "subscribe")];
+/// The keys whose values are permissions. In a user, so is `authorization`.
+const PERMISSIONS: [&str; 8] = [
+    "permission",
+    "permissions",
+    "default_permission",
+    "default_permissions",
+    "deny_import",
+    "deny_imports",
+    "deny_export",
+    "deny_exports",
+];
+/// The keys that say who may connect.
+const USERS: [&str; 9] =
+    ["users", "user", "username", "nkey", "token", "auth_callout", "auth_hook", "verify", "verify_and_map"];
 /// The most settings that one note names.
 const NAMED_MAX: usize = 20;
 
@@ -52,46 +69,111 @@ enum Place {
     Top,
     /// A single value may have been replaced by merging, so that is reported too.
     Levee,
+    /// Keys ignore case, and no value may be lost.
+    Permissions,
     /// Keys may be names, such as those of accounts.
     Other,
 }
 
-/// A note for each block or list that a later one replaces. Notes name keys but no values, which may be secrets.
-pub(crate) fn notes(file: &Block) -> Vec<String> {
-    let mut notes = Vec::new();
-    note_block(file, "", Place::Top, &mut notes);
-    notes
+/// A note for each block or list that a later one replaces, or the repeats that would drop users or permissions. Both name keys but
+/// no values, which may be secrets.
+pub(crate) fn check(file: &Block) -> Result<Vec<String>, Vec<Problem>> {
+    let mut found = Found::default();
+    found.in_block(file, "", Place::Top);
+    if found.problems.is_empty() { Ok(found.notes) } else { Err(found.problems) }
 }
 
-fn note_block(block: &Block, prefix: &str, place: Place, notes: &mut Vec<String>) {
-    let last: HashMap<String, &Entry> =
-        block.entries.iter().map(|entry| (canonical_name(&entry.key, place), entry)).collect();
-    for entry in &block.entries {
-        let (name, path) = (canonical_name(&entry.key, place), format!("{prefix}{}", entry.key));
-        let later = last[&name];
-        if std::ptr::eq(entry, later) {
-            let is_levee = place == Place::Levee || (place == Place::Top && name == LEVEE);
-            note_value(&entry.value, &path, if is_levee { Place::Levee } else { Place::Other }, notes);
-        } else if !entry.is_variable() {
-            notes.extend(note(entry, later, &path, place));
+#[derive(Default)]
+struct Found {
+    notes: Vec<String>,
+    problems: Vec<Problem>,
+}
+
+impl Found {
+    fn in_block(&mut self, block: &Block, prefix: &str, place: Place) {
+        let last: HashMap<String, &Entry> =
+            block.entries.iter().map(|entry| (canonical_name(&entry.key, place), entry)).collect();
+        for entry in &block.entries {
+            let (name, path) = (canonical_name(&entry.key, place), format!("{prefix}{}", entry.key));
+            let later = last[&name];
+            if std::ptr::eq(entry, later) {
+                self.in_value(&entry.value, &path, place.inside(&name, prefix));
+            } else if entry.is_variable() {
+                // Its value was used where the variable stands.
+            } else if drops_access(entry, Some(&later.value), place.inside(&name, prefix) == Place::Permissions) {
+                self.problems.push(later.problem(format!(
+                    "{path} replaces the one at {}, which would drop users or permissions; write it once",
+                    entry.at
+                )));
+            } else {
+                self.notes.extend(note(entry, later, &path, place));
+            }
+        }
+    }
+
+    fn in_value(&mut self, value: &Value, path: &str, place: Place) {
+        match value {
+            Value::Block(block) => self.in_block(block, &format!("{path}."), place),
+            Value::List(list) => list.iter().for_each(|element| self.in_value(&element.value, path, place)),
+            _ => {}
         }
     }
 }
 
-fn note_value(value: &Value, path: &str, place: Place, notes: &mut Vec<String>) {
-    match value {
-        Value::Block(block) => note_block(block, &format!("{path}."), place, notes),
-        Value::List(list) => list.iter().for_each(|element| note_value(&element.value, path, place, notes)),
-        _ => {}
+impl Place {
+    /// The place of the value of a key that is here, below `prefix`.
+    fn inside(self, name: &str, prefix: &str) -> Self {
+        let is_of_user = name == "authorization" && prefix.ends_with("users.");
+        match self {
+            Self::Top if name == LEVEE => Self::Levee,
+            Self::Levee | Self::Permissions => self,
+            Self::Top | Self::Other if is_of_user || is_one_of(name, &PERMISSIONS) => Self::Permissions,
+            Self::Top | Self::Other => Self::Other,
+        }
+    }
+}
+
+fn is_one_of(key: &str, names: &[&str]) -> bool {
+    names.iter().any(|name| key.eq_ignore_ascii_case(name))
+}
+
+/// Whether `earlier` has users or permissions that the value which replaces it lacks. `is_access` says that all of it is such.
+fn drops_access(earlier: &Entry, later: Option<&Value>, is_access: bool) -> bool {
+    let is_access = is_access || is_one_of(&earlier.key, &PERMISSIONS) || is_one_of(&earlier.key, &USERS);
+    value_drops_access(&earlier.value, later, is_access)
+}
+
+fn value_drops_access(earlier: &Value, later: Option<&Value>, is_access: bool) -> bool {
+    match earlier {
+        Value::Block(block) => block.entries().any(|entry| {
+            let kept = match later {
+                Some(Value::Block(later)) => later.entry(&entry.key).map(|kept| &kept.value),
+                _ => None,
+            };
+            drops_access(entry, kept, is_access)
+        }),
+        Value::List(list) => {
+            let kept: HashSet<_> = match later {
+                Some(Value::List(later)) => later.iter().map(|one| text_of(&one.value)).collect(),
+                _ => HashSet::new(),
+            };
+            let mut lost = list.iter().filter(|one| !kept.contains(&text_of(&one.value)));
+            lost.any(|one| value_drops_access(&one.value, None, is_access))
+        }
+        // As in `verify: false`.
+        Value::Bool(false) => false,
+        value => is_access && !later.is_some_and(|later| is_same(value, later)),
     }
 }
 
 fn canonical_name(key: &str, place: Place) -> String {
-    if place != Place::Top {
-        return key.to_owned();
-    }
+    let aliases: &[(&str, &str)] = match place {
+        Place::Top => &ALIASES,
+        Place::Permissions => &RULE_ALIASES,
+        Place::Levee | Place::Other => return key.to_owned(),
+    };
     let key = key.to_ascii_lowercase();
-    ALIASES.iter().find(|(alias, _)| *alias == key).map_or(key, |(_, name)| (*name).to_owned())
+    aliases.iter().find(|(alias, _)| *alias == key).map_or(key, |(_, name)| (*name).to_owned())
 }
 
 fn note(earlier: &Entry, later: &Entry, path: &str, place: Place) -> Option<String> {
@@ -137,7 +219,11 @@ fn describe_loss(lost: &[String], verb: &str) -> String {
 
 /// Compares values without their positions.
 fn is_same(one: &Value, other: &Value) -> bool {
-    serde_json::to_string(one).ok() == serde_json::to_string(other).ok()
+    text_of(one) == text_of(other)
+}
+
+fn text_of(value: &Value) -> Option<String> {
+    serde_json::to_string(value).ok()
 }
 
 #[cfg(test)]
@@ -146,13 +232,17 @@ mod tests {
 
     use crate::levee::ConsoleMode;
     use crate::tests::Memory;
-    use crate::{Config, Flags};
+    use crate::{Config, ConfigError, Flags};
 
     fn load(text: &str) -> Config {
+        try_load(text).unwrap()
+    }
+
+    fn try_load(text: &str) -> Result<Config, ConfigError> {
         let included = "levee { console: off }\njetstream { domain: hub }".to_owned();
         let source = Memory(HashMap::from([("c", text.to_owned()), ("other", included)]));
         let flags = Flags::parse(vec!["-c".to_owned(), "c".to_owned()]).unwrap();
-        Config::load(Config::default(), &flags, &source).unwrap()
+        Config::load(Config::default(), &flags, &source)
     }
 
     #[test]
@@ -212,6 +302,32 @@ mod tests {
             let notes = load(text).notes;
 
             assert!(matches!(&notes[..], [note] if note.contains(expected)), "{text}: {notes:?}");
+        }
+    }
+
+    #[test]
+    fn a_repeat_that_drops_users_or_permissions_is_refused() {
+        let ann = "{ user: ann, password: hidden }";
+        let with = |settings: &str| format!("authorization {{ users [{{ user: ann, password: hidden, {settings} }}] }}");
+        for text in [
+            format!("authorization {{ users [{ann}] }}\nauthorization {{ timeout: 3 }}"),
+            format!("accounts {{ A {{ users [{ann}] }} }}\naccounts {{ B {{}} }}"),
+            format!("accounts {{ A {{ users [{ann}], users [] }} }}"),
+            "authorization { token: hidden }\nAuthorization { timeout: 3 }".to_owned(),
+            "leaf { authorization { user: a, password: hidden } }\nleafnodes { port: 7422 }".to_owned(),
+            with("permissions { publish: a }, permissions { subscribe: b }"),
+            with("permissions { publish { deny: a, deny: b } }"),
+            with("authorization { pub { deny: [a] }, publish: b }"),
+        ] {
+            let error = try_load(&text).unwrap_err().to_string();
+
+            assert!(error.contains("would drop users or permissions") && !error.contains("hidden"), "{text}: {error}");
+        }
+        for text in [
+            format!("authorization {{ timeout: 3 }}\nauthorization {{ users [{ann}] }}"),
+            with("permissions { publish { deny: [a], deny: [b, a] } }"),
+        ] {
+            assert_eq!(load(&text).notes.len(), 1, "{text}");
         }
     }
 

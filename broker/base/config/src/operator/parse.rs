@@ -143,10 +143,26 @@ impl OperatorDraft {
                 Err(error) => leave_out(error.to_string()),
             }
         }
+        if let (Resolver::Full(full), Some(system)) = (&resolver, &config.system_account)
+            && !preload.contains_key(system)
+            && !is_stored(full, system, &trust, source)
+        {
+            return refuse(&format!(
+                "the JWT of the system account, which lists its revoked users, is neither preloaded nor in {}: add \
+                 `resolver_preload {{ {system}: <its JWT> }}`",
+                full.dir.display()
+            ));
+        }
         let (pinned_accounts, default_sentinel) = (self.pinned_accounts, self.default_sentinel);
         config.operator = Some(Operator { trust, resolver, preload, pinned_accounts, default_sentinel });
         Ok(())
     }
+}
+
+/// Whether a resolver's directory has a trusted JWT of the account, from an earlier push or lookup.
+fn is_stored(resolver: &FullResolver, account: &AccountName, trust: &Trust, source: &dyn Source) -> bool {
+    let stored = source.read(&resolver.dir.join(format!("{account}.jwt")).to_string_lossy());
+    stored.is_ok_and(|jwt| trust.verify(String::from_utf8_lossy(&jwt).trim()).is_ok_and(|token| token.key == *account))
 }
 
 /// Checks that a configuration in operator mode has no other source of users.

@@ -1,6 +1,4 @@
-//! Settings that releases have accepted, although they cannot do what their author expects. A server still starts with them.
-
-use std::collections::BTreeSet;
+//! Functions in users' permissions.
 
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Filter;
@@ -22,30 +20,22 @@ impl Config {
         }
     }
 
-    /// A warning for each subject in users' permissions that still has a function. Only JWT templates expand those.
-    #[must_use]
-    pub fn unexpanded_permissions(&self) -> BTreeSet<String> {
-        let mut found = BTreeSet::new();
+    /// Refuses a subject in users' permissions that still has a function. Only JWT templates expand those, so it would deny or
+    /// allow nothing.
+    pub(crate) fn check_permissions(&self) -> Result<(), ConfigError> {
         for (login, account) in self.logins() {
             let Some(grant) = &login.permissions else { continue };
             let subscribed = grant.subscribe.allow.iter().chain(&grant.subscribe.deny);
             let subscribed = subscribed.flat_map(|one| std::iter::once(&one.filter).chain(&one.queue));
             let filters = grant.publish.allow.iter().chain(&grant.publish.deny).chain(subscribed);
-            found.extend(filters.map(Filter::as_str).filter(|filter| has_function(filter)).map(|filter| {
-                format!(
-                    "the permission {filter:?} in account {account} has no effect: only account-hash() is expanded, and only \
-                     in a deny list; write the value, or a wildcard"
-                )
-            }));
+            if let Some(filter) = filters.map(Filter::as_str).find(|filter| has_function(filter)) {
+                return Err(ConfigError::Invalid(format!(
+                    "the permission {filter:?} in account {account} would have no effect: only account-hash() is expanded, and \
+                     only in a deny list; write the value, or a wildcard"
+                )));
+            }
         }
-        found
-    }
-
-    /// Refuses a reload that adds such a permission.
-    pub(crate) fn check_added_permissions(&self, new: &Self) -> Result<(), ConfigError> {
-        let known = self.unexpanded_permissions();
-        let added = new.unexpanded_permissions().into_iter().find(|warning| !known.contains(warning));
-        added.map_or(Ok(()), |warning| Err(ConfigError::Invalid(warning)))
+        Ok(())
     }
 }
 
