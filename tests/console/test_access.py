@@ -265,14 +265,20 @@ async def test_requests_of_other_sites_are_refused(node, page, sink):
     assert (await node.api.get("messages", stream="ORDERS"))["last_seq"] == 2
 
 
-async def test_the_mode_is_read_only_by_default_and_reloads(start):
+async def test_the_default_is_read_only_and_needs_a_login_and_the_mode_reloads(start):
     node = await start(mode="read_write")
     await fill(node.api)
     await node.api.jetstream("STREAM.SNAPSHOT.ORDERS", expect=403)
 
     await node.reload(mode=None)
 
-    assert (await node.api.get("session"))["mode"] == "read_only"
+    session = await node.api.get("session")
+    assert (session["mode"], session["access"]) == ("read_only", "anonymous")
+    assert "console: read_only" in session["notice"]
+    await refuses(node.api, CONTENTS, 401)
+
+    await node.reload(mode="read_only")
+
     await refuses(node.api, ACTIONS, 403)
     assert (await node.api.jetstream("STREAM.INFO.ORDERS"))["state"]["messages"] == 2
 

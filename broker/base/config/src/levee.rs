@@ -64,6 +64,8 @@ pub struct Levee {
     pub backup_max_age: Duration,
     /// The web console. Default: read only.
     pub console: ConsoleMode,
+    /// Whether the file names `console`. Only then does a local browser get the rights of a client without credentials.
+    pub names_console: bool,
     /// The export of spans. Default: none.
     pub opentelemetry: Option<OpenTelemetry>,
     /// Limits on the publishes of accounts and users. Default: none.
@@ -104,6 +106,7 @@ impl Default for Levee {
             metrics: Metrics::default(),
             backup_max_age: Duration::from_secs(26 * 3600),
             console: ConsoleMode::default(),
+            names_console: false,
             opentelemetry: None,
             rate_limits: Vec::new(),
             tiering: None,
@@ -186,7 +189,7 @@ fn read_key(
         "catch_up_log_age" => max_age(config, entry, key).map(|age| levee.catch_up_log_age = age),
         "catch_up_log_size" => catch_up_log_bytes(entry).map(|bytes| levee.catch_up_log_bytes = bytes),
         "catch_up_snapshot_rate" => snapshot_rate(entry).map(|rate| levee.catch_up_snapshot_rate = rate),
-        "console" => console::read(entry).map(|mode| levee.console = mode),
+        "console" => console::read(entry).map(|mode| (levee.console, levee.names_console) = (mode, true)),
         "default_fsync" => levee.fsync.read_default(entry),
         "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
         "log_format" => text(entry)

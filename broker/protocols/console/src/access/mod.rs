@@ -1,5 +1,5 @@
 //! Who a request is from. The monitoring port has no password, so a request is anonymous unless it has the token of a login,
-//! or is local and the server accepts clients without credentials.
+//! or is local, the server accepts clients without credentials, and its file turns the console on.
 
 mod actor;
 mod attempts;
@@ -24,6 +24,8 @@ pub(crate) use self::sessions::Sessions;
 use crate::console::Console;
 
 const SESSION_HEADER: &str = "levee-session";
+const NOT_TURNED_ON: &str =
+    "access without a login needs `levee { console: read_only }` or `read_write` in the server's configuration";
 
 /// The sender of a request.
 pub(crate) enum Viewer {
@@ -55,6 +57,8 @@ impl FromRequestParts<Arc<Console>> for Viewer {
             return Ok(Self::Anonymous(None));
         }
         Ok(match check_local(peer(request), request.version, &request.headers) {
+            // A proxy on this machine that adds no header looks local too, so the operator has to ask for this.
+            Ok(()) if !policy.config.levee.names_console => Self::Anonymous(Some(NOT_TURNED_ON)),
             Ok(()) => policy.guest().map_or(Self::Anonymous(None), Self::Local),
             Err(reason) => Self::Anonymous(Some(reason)),
         })
