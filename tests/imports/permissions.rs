@@ -54,16 +54,24 @@ async fn a_dead_letter_subject_must_lie_within_the_import_and_the_permissions() 
     create_stream(&a, json!({ "name": "K", "subjects": ["k.>"] })).await?;
     create_stream(&a, json!({ "name": "JOBS", "subjects": ["jobs"] })).await?;
 
-    for (user, subject, is_allowed) in
-        [("b", "k.private.key", false), ("clerk", "k.root", false), ("b", "k.root", true), ("clerk", "k.root", true)]
-    {
+    for (user, subject, is_allowed) in [
+        ("b", "k.private.key", false),
+        ("clerk", "k.root", false),
+        ("b", "k.root", true),
+        ("clerk", "k.root", true),
+    ] {
         let metadata = json!({ "levee.dead_letter": subject });
-        let config = json!({ "durable_name": "C", "ack_policy": "explicit", "max_deliver": 1, "metadata": metadata });
+        let config =
+            json!({ "durable_name": "C", "ack_policy": "explicit", "max_deliver": 1, "metadata": metadata });
         let request = json!({ "stream_name": "JOBS", "config": config }).to_string();
         let response = raw(&cluster, 0, user, "").await?.request_json("a.create.JOBS.C", &request).await?;
 
         let error = response["error"]["description"].as_str();
-        assert_eq!(error.map(|text| text.contains("may not publish")), (!is_allowed).then_some(true), "{user}: {response}");
+        assert_eq!(
+            error.map(|text| text.contains("may not publish")),
+            (!is_allowed).then_some(true),
+            "{user}: {response}"
+        );
     }
     Ok(())
 }

@@ -226,7 +226,11 @@ async fn serve(
     inbox: String,
     mut commands: mpsc::UnboundedReceiver<Command>,
 ) {
-    let client = ClientInfo { account: account.clone(), is_unrestricted: true, ..ClientInfo::unnamed(0, process.host.address(1)) };
+    let client = ClientInfo {
+        account: account.clone(),
+        is_unrestricted: true,
+        ..ClientInfo::unnamed(0, process.host.address(1))
+    };
     let user = LocalUser { client, domain_prefix: None, max_payload: PAYLOAD_BYTES_MAX };
     let mut client = LocalClient::connect(process.jetstream.server.router(), user, PENDING_BYTES_MAX);
     client.listen(format!("{inbox}.*").as_bytes());

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::ports::Port;
 use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
@@ -72,4 +73,36 @@ async fn a_restricted_user_cannot_have_such_a_request_sent_for_it() -> Result<()
         Ok(ops.request_json("$JS.API.STREAM.INFO.S", "").await?.get("error").map(drop))
     })
     .await
+}
+
+#[tokio::test]
+async fn a_leaf_link_does_not_widen_a_users_permissions() -> Result<()> {
+    let port = Port::take()?;
+    let address = format!("127.0.0.1:{}", port.number());
+    let extra = format!("leafnodes {{ listen: \"{address}\" }}");
+    let hub = Cluster::with(Setup { extra, jetstream: "domain: hub".to_owned(), ..Setup::default() }).await?;
+    let extra = format!("{USERS}\nleafnodes {{ remotes [{{ url: \"nats://{address}\" }}] }}");
+    let leaf = Cluster::with(Setup { extra, name: "edge", ..Setup::default() }).await?;
+    let (mut ops, mut app) = (login(hub.node(0), "ops").await?, login(leaf.node(0), "app").await?);
+    api(&mut ops, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
+    api(&mut ops, "STREAM.CREATE.DEAD", &json!({ "name": "DEAD", "subjects": ["x", "y"] })).await?;
+    wait_until("the link", PATIENCE, async || app.request_json("$JS.hub.API.INFO", "").await.map(Some))
+        .await?;
+
+    assert_eq!(app.request_json("$JS.hub.API.ACCOUNT.PURGE.$G", "").await?["error"]["err_code"], 60003);
+    for (subject, is_denied) in [("x", true), ("y", false)] {
+        let metadata = json!({ "levee.dead_letter": subject });
+        let config =
+            json!({ "durable_name": "C", "ack_policy": "explicit", "max_deliver": 1, "metadata": metadata });
+        let request = json!({ "stream_name": "S", "config": config }).to_string();
+        let response = app.request_json("$JS.hub.API.CONSUMER.CREATE.S.C", &request).await?;
+
+        let error = response["error"]["description"].as_str();
+        assert_eq!(
+            error.map(|text| text.contains("may not publish")),
+            is_denied.then_some(true),
+            "{response}"
+        );
+    }
+    Ok(())
 }

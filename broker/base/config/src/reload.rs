@@ -145,7 +145,11 @@ impl Config {
                 ("levee.backup_max_age", format_duration(config.levee.backup_max_age)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
                 ("levee.catch_up_snapshot_rate", config.levee.catch_up_snapshot_rate.to_string()),
-                ("levee.console", if config.levee.names_console { config.levee.console.name() } else { "default" }.to_owned()),
+                (
+                    "levee.console",
+                    if config.levee.names_console { config.levee.console.name() } else { "default" }
+                        .to_owned(),
+                ),
                 ("levee.log_format", config.log.format.to_string()),
                 ("levee.low_memory_refuses_subjects", config.levee.low_memory_refuses_subjects.to_string()),
                 ("levee.require_store_marker", config.levee.require_store_marker.to_string()),

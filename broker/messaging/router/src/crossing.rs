@@ -26,8 +26,8 @@
 pub mod caller;
 mod imported_api;
 pub(crate) mod latency;
-pub(crate) mod registry;
 mod reach;
+pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod rules;
 

@@ -81,8 +81,7 @@ use self::server_traffic::ServerTraffic;
 use self::services::ServiceRegistry;
 pub use self::services::{Resolved, Services, WorkerView};
 pub use self::sink::{
-    ImportOrigin,
-    Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, RequestOrigin, Sink, SinkId,
+    Arrival, ClientInfo, ConnectionKind, ImportOrigin, Inbound, InboundItem, RequestOrigin, Sink, SinkId,
 };
 pub use self::subscriber::Subscriber;
 pub use self::table::{AccountTable, Subscription};

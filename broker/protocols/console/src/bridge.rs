@@ -87,7 +87,11 @@ pub(crate) async fn jetstream(
     let is_for_cluster = endpoint.caller() == Caller::System;
     let client = if is_for_cluster { &actor.own } else { &actor.client };
     // JetStream may ignore such a request.
-    if !console.policy().accounts.may_request(client.account(), client.identity.permissions.is_none(), &request) {
+    if !console.policy().accounts.may_request(
+        client.account(),
+        client.identity.permissions.is_none(),
+        &request,
+    ) {
         return Err(needs_system_account());
     }
     client.require(&subject)?;

@@ -100,7 +100,11 @@ impl Found {
                 self.in_value(&entry.value, &path, place.inside(&name, prefix));
             } else if entry.is_variable() {
                 // Its value was used where the variable stands.
-            } else if drops_access(entry, Some(&later.value), place.inside(&name, prefix) == Place::Permissions) {
+            } else if drops_access(
+                entry,
+                Some(&later.value),
+                place.inside(&name, prefix) == Place::Permissions,
+            ) {
                 self.problems.push(later.problem(format!(
                     "{path} replaces the one at {}, which would drop users or permissions; write it once",
                     entry.at
@@ -308,7 +312,9 @@ mod tests {
     #[test]
     fn a_repeat_that_drops_users_or_permissions_is_refused() {
         let ann = "{ user: ann, password: hidden }";
-        let with = |settings: &str| format!("authorization {{ users [{{ user: ann, password: hidden, {settings} }}] }}");
+        let with = |settings: &str| {
+            format!("authorization {{ users [{{ user: ann, password: hidden, {settings} }}] }}")
+        };
         for text in [
             format!("authorization {{ users [{ann}] }}\nauthorization {{ timeout: 3 }}"),
             format!("accounts {{ A {{ users [{ann}] }} }}\naccounts {{ B {{}} }}"),
@@ -321,7 +327,10 @@ mod tests {
         ] {
             let error = try_load(&text).unwrap_err().to_string();
 
-            assert!(error.contains("would drop users or permissions") && !error.contains("hidden"), "{text}: {error}");
+            assert!(
+                error.contains("would drop users or permissions") && !error.contains("hidden"),
+                "{text}: {error}"
+            );
         }
         for text in [
             format!("authorization {{ timeout: 3 }}\nauthorization {{ users [{ann}] }}"),

@@ -162,7 +162,9 @@ impl OperatorDraft {
 /// Whether a resolver's directory has a trusted JWT of the account, from an earlier push or lookup.
 fn is_stored(resolver: &FullResolver, account: &AccountName, trust: &Trust, source: &dyn Source) -> bool {
     let stored = source.read(&resolver.dir.join(format!("{account}.jwt")).to_string_lossy());
-    stored.is_ok_and(|jwt| trust.verify(String::from_utf8_lossy(&jwt).trim()).is_ok_and(|token| token.key == *account))
+    stored.is_ok_and(|jwt| {
+        trust.verify(String::from_utf8_lossy(&jwt).trim()).is_ok_and(|token| token.key == *account)
+    })
 }
 
 /// Checks that a configuration in operator mode has no other source of users.

@@ -238,7 +238,8 @@ fn ignores_wrong_account(
     endpoint: Endpoint,
     subject: &[u8],
 ) -> bool {
-    let responds = endpoint.words().starts_with("LEVEE.") || *account == jetstream.server.accounts().operator();
+    let responds =
+        endpoint.words().starts_with("LEVEE.") || *account == jetstream.server.accounts().operator();
     !responds || jetstream.server.router().account(account).imports_service(subject)
 }
 

@@ -46,7 +46,17 @@ pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientI
         serde_json::from_slice(json).ok()?;
     let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
     let is_unrestricted = !is_restricted;
-    Some(ClientInfo { cid, remote, kind, user, is_unrestricted, name, lang, version, ..ClientInfo::node(account) })
+    Some(ClientInfo {
+        cid,
+        remote,
+        kind,
+        user,
+        is_unrestricted,
+        name,
+        lang,
+        version,
+        ..ClientInfo::node(account)
+    })
 }
 
 /// Packs requests about one stream; [`GroupId::META`] stands for none.

@@ -241,8 +241,9 @@ impl Requests {
             );
         }
         // Unlike local clients, those of another site do not operate this cluster when it has no accounts configured.
-        let is_allowed = crate::api::parse(&self.jetstream, subject)
-            .is_none_or(|request| self.jetstream.server.accounts().may_request(&self.account, false, &request));
+        let is_allowed = crate::api::parse(&self.jetstream, subject).is_none_or(|request| {
+            self.jetstream.server.accounts().may_request(&self.account, false, &request)
+        });
         if !is_allowed {
             return Some(format!("{} needs the system account", endpoint.words()));
         }

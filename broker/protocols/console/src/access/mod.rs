@@ -24,8 +24,7 @@ pub(crate) use self::sessions::Sessions;
 use crate::console::Console;
 
 const SESSION_HEADER: &str = "levee-session";
-const NOT_TURNED_ON: &str =
-    "access without a login needs `levee { console: read_only }` or `read_write` in the server's configuration";
+const NOT_TURNED_ON: &str = "access without a login needs `levee { console: read_only }` or `read_write` in the server's configuration";
 
 /// The sender of a request.
 pub(crate) enum Viewer {

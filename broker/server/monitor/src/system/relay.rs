@@ -67,7 +67,8 @@ struct AccountRequests {
 impl Sink for AccountRequests {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let (system, account) = (self.system.upgrade()?, self.account.to_string());
-        let is_unrestricted = from.is_unrestricted && matches!(from.kind, ConnectionKind::Nats | ConnectionKind::WebSocket);
+        let is_unrestricted =
+            from.is_unrestricted && matches!(from.kind, ConnectionKind::Nats | ConnectionKind::WebSocket);
         // The client's socket is not read until its requests are admitted.
         let admitted = tasks::spawn("relay system requests", async move {
             for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
