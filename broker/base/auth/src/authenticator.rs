@@ -8,7 +8,7 @@ use levee_runtime::tasks;
 
 use crate::cert_users::CertUserMap;
 use crate::hashing::{Hashing, HashingPermit};
-use crate::users::{AuthConfig, Credentials, Identity, Users};
+use crate::users::{AuthConfig, Credentials, Identity, TOKEN_USER, Users};
 use crate::{CalloutAuth, ExternalAuth, Rejection};
 
 /// The authentication settings of one port, until the next reload.
@@ -45,6 +45,54 @@ impl Authenticator {
 
     /// The identity of a client. `certificate` is the client's own, as verified by TLS. Cancel safe.
     pub async fn authenticate(
+        &self,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Result<Identity, Rejection> {
+        let identity = self.identify(given, certificate).await?;
+        self.require_proof(identity, given, certificate)
+    }
+
+    /// Rejects a client that got its identity without proving anything, if this port would then be a way around the certificates
+    /// of the client port.
+    pub fn require_proof(
+        &self,
+        identity: Identity,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Result<Identity, Rejection> {
+        let config = self.config();
+        if !config.needs_proof
+            || certificate.is_some()
+            || config.own_guest.as_ref() == Some(&identity.user)
+            || self.has_secret(&identity, given)
+        {
+            return Ok(identity);
+        }
+        Err(Rejection::other(
+            "this server requires client certificates, so a client needs a password, a token, or a certificate that this port's \
+             tls verifies",
+        ))
+    }
+
+    /// Whether an accepted login included a secret. A field that authentication has ignored does not count.
+    fn has_secret(&self, identity: &Identity, given: Credentials<'_>) -> bool {
+        let config = self.config();
+        match &identity.issued {
+            Some(issued) if issued.is_from_callout => {
+                [given.password, given.token, given.jwt, given.signature].iter().any(|text| !text.is_empty())
+            }
+            Some(_) => !given.jwt.is_empty() || !identity.is_default_sentinel(given.bearer()),
+            // Without users, any name and password are accepted.
+            None if !config.is_required() => false,
+            None => {
+                let has_signed = !given.nkey.is_empty() && !config.nkeys.is_empty();
+                has_signed || !given.password.is_empty() || identity.user == TOKEN_USER
+            }
+        }
+    }
+
+    async fn identify(
         &self,
         given: Credentials<'_>,
         certificate: Option<&Certificate>,
@@ -104,7 +152,7 @@ impl Authenticator {
         certificate: Option<&Certificate>,
     ) -> Result<Identity, Rejection> {
         if let Some(outcome) = self.recheck(before) {
-            return outcome;
+            return self.require_proof(outcome?, given, certificate);
         }
         let identity = self.authenticate(given, certificate).await?;
         if identity.account != before.account {
@@ -154,6 +202,7 @@ impl Authenticator {
     /// The identity of a client that presents no credentials other than a certificate.
     pub fn guest(&self, certificate: Option<&Certificate>) -> Option<Identity> {
         let guest = self.config().anonymous()?;
+        let guest = self.require_proof(guest, Credentials::default(), certificate).ok()?;
         if self.cert_users.is_none() {
             return Some(guest);
         }
@@ -245,6 +294,36 @@ mod tests {
         assert_eq!(account("bob", "plain").await, None);
         assert_eq!(account("bob", "hashed").await.as_deref(), Some("B"));
         assert_eq!(account("", "").await, None);
+    }
+
+    #[tokio::test]
+    async fn only_a_secret_that_was_checked_is_a_proof() {
+        let (ann, bare) = (user("ann", "pw", "A"), user("bare", "", "A"));
+        let open = AuthConfig { needs_proof: true, ..AuthConfig::default() };
+        let users = AuthConfig { guest: Some(ann.identity()), users: vec![ann, bare], ..open.clone() };
+        let own_guest = AuthConfig { own_guest: Some("ann".to_owned()), ..users.clone() };
+        let token = AuthConfig { token: Some(crate::users::Secret::new("t")), ..open.clone() };
+        let none = Credentials::default();
+
+        for (row, (config, given, is_admitted)) in [
+            (&open, none, false),
+            (&open, Credentials { user: TOKEN_USER, password: "any", ..none }, false),
+            (&users, none, false),
+            (&users, Credentials { nkey: "any", jwt: "any", signature: "any", ..none }, false),
+            (&users, Credentials { user: "bare", token: "any", ..none }, false),
+            (&users, Credentials { user: "ann", password: "pw", ..none }, true),
+            (&own_guest, none, true),
+            (&own_guest, Credentials { user: "bare", ..none }, false),
+            (&token, Credentials { token: "t", ..none }, true),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let outcome = authenticator(config.clone()).authenticate(given, None).await;
+            assert_eq!(outcome.is_ok(), is_admitted, "row {row}");
+        }
+        assert!(authenticator(open).guest(None).is_none());
+        assert!(authenticator(own_guest).guest(None).is_some());
     }
 
     #[tokio::test]

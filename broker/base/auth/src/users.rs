@@ -33,6 +33,11 @@ pub struct AuthConfig {
     pub operator: Option<OperatorAuth>,
     /// Set if a service decides on all clients but the users that it exempts.
     pub callout: Option<CalloutAuth>,
+    /// Whether a client needs a secret or a verified certificate. Set on the other ports of a server whose client port requires
+    /// certificates.
+    pub needs_proof: bool,
+    /// The port's own `no_auth_user`, which needs no proof.
+    pub own_guest: Option<String>,
 }
 
 /// A user of the configuration.

@@ -79,9 +79,6 @@ pub struct PortLogin<'a> {
     pub authorization: Option<&'a Authorization>,
     /// The user for clients without credentials, in place of the server's. Empty for none.
     pub no_auth_user: Option<&'a str>,
-    /// Whether a client needs a secret or a verified certificate, if the client port [requires](Config::requires_certificates) a
-    /// certificate. The protocols that nats-server has do not ask for that.
-    pub follows_client_port: bool,
 }
 
 /// A further port of a frontend, at `listeners.<name>` in its block.

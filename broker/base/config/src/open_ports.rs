@@ -7,7 +7,8 @@ use crate::tls::Tls;
 use crate::{Authorization, Config, Listen};
 
 impl Config {
-    /// Whether the client port admits no client without a certificate.
+    /// Whether the client port admits no client without a certificate. The clients of every other port then need a secret or a
+    /// certificate, unless that port has a `no_auth_user` of its own.
     #[must_use]
     pub fn requires_certificates(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.verify_and_map || (tls.verify && !self.allow_non_tls))
@@ -23,10 +24,10 @@ impl Config {
             }
         };
         let as_clients = PortLogin::default();
-        check(&self.listen, !self.requires_certificates() && self.is_open(None, as_clients), "clients");
+        check(&self.listen, self.is_open(None, as_clients), "clients");
         if let Some(port) = &self.websocket {
             let (authorization, no_auth_user) = (Some(&port.authorization), port.no_auth_user.as_deref());
-            let login = PortLogin { authorization, no_auth_user, ..as_clients };
+            let login = PortLogin { authorization, no_auth_user };
             check(&port.listen, self.is_open(port.tls.as_ref(), login), "WebSocket clients");
         }
         for port in self.frontend_ports() {
@@ -64,7 +65,7 @@ impl Config {
             return true;
         }
         let has_own_users = login.authorization.is_some_and(|own| *own != Authorization::Open);
-        if has_own_users || (login.follows_client_port && self.requires_certificates()) {
+        if has_own_users || self.requires_certificates() {
             return false;
         }
         if let Some(operator) = &self.operator {

@@ -71,7 +71,7 @@ impl Config {
             let (authorization, no_auth_user) = (Some(&own.authorization), own.no_auth_user.as_deref());
             ports.push(Port {
                 admits: ConnectionTypes::has_websocket,
-                login: PortLogin { authorization, no_auth_user, follows_client_port: false },
+                login: PortLogin { authorization, no_auth_user },
                 ..port(WEBSOCKET, &own.listen, own.tls.as_ref())
             });
         }

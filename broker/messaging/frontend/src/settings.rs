@@ -89,6 +89,7 @@ pub(crate) fn websocket_listener_config(
     let auth_timeout = websocket.auth_timeout.unwrap_or(config.auth_timeout);
     let ping_interval = websocket.ping_interval.unwrap_or(config.ping_interval);
     let auth = auth(&own, websocket.tls.as_ref(), |types| types.websocket);
+    let auth = follow_client_port(auth, config, websocket.no_auth_user.as_deref());
     let listener = ListenerConfig::new(sessions.authenticator(auth), auth_timeout, ping_interval);
     Some(listener.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
 }
@@ -107,6 +108,12 @@ pub(crate) fn with_authorization(
         own.authorization = authorization.clone();
     }
     own
+}
+
+/// Keeps a port from being a way around the certificates of the client port. `guest` is the port's own `no_auth_user`.
+pub(crate) fn follow_client_port(auth: AuthConfig, config: &Config, guest: Option<&str>) -> AuthConfig {
+    let own_guest = guest.filter(|guest| !guest.is_empty()).map(str::to_owned);
+    AuthConfig { needs_proof: config.requires_certificates(), own_guest, ..auth }
 }
 
 /// The authentication settings for a port with this `tls`, limited to users whose connection types pass
@@ -146,6 +153,7 @@ pub fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool
         guest,
         operator: OperatorAuth::of(config),
         callout: CalloutAuth::of(config),
+        ..AuthConfig::default()
     }
 }
 

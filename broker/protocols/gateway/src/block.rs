@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use levee_config::frontends::{FrontendBlock, PortLogin, require_same_text};
+use levee_config::frontends::{FrontendBlock, require_same_text};
 use levee_config::grammar::{Entry, Problem};
 use levee_config::options::{Read, all_or_problems, block_of, each, listen, other, positive, texts};
 use levee_config::tls::{self, Tls};
@@ -63,10 +63,6 @@ impl FrontendBlock for GatewayBlock {
 
     fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
-    }
-
-    fn login(&self) -> PortLogin<'_> {
-        PortLogin { follows_client_port: true, ..PortLogin::default() }
     }
 
     fn validate(&self, config: &Config) -> Result<(), ConfigError> {

@@ -88,11 +88,7 @@ impl Listener {
     }
 
     fn login(&self) -> PortLogin<'_> {
-        PortLogin {
-            authorization: None,
-            no_auth_user: self.no_auth_user.as_deref(),
-            follows_client_port: true,
-        }
+        PortLogin { authorization: None, no_auth_user: self.no_auth_user.as_deref() }
     }
 
     fn read(&mut self, field: Field<'_>) -> Result<(), Vec<Problem>> {

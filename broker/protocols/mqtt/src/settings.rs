@@ -80,7 +80,7 @@ impl FrontendBlock for Settings {
 
     fn login(&self) -> PortLogin<'_> {
         let (authorization, no_auth_user) = (Some(&self.authorization), self.no_auth_user.as_deref());
-        PortLogin { authorization, no_auth_user, follows_client_port: false }
+        PortLogin { authorization, no_auth_user }
     }
 
     fn admits(types: ConnectionTypes) -> bool {

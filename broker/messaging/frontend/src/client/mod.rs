@@ -240,9 +240,6 @@ impl<S> Client<S> {
             Some(before) => authenticator.reauthenticate(&before, given, certificate).await,
             None => authenticator.authenticate(given, certificate).await,
         };
-        let identity = identity.and_then(|identity| {
-            auth.check_proof(&self.handle, given.password, &identity).map(|()| identity)
-        });
         let identity = identity.map_err(|rejection| self.report_rejection(&rejection))?;
         if self.publisher.account.is_some() {
             self.admission.renew(&self.port.sessions, &identity);

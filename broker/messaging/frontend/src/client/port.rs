@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
-use levee_auth::{Authenticator, ConnectionType, Identity, Rejection};
+use levee_auth::{Authenticator, ConnectionType};
 use levee_config::frontends::FrontendBlock;
 use levee_config::{Authorization, Config};
 use levee_reports::problemz::Problem;
@@ -190,10 +190,6 @@ pub(super) struct PortAuth {
     tcp: (Authenticator, ConnectionType),
     websocket: (Authenticator, ConnectionType),
     pub(super) timeout: Duration,
-    /// Whether a client needs a secret or a verified certificate, because certificates guard the client port.
-    needs_proof: bool,
-    /// The port's own `no_auth_user`, which is an explicit exception from that.
-    guest: Option<String>,
 }
 
 impl PortAuth {
@@ -205,41 +201,15 @@ impl PortAuth {
         let own =
             settings::with_authorization(config, port.login.authorization.unwrap_or(&authorization), guest);
         let of = |tls, connection: ConnectionType| {
-            (sessions.authenticator(settings::auth(&own, tls, connection.filter())), connection)
+            let auth = settings::auth(&own, tls, connection.filter());
+            (sessions.authenticator(settings::follow_client_port(auth, config, guest)), connection)
         };
         let websocket_tls = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         Some(Self {
             tcp: of(port.tls, H::CONNECTION_TYPE),
             websocket: of(websocket_tls, H::WEBSOCKET_TYPE),
             timeout: timeout.unwrap_or(config.auth_timeout),
-            needs_proof: port.login.follows_client_port && config.requires_certificates(),
-            guest: guest.filter(|guest| !guest.is_empty()).map(str::to_owned),
         })
-    }
-
-    /// Refuses a client that was authenticated without proving anything, if the port is no way around the client port.
-    pub(super) fn check_proof(
-        &self,
-        handle: &SessionHandle,
-        secret: &str,
-        identity: &Identity,
-    ) -> Result<(), Rejection> {
-        if !self.needs_proof || handle.certificate().is_some() || self.guest.as_ref() == Some(&identity.user)
-        {
-            return Ok(());
-        }
-        // Without users, any password is accepted.
-        if self.of(handle).0.config().is_required()
-            && !secret.is_empty()
-            && !identity.is_default_sentinel(secret)
-        {
-            return Ok(());
-        }
-        Err(Rejection::Other(
-            "this server requires client certificates, so a client needs a password, a token, or a certificate that this port's \
-             tls verifies"
-                .to_owned(),
-        ))
     }
 
     /// The authenticator and the connection type of a client's transport.

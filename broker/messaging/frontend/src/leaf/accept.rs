@@ -348,7 +348,8 @@ impl Applicant {
             if !Arc::ptr_eq(&current, &self.settings) {
                 self.settings = current;
                 let checked = if self.port().is_open {
-                    Ok(self.in_account(identity.clone()))
+                    let admitted = self.in_account(identity.clone());
+                    self.authenticator().require_proof(admitted, self.credentials(), self.certificate())
                 } else {
                     self.authenticator()
                         .reauthenticate(&identity, self.credentials(), self.certificate())

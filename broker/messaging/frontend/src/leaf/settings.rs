@@ -63,10 +63,13 @@ impl Settings {
         let port = listen.map(|listen| {
             let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
             let by_tcp = auth(config, leaf.tls.as_ref(), |types| types.leafnode);
-            let guest = config.websocket.as_ref().and_then(|websocket| websocket.no_auth_user.clone());
-            let with_guest = guest.map(|guest| Config { no_auth_user: Some(guest), ..config.clone() });
+            let by_tcp = settings::follow_client_port(by_tcp, config, None);
+            let guest = config.websocket.as_ref().and_then(|websocket| websocket.no_auth_user.as_deref());
+            let with_guest =
+                guest.map(|guest| Config { no_auth_user: Some(guest.to_owned()), ..config.clone() });
             let by_websocket =
                 auth(with_guest.as_ref().unwrap_or(config), of_websocket, |types| types.leafnode_ws);
+            let by_websocket = settings::follow_client_port(by_websocket, config, guest);
             PortSettings {
                 urls: match &leaf.advertise {
                     _ if leaf.no_advertise => Vec::new(),

@@ -38,6 +38,17 @@ pub(super) async fn identify(
         )
         .await;
     }
+    let identity = identify_configured(listener, known, given, handle).await?;
+    authenticator.require_proof(identity, given, handle.certificate())
+}
+
+async fn identify_configured(
+    listener: &ListenerConfig,
+    known: Option<PreviousAuth<'_>>,
+    given: Credentials<'_>,
+    handle: &SessionHandle,
+) -> Result<Identity, Rejection> {
+    let authenticator = &listener.authenticator;
     let given = authenticator.with_cert_user(given, handle.certificate()).ok_or(Rejection::Credentials)?;
     if let QuickCheck::Decided(outcome) = authenticator.check_quickly(given) {
         return outcome;
@@ -75,7 +86,7 @@ pub(super) async fn without_pings<T>(
     outcome
 }
 
-fn credentials<'a>(options: &'a ConnectOptions, handle: &'a SessionHandle) -> Credentials<'a> {
+pub(super) fn credentials<'a>(options: &'a ConnectOptions, handle: &'a SessionHandle) -> Credentials<'a> {
     let websocket = handle.websocket();
     let client = ClientDetails {
         connection: if websocket.is_some() { ConnectionType::WebSocket } else { ConnectionType::Standard },

@@ -43,7 +43,9 @@ impl Session {
         let rechecked =
             self.handle.identity.load().as_ref().and_then(|before| listener.authenticator.recheck(before));
         let identity = if let Some(outcome) = rechecked {
-            Ok(outcome.map_err(|rejection| self.revoke(&rejection))?)
+            let identity = outcome.map_err(|rejection| self.revoke(&rejection))?;
+            let given = authenticate::credentials(&self.options, &self.handle);
+            listener.authenticator.require_proof(identity, given, self.handle.certificate())
         } else if self.connected {
             let known = PreviousAuth { before: &self.listener, user: &self.client.user };
             authenticate::identify(&listener, Some(known), &self.options, &self.handle).await
