@@ -33,6 +33,7 @@ class Release(Client):
         files = {"tls.crt": "main/kafka.pem", "tls.key": "main/kafka.key", "ca.crt": "ca.pem"}
         sources = [f"--from-file={key}={certs / file}" for key, file in files.items()]
         await kubectl("create", "secret", "generic", "kafka-tls", *sources)
+        await kubectl("create", "secret", "generic", "nats-cluster", "--from-literal=password=1e3k-route")
         await node.add_volumes(3)
         await self.helm("install", *(f"--values={file}" for file in VALUES), *settings_of(settings))
         await poll(self.are_services_reachable)
