@@ -668,7 +668,6 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="restart_will_fail", severity="warning", server="n1"}', values: 1 1 1 stale}
       - {series: 'levee_problem{job="levee", instance="n1", kind="certificate_unusable", severity="warning", server="n1"}', values: 1 1 1 stale}
       - {series: 'levee_problem{job="levee", instance="n1", kind="settings_differ", severity="warning", server="n1"}', values: 1 1 1 stale}
-      - {series: 'levee_problem{job="levee", instance="n1", kind="passwords_unencrypted", severity="warning", server="n1"}', values: 1 1 1 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 2m
@@ -677,7 +676,6 @@ tests:
           - {labels: '{alertname="LeveeRestartWillFail", job="levee", server="n1"}', value: 1}
           - {labels: '{alertname="LeveeCertificateUnusable", job="levee", server="n1"}', value: 1}
           - {labels: '{alertname="LeveeSettingsDiffer", job="levee", server="n1"}', value: 1}
-          - {labels: '{alertname="LeveePasswordsUnencrypted", job="levee", server="n1"}', value: 1}
       - expr: *firing
         eval_time: 4m
         exp_samples: []

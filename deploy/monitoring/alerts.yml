@@ -722,14 +722,6 @@ groups:
           summary: "{{ $labels.server }} differs from other servers in settings that they must share."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingsdiffer
 
-      - alert: LeveePasswordsUnencrypted
-        expr: max without (instance, kind, severity) (levee_problem{kind="passwords_unencrypted"})
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.server }} accepts passwords in plain text that TLS protects on another port."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepasswordsunencrypted
-
       - alert: LeveeBucketShadowed
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}

@@ -9,7 +9,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
 
 use crate::check::{check, expect};
-use crate::command::levee;
+use crate::command::{PROBLEMS, levee};
 use crate::package::in_repository;
 
 const TLS: &str = "tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key }";
@@ -73,38 +73,57 @@ async fn a_reload_does_not_end_a_process_that_is_no_server() -> Result<()> {
     Ok(())
 }
 
-/// The ports of which `levee check` says that they take passwords in plain text.
-async fn unencrypted(dir: &Path, config: &str) -> Result<String> {
-    let report = check(dir, &format!("port: -1\njetstream: disabled\n{config}"), 0).await?;
-    let mut details =
-        report["checks"].as_array().into_iter().flatten().filter_map(|one| one["detail"].as_str());
-    let ports = details.find_map(|detail| Some(detail.split_once(": passwords that TLS")?.0));
-    Ok(ports.unwrap_or_default().replace(" (0.0.0.0:0)", ""))
+/// The ports that `levee check` refuses, and its advice for the last of them.
+async fn refused_ports(dir: &Path, config: &str, code: i32) -> Result<(String, String)> {
+    let report = check(dir, &format!("port: -1\njetstream: disabled\n{config}"), code).await?;
+    let failed = report["checks"].as_array().into_iter().flatten().filter(|one| one["result"] == "failed");
+    let details: Vec<&str> = failed.filter_map(|one| one["detail"].as_str()).collect();
+    let ports: Vec<&str> = details.iter().filter_map(|detail| Some(detail.split_once(" (")?.0)).collect();
+    let mark = details.last().and_then(|detail| detail.split_once("write: ")).unwrap_or_default().1;
+    Ok((ports.join(", "), mark.to_owned()))
 }
 
 #[tokio::test]
-async fn check_names_the_ports_that_expose_a_protected_password() -> Result<()> {
+async fn a_port_that_undoes_the_protection_of_the_client_port_is_refused() -> Result<()> {
     let dir = Dir::new("check")?;
     levee(dir.path(), &["certs"]).await?;
     let plain = "websocket { port: -1, no_tls: true }";
     let restricted = USER.replace("secret", "secret, allowed_connection_types: [STANDARD]");
+    let verifying = TLS.replace(" }", ", ca_file: certs/ca.pem, verify: true }");
+    let encrypted = format!("leafnodes {{ port: -1, {TLS} }}");
+    let (cluster, gateway) = ("cluster { port: -1 }", "gateway { name: a, port: -1 }");
 
     for (lines, ports) in [
-        ([TLS, USER, plain, "leafnodes { port: -1 }\nhttp_port: -1"], "http, websocket, leafnodes"),
-        ([TLS, USER, "allow_non_tls: true", ""], "listen"),
+        ([TLS, USER, plain, "leafnodes { port: -1 }\nhttp_port: -1"], "websocket, leafnodes"),
         ([TLS, "authorization { token: secret }", plain, ""], "websocket"),
-        (["", USER, plain, ""], ""),
-        ([TLS, "", plain, ""], ""),
+        ([TLS, USER, "allow_non_tls: true", ""], ""),
+        (["", USER, plain, encrypted.as_str()], ""),
+        ([TLS, "", plain, cluster], ""),
         ([TLS, restricted.as_str(), plain, ""], ""),
-        ([TLS, USER, plain, "levee { unencrypted_ports: [websocket] }"], ""),
-        ([TLS, USER, "http_port: -1", "levee { console: off }"], ""),
         ([TLS, USER, "leafnodes { host: 127.0.0.1, port: -1 }", ""], ""),
         ([TLS, USER, "leafnodes { port: -1, authorization { user: b, password: own } }", ""], ""),
+        ([USER, "no_auth_user: a", cluster, gateway], "cluster, gateway"),
+        ([verifying.as_str(), "", cluster, ""], "cluster"),
+        ([USER, "cluster { port: -1, authorization { user: node } }", "", ""], "cluster"),
+        ([USER, "cluster { port: -1, authorization { user: node, password: own } }", "", ""], ""),
+        ([USER, "cluster { host: 127.0.0.1, port: -1 }", "", ""], ""),
     ] {
-        let found = unencrypted(dir.path(), &lines.join("\n")).await?;
+        let code = if ports.is_empty() { 0 } else { PROBLEMS };
+        let (found, _) = refused_ports(dir.path(), &lines.join("\n"), code).await?;
         ensure!(found == ports, "{lines:?}: {found}");
     }
-    Ok(())
+
+    // Each printed line removes one refusal, and keeps the earlier marks.
+    let config = |mark: &str| format!("{TLS}\n{USER}\n{plain}\n{cluster}\nhttp_port: -1\n{mark}");
+    let (_, mark) = refused_ports(dir.path(), &config(""), PROBLEMS).await?;
+    let (left, mark) = refused_ports(dir.path(), &config(&mark), PROBLEMS).await?;
+    assert_eq!(
+        (left.as_str(), mark.as_str()),
+        ("cluster", "levee { unencrypted_ports: [websocket, cluster] }")
+    );
+    levee(dir.path(), &["serve", "-t", "-c", "levee.conf"]).await?.refused(&mark)?;
+    let report = check(dir.path(), &format!("port: -1\n{}", config(&mark)), 0).await?;
+    expect(&report, "security", "warning", "the console takes no logins")
 }
 
 #[tokio::test]

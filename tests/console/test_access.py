@@ -9,6 +9,7 @@ import ssl
 import pytest
 from servers import ACCOUNTS, Api
 from support.harness import LEVEE, until
+from support.services import Certificates
 
 # Every route that shows contents or acts, with a request that would otherwise be valid.
 CONTENTS = [
@@ -332,6 +333,19 @@ async def test_https_serves_it_but_not_in_place_of_client_certificates(start, tm
     ) as response:
         assert response.status == (401 if verify else 200)
         assert ("client certificates" in await response.text()) == verify
+
+
+async def test_a_public_port_without_tls_takes_no_password_that_tls_protects(start, tmp_path):
+    node = await start()
+    files = ", ".join(f"{key}: '{path}'" for key, path in Certificates(tmp_path).mutual.items())
+    top = f"{ACCOUNTS}\ntls {{ {files} }}\nhttp: '0.0.0.0:{node.monitoring}'"
+
+    await node.restart(top=top)
+    refusal = await node.api.post("session", {"user": "ann", "password": "pw"}, expect=401)
+    assert "unencrypted_ports: [http]" in refusal["detail"]
+
+    await node.restart(top=top, levee="unencrypted_ports: [http]")
+    await node.login("ann")
 
 
 async def test_inputs_have_limits(node):

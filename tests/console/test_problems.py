@@ -758,10 +758,7 @@ async def mistakes_in_the_configuration(scraped, directory):
         certs = shutil.copytree(directory / "own/certs", directory / node.name)
         own = certs / "main" / node.name
         tls = f"tls {{ cert_file: '{own}.pem', key_file: '{own}.key', ca_file: '{certs}/ca.pem' }}"
-        ports = f"websocket {{ listen: '127.0.0.1:{free_port()}', {tls} }}\n"
-        ports += f"leafnodes {{ listen: '0.0.0.0:{free_port()}' }}"
-        levee = "settings_grace_period: 1s, unencrypted_ports: [leafnodes]"
-        node.configure(nodes, top=ACCOUNTS + ports, levee=levee)
+        node.configure(nodes, top=ACCOUNTS, levee="settings_grace_period: 1s")
         reword(node, "cluster {", f"cluster {{ {tls},")
     correct = {node: node.config.read_text() for node in nodes}
     await run(*nodes)
@@ -770,7 +767,6 @@ async def mistakes_in_the_configuration(scraped, directory):
 
     watcher.api = await first.login("ops")
     reword(first, "user: bob, password: pw", "user: bob, password: new")
-    reword(first, "[leafnodes]", "[]")
     (directory / "config2/main/config2.key").unlink()
     shutil.copytree(directory / "foreign/certs", directory / "config3", dirs_exist_ok=True)
     with (directory / "config3/ca.pem").open("a") as authorities:
@@ -779,7 +775,6 @@ async def mistakes_in_the_configuration(scraped, directory):
         node.process.send_signal(signal.SIGHUP)
     await watcher.sees(
         settings_differ="config1: it differs from config2, config3 in: passwords",
-        passwords_unencrypted="config1: leafnodes",
         reload_failed=f"{second.name}: a reload failed",
         restart_will_fail="key_file can not be read",
         certificate_unusable=f"{third.name}: at the next connection",

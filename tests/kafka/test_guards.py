@@ -74,7 +74,7 @@ def test_check_names_each_port_that_is_open_without_credentials(tmp_path, verify
 
     outer, of_nats_server = "levee.kafka.listeners.outer", {"WebSocket clients", "mqtt", "leaf nodes"}
     assert open_ports("") == of_nats_server | {"clients", "levee.event_gateway", outer}
-    assert open_ports(verifying) == of_nats_server
+    assert open_ports(verifying) == set()
     assert open_ports(USERS) == set()
     assert open_ports(USERS, "no_auth_user: ann") == {outer}
 

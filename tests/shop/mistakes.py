@@ -8,7 +8,7 @@ import shutil
 import signal
 
 from support.faults import Link, preloading
-from support.harness import STEADY, TIMEOUT, free_port, until
+from support.harness import STEADY, TIMEOUT, until
 
 from shop.cluster import execute
 
@@ -102,21 +102,6 @@ async def missing_key(run):
     await run.ended("restart_will_fail")
 
 
-async def port_without_tls(run):
-    server = await run.cluster.leader()
-    valid = server.config.read_text()
-
-    async def restart_with(config):
-        await server.stop()
-        server.config.write_text(config)
-        await run.cluster.start_servers(server)
-
-    await restart_with(f"{valid}\nleafnodes {{ port: {free_port()} }}\n")
-    await run.named("passwords_unencrypted", "leafnodes")
-    await restart_with(valid)
-    await run.ended("passwords_unencrypted")
-
-
 async def full_disk(run):
     """A server gets a small disk, which another program fills. The shop continues on the others."""
     server = await run.cluster.leader()
@@ -182,5 +167,5 @@ async def wrong_mtu(run):
 
 # One cluster can go through each of these lists.
 OF_APPLICATIONS = [full_stream, dead_letters, stopped_worker]
-OF_THE_CONFIGURATION = [failed_reload, user_on_one_server, missing_key, port_without_tls]
+OF_THE_CONFIGURATION = [failed_reload, user_on_one_server, missing_key]
 OF_MACHINES = [short_pause, full_disk, wrong_mtu]

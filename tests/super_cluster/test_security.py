@@ -5,7 +5,6 @@ import base64
 import contextlib
 import json
 import os
-import re
 import ssl
 
 from clusters import NATS_CLI, join, meshed, run
@@ -26,11 +25,6 @@ async def assert_messages_cross(*clusters):
         await sync(client, *clients)
 
 
-def warns_of_open_port(node):
-    lines = [line for line in node.log.read_text().lower().splitlines() if "[wrn]" in line]
-    return any("gateway" in line and re.search("security|password|authenticat", line) for line in lines)
-
-
 async def connection_ids(node):
     return {name: connection["cid"] for name, connection in (await node.outbound()).items()}
 
@@ -44,16 +38,8 @@ async def test_a_password_may_be_plain_or_hashed(servers):
 
     await assert_messages_cross(*clusters)
     for node in (*clusters[0], *clusters[1]):
-        assert not warns_of_open_port(node)
         reports = [json.dumps(await node.report(path)) for path in ("/varz", "/gatewayz")]
         assert PASSWORD not in "".join(reports) + node.log.read_text()
-
-
-async def test_a_port_without_authentication_logs_a_warning(incomplete):
-    node = incomplete[1][0]
-    await node.ready()
-
-    await until(lambda: warns_of_open_port(node))
 
 
 async def test_a_wrong_password_is_a_problem_until_a_reload_corrects_it(servers):
@@ -151,7 +137,6 @@ async def test_tls_is_mutual_and_certificates_are_renewed_without_a_restart(serv
     await join(*clusters)
 
     await assert_messages_cross(*clusters)
-    assert not warns_of_open_port(east)
     assert all(connection["tls_version"] for connection in (await east.outbound()).values())
     assert await certificate_of(east, ca) is None
     assert await certificate_of(east, ca, *stranger[:2]) is None

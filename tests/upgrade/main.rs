@@ -3,6 +3,7 @@
 //! `deploy/test --upgrade` builds the release and names its directory in `LEVEE_RELEASES`.
 
 mod auto_finalize;
+mod cluster_password;
 mod load;
 mod mqtt;
 mod sites;

@@ -23,6 +23,6 @@ pub(super) fn check_settings(config: &Config) -> Vec<Finding> {
     let remarks = config.warnings.iter().chain(&config.notes);
     let mut findings: Vec<Finding> = remarks.map(|remark| Verdict::Warning.of(CHECK, remark)).collect();
     findings.extend(config.open_ports().into_iter().map(|detail| Verdict::Warning.of("security", detail)));
-    findings.extend(config.unencrypted_passwords().map(|detail| Verdict::Warning.of("security", detail)));
+    findings.extend(config.console_login_refusal().map(|detail| Verdict::Warning.of("security", detail)));
     findings
 }

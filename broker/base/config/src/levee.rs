@@ -86,7 +86,8 @@ pub struct Levee {
     /// How long servers may differ in a shared setting before that is a problem. Set it above one step of a rolling change.
     /// Default: none, five minutes.
     pub settings_grace_period: Option<Duration>,
-    /// The keys of the ports that lack TLS on purpose, as behind a proxy. Default: none.
+    /// The keys of the ports that lack TLS on purpose, as behind a proxy. `cluster` and `gateway` may then lack a password too.
+    /// Default: none.
     pub unencrypted_ports: Vec<String>,
 }
 

@@ -563,6 +563,7 @@ impl Config {
             .try_for_each(|gateway| gateway.check_files(source))
             .map_err(ConfigError::Invalid)?;
         config.levee.check_files(source).map_err(ConfigError::Invalid)?;
+        config.check_ports()?;
         Ok(config)
     }
 

@@ -1,10 +1,11 @@
-//! Which ports admit clients without credentials.
+//! Which ports admit clients without credentials, and the refusal of a port that would undo the protection of the client port
+//! (broker/design/security.md).
 
 use std::net::IpAddr;
 
 use crate::frontends::PortLogin;
 use crate::tls::Tls;
-use crate::{Authorization, Config, Listen};
+use crate::{Authorization, Config, ConfigError, Listen, Login};
 
 impl Config {
     /// Whether the client port admits no client without a certificate. The clients of every other port then need a secret or a
@@ -12,6 +13,52 @@ impl Config {
     #[must_use]
     pub fn requires_certificates(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.verify_and_map || (tls.verify && !self.allow_non_tls))
+    }
+
+    /// Refuses each port that would undo the protection of the client port, unless it is listed in `levee.unencrypted_ports`.
+    pub(crate) fn check_ports(&self) -> Result<(), ConfigError> {
+        let mut refusals = Vec::new();
+        // A guest changes nothing, because these ports give access to all accounts.
+        if self.has_credentials() || self.operator.is_some() || self.requires_certificates() {
+            for (key, listen) in
+                self.open_server_ports().filter(|(key, _)| !self.is_unencrypted_on_purpose(key))
+            {
+                refusals.push(format!(
+                    "{key} ({listen}) needs no credentials, so any host that reaches it can read and change the data of all \
+                     accounts: add `authorization` or `tls` to its block. To leave it open on purpose, {}",
+                    self.mark_advice(key)
+                ));
+            }
+        }
+        refusals.extend(self.plain_password_refusals());
+        if refusals.is_empty() { Ok(()) } else { Err(ConfigError::Invalid(refusals.join("\n"))) }
+    }
+
+    pub(crate) fn is_unencrypted_on_purpose(&self, key: &str) -> bool {
+        self.levee.unencrypted_ports.iter().any(|listed| listed == key)
+    }
+
+    /// The line that marks this port too. It repeats the marked ports, because it replaces their list.
+    pub(crate) fn mark_advice(&self, key: &str) -> String {
+        let keys: Vec<&str> = self.levee.unencrypted_ports.iter().map(String::as_str).chain([key]).collect();
+        format!("write: levee {{ unencrypted_ports: [{}] }}", keys.join(", "))
+    }
+
+    /// The cluster port and the cluster gateway, with their keys, if other machines can use them without credentials.
+    fn open_server_ports(&self) -> impl Iterator<Item = (&'static str, &Listen)> {
+        let is_open = |has_tls: bool, login: Option<&Login>| {
+            !has_tls && login.is_none_or(|login| login.password.is_empty())
+        };
+        let cluster =
+            self.cluster.iter().filter(move |port| is_open(port.tls.is_some(), port.authorization.as_ref()));
+        let gateway = self
+            .cluster_gateway
+            .iter()
+            .filter(move |port| is_open(port.tls.is_some(), port.authorization.as_ref()));
+        let ports = cluster
+            .map(|port| ("cluster", &port.listen))
+            .chain(gateway.map(|port| ("gateway", &port.listen)));
+        ports.filter(|(_, listen)| !is_loopback(&listen.host))
     }
 
     /// A warning for each port that other machines can use without credentials. The monitoring port has none, and is not among them.
@@ -41,19 +88,11 @@ impl Config {
                 "leaf nodes",
             );
         }
-        if let Some(port) = &self.cluster_gateway {
-            check(&port.listen, port.tls.is_none() && port.authorization.is_none(), "other clusters");
-        }
-        if let Some(cluster) = &self.cluster
-            && cluster.tls.is_none()
-            && cluster.authorization.is_none()
-            && !is_loopback(&cluster.listen.host)
-        {
-            warnings.push(format!(
-                "any host that reaches {} can join the cluster: set cluster.tls",
-                cluster.listen
-            ));
-        }
+        warnings.extend(self.open_server_ports().map(|(key, listen)| {
+            format!(
+                "any host that reaches {listen} can join the cluster: set {key}.tls or {key}.authorization"
+            )
+        }));
         warnings
     }
 

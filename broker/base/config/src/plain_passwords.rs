@@ -1,5 +1,5 @@
-//! Which ports take in plain text a password that another port protects with TLS. No port inherits the client port's TLS, but
-//! most inherit its users.
+//! Which ports would take in plain text a password that the client port protects with TLS. No port inherits that TLS, but most
+//! inherit the users.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +18,13 @@ struct Port<'a> {
     login: PortLogin<'a>,
 }
 
+impl<'a> Port<'a> {
+    /// A port that has the users of the client port.
+    fn new(key: &str, listen: &'a Listen, tls: Option<&'a Tls>) -> Self {
+        Self { key: key.to_owned(), listen, tls, admits: |types| types.standard, login: PortLogin::default() }
+    }
+}
+
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 enum Password<'a> {
     Configured {
@@ -29,63 +36,62 @@ enum Password<'a> {
 }
 
 impl Config {
-    /// A warning that names those ports, unless they are on loopback or in `levee.unencrypted_ports`.
+    /// Why the console takes no logins, if the monitoring port would expose their passwords. That port does not stop the start,
+    /// because probes and exporters need it.
     #[must_use]
-    pub fn unencrypted_passwords(&self) -> Option<String> {
-        let ports = self.login_ports();
-        let is_protected = |passwords: BTreeSet<Password<'_>>| {
-            // With `verify_and_map`, a port takes no passwords.
-            let mut encrypted = ports.iter().filter(|port| port.tls.is_some_and(|tls| !tls.verify_and_map));
-            encrypted.any(|port| !self.passwords(port).is_disjoint(&passwords))
-        };
-        let exposed: Vec<String> = ports
-            .iter()
-            .filter(|port| port.tls.is_none() || (port.key == CLIENTS && self.allow_non_tls))
-            .filter(|port| {
-                !is_loopback(&port.listen.host) && !self.levee.unencrypted_ports.contains(&port.key)
-            })
-            .filter(|port| is_protected(self.passwords(port)))
-            .map(|port| format!("{} ({})", port.key, port.listen))
-            .collect();
-        (!exposed.is_empty()).then(|| {
+    pub fn console_login_refusal(&self) -> Option<String> {
+        let listen = self.http.as_ref().filter(|_| self.levee.console != ConsoleMode::Off)?;
+        self.exposes_passwords(&Port::new(MONITORING, listen, None)).then(|| {
             format!(
-                "{}: passwords that TLS protects elsewhere are accepted in plain text",
-                exposed.join(", ")
+                "the console takes no logins, because the client port has TLS and the monitoring port has none: use `https`. If a \
+                 proxy or the network encrypts that port, {}",
+                self.mark_advice(MONITORING)
             )
         })
     }
 
+    pub(crate) fn plain_password_refusals(&self) -> impl Iterator<Item = String> {
+        let exposed = self.login_ports().into_iter().filter(|port| self.exposes_passwords(port));
+        exposed.map(|Port { key, listen, .. }| {
+            format!(
+                "{key} ({listen}) would accept in plain text the passwords that TLS protects on the client port: add `tls` to its \
+                 block. If a proxy or the network encrypts it, {}",
+                self.mark_advice(&key)
+            )
+        })
+    }
+
+    fn exposes_passwords(&self, port: &Port<'_>) -> bool {
+        let clients = Port::new(CLIENTS, &self.listen, self.tls.as_ref());
+        clients.tls.is_some()
+            && port.tls.is_none()
+            && !is_loopback(&port.listen.host)
+            && !self.is_unencrypted_on_purpose(&port.key)
+            && !self.passwords(port).is_disjoint(&self.passwords(&clients))
+    }
+
+    /// Those besides the client port and the monitoring port.
     fn login_ports(&self) -> Vec<Port<'_>> {
-        let port = |key: &str, listen, tls| Port {
-            key: key.to_owned(),
-            listen,
-            tls,
-            admits: |types| types.standard,
-            login: PortLogin::default(),
-        };
-        let mut ports = vec![port(CLIENTS, &self.listen, self.tls.as_ref())];
-        if let Some(listen) = self.http.as_ref().filter(|_| self.levee.console != ConsoleMode::Off) {
-            ports.push(port("http", listen, None));
-        }
+        let mut ports = Vec::new();
         if let Some(own) = &self.websocket {
             let (authorization, no_auth_user) = (Some(&own.authorization), own.no_auth_user.as_deref());
             ports.push(Port {
                 admits: ConnectionTypes::has_websocket,
                 login: PortLogin { authorization, no_auth_user },
-                ..port(WEBSOCKET, &own.listen, own.tls.as_ref())
+                ..Port::new(WEBSOCKET, &own.listen, own.tls.as_ref())
             });
         }
         if let Some(listen) = &self.leafnodes.listen {
             ports.push(Port {
                 admits: |types| types.leafnode,
-                ..port(LEAVES, listen, self.leafnodes.tls.as_ref())
+                ..Port::new(LEAVES, listen, self.leafnodes.tls.as_ref())
             });
         }
         for own in self.frontend_ports() {
             ports.push(Port {
                 admits: own.admits,
                 login: own.login,
-                ..port(&own.path(), own.listen, own.tls)
+                ..Port::new(&own.path(), own.listen, own.tls)
             });
         }
         ports
@@ -106,8 +112,7 @@ impl Config {
                     passwords = token(secret);
                 }
                 // On the ports of NATS, a user with a JWT signs a nonce and sends no secret.
-                let only_signs =
-                    port.tls.is_none() && [CLIENTS, WEBSOCKET, LEAVES].contains(&port.key.as_str());
+                let only_signs = port.tls.is_none() && [WEBSOCKET, LEAVES].contains(&port.key.as_str());
                 if self.auth_callout.is_some() || (self.operator.is_some() && !only_signs) {
                     passwords.insert(Password::External);
                 }
@@ -125,5 +130,6 @@ impl Config {
 }
 
 const CLIENTS: &str = "listen";
+const MONITORING: &str = "http";
 const WEBSOCKET: &str = "websocket";
 const LEAVES: &str = "leafnodes";

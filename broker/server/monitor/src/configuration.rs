@@ -8,7 +8,6 @@ mod peers;
 
 use std::sync::Arc;
 
-use levee_config::Config;
 use levee_reports::problemz::{Affected, Problem, kinds};
 use parking_lot::Mutex;
 
@@ -55,14 +54,12 @@ impl ConfigurationProblems {
         self.0.lock().certificate = fault;
     }
 
-    pub(crate) fn list(&self, server: &str, config: &Config) -> Vec<Problem> {
-        let unencrypted = config.unencrypted_passwords();
+    pub(crate) fn list(&self, server: &str) -> Vec<Problem> {
         let latest = self.0.lock();
         let own = [
             (kinds::RELOAD_FAILED, if latest.reload.is_some() { &latest.reload } else { &latest.variables }),
             (kinds::RESTART_WILL_FAIL, &latest.restart),
             (kinds::CERTIFICATE_UNUSABLE, &latest.certificate),
-            (kinds::PASSWORDS_UNENCRYPTED, &unencrypted),
         ];
         let own = own
             .into_iter()

@@ -139,7 +139,7 @@ impl Monitor {
             }
             found.append(&mut of_jetstream);
         }
-        found.append(&mut self.configuration.list(&self.name, &active.config));
+        found.append(&mut self.configuration.list(&self.name));
         for ((account, stream), count) in self.sessions.router().count_misdirected() {
             let clients = if count == 1 { "client still writes" } else { "clients still write" };
             let cause = format!("is fenced or a standby, but {count} {clients} to it through this server");

@@ -54,7 +54,6 @@ pub const RELOAD_FAILED: Kind = warning("reload_failed", "LeveeReloadFailed");
 pub const RESTART_WILL_FAIL: Kind = warning("restart_will_fail", "LeveeRestartWillFail");
 pub const CERTIFICATE_UNUSABLE: Kind = warning("certificate_unusable", "LeveeCertificateUnusable");
 pub const SETTINGS_DIFFER: Kind = warning("settings_differ", "LeveeSettingsDiffer");
-pub const PASSWORDS_UNENCRYPTED: Kind = warning("passwords_unencrypted", "LeveePasswordsUnencrypted");
 pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
 pub const MEMORY_LOW: Kind = warning("memory_low", "LeveeMemoryLow");
 pub const SUBJECTS_REFUSED: Kind = error("subjects_refused", "LeveeSubjectsRefused");

@@ -102,12 +102,6 @@ impl ClusterGateway {
     /// Starts without connections.
     pub fn new(gateway: &ClusterGatewayConfig, config: &Config, parts: ClusterGatewayParts<'_>) -> Arc<Self> {
         let ClusterGatewayParts { listen, keyring, subjects, sessions, peers, gate } = parts;
-        if gateway.authorization.is_none() && gateway.tls.is_none() {
-            tracing::warn!(
-                "the gateway port {listen} does not authenticate other clusters: any program that reaches it can read and \
-                 write every account. Set `authorization` or `tls` in `gateway`"
-            );
-        }
         let advertised = advertised(gateway, &listen);
         let this = Arc::new(Self {
             sessions: Arc::clone(sessions),

@@ -32,6 +32,8 @@ pub(crate) struct Policy {
     pub(crate) accounts: Accounts,
     sessions: Arc<Sessions>,
     authenticator: Authenticator,
+    /// Set if this port would expose the passwords that TLS protects on the client port.
+    login_refusal: Option<String>,
     /// The client that local requests share.
     guest: Mutex<Option<Arc<Client>>>,
     access: AccountAccess,
@@ -50,6 +52,7 @@ impl Policy {
     pub(crate) fn new(config: Arc<Config>, sessions: &Arc<Sessions>) -> Self {
         Self {
             authenticator: sessions.authenticator(settings::auth(&config, None, |types| types.standard)),
+            login_refusal: config.console_login_refusal(),
             accounts: Accounts::of(&config),
             access: AccountAccess::of(&config),
             entered: Mutex::default(),
@@ -69,7 +72,7 @@ impl Policy {
     }
 
     pub(super) fn has_logins(&self) -> bool {
-        self.has_users() && !self.requires_certificates()
+        self.has_users() && !self.requires_certificates() && self.login_refusal.is_none()
     }
 
     pub(super) fn has_guest(&self) -> bool {
@@ -77,11 +80,11 @@ impl Policy {
     }
 
     /// Why an anonymous viewer cannot simply log in or use local access.
-    pub(super) fn notice(&self, not_local: Option<&'static str>) -> Option<&'static str> {
+    pub(super) fn notice(&self, not_local: Option<&'static str>) -> Option<&str> {
         if self.requires_certificates() {
             return Some("this server requires client certificates, which the console cannot verify");
         }
-        not_local
+        self.login_refusal.as_deref().or(not_local)
     }
 
     /// The client of a NATS client without credentials, if the server accepts those.
