@@ -335,7 +335,8 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     await first.api.create_stream("S", "s", num_replicas=3)
     await first.api.create_stream("ALONE", "alone", placement={"tags": ["az:3"]})
     copies = {"src": "original", "dest": "alone"}
-    await first.api.create_stream("ORIGINAL", "original", placement={"tags": ["az:1"]}, republish=copies)
+    unconfirmed = {"republish": copies, "metadata": {"levee.republish": "unconfirmed"}}
+    await first.api.create_stream("ORIGINAL", "original", placement={"tags": ["az:1"]}, **unconfirmed)
 
     third.kill()
     await fill(first, "original", 1, size=10)

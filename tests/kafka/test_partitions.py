@@ -209,7 +209,8 @@ def test_republished_copies_go_to_the_partition_of_their_key(node, name, homes):
 def test_waiting_copies_that_would_now_go_elsewhere_are_reported(servers, change):
     nodes = servers.start(3, kafka=None)
     copy = nodes[0].create("copy", metadata=split())["config"]
-    config = nodes[0].create("in", republish={"src": "in.>", "dest": "copy.>"})["config"]
+    rule, unconfirmed = {"src": "in.>", "dest": "copy.>"}, {"levee.republish": "unconfirmed"}
+    config = nodes[0].create("in", republish=rule, metadata=unconfirmed)["config"]
     source = nodes[0].leader("in", nodes)
     down = next(node for node in nodes if node is not source)
     down.kill()

@@ -1,6 +1,6 @@
 //! SIGKILL of nodes that republish messages. A PubAck waits until the destination stream has stored the copy,
-//! or the log says that the copy is unconfirmed (broker/design/streams.md). So every acknowledged message has a copy
-//! afterwards.
+//! or with `levee.republish: unconfirmed` until the log says that the copy may be missing (broker/design/streams.md). So every
+//! acknowledged message has a copy afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -179,6 +179,16 @@ async fn acked_messages_have_a_copy_after_the_source_leader_dies() -> Result<()>
     copies_are_there(Dies::Source, 3).await
 }
 
+fn unconfirmed() -> Value {
+    json!({ "levee.republish": "unconfirmed" })
+}
+
+async fn publish_with_id(client: &Client, id: &'static str) -> Result<Value> {
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("Nats-Msg-Id", id);
+    Ok(serde_json::from_slice(&client.request_with_headers(SOURCE, headers, id.into()).await?.payload)?)
+}
+
 /// The source on the first server, and the destination on the second.
 async fn single_replicas(metadata: Value, max_msgs: i64) -> Result<(Cluster, Client)> {
     let single = ["source", "copy"].map(|tag| format!("server_tags: [{tag}]")).into();
@@ -201,7 +211,7 @@ async fn a_confirmed_copy_survives_the_server_on_which_it_waited_and_the_removal
         skip::not_claimed("republished", "nats-server does not confirm copies");
         return Ok(());
     }
-    let (mut cluster, client) = single_replicas(json!({ "levee.republish": " Confirmed" }), 1).await?;
+    let (mut cluster, client) = single_replicas(json!({}), 1).await?;
     for (value, option, reason) in [
         ("yes", "allow_atomic", "levee.republish must be"),
         ("confirmed", "allow_atomic", "can not be combined with batches"),
@@ -211,16 +221,13 @@ async fn a_confirmed_copy_survives_the_server_on_which_it_waited_and_the_removal
         let refusal = api_ok(&client, "STREAM.CREATE.X", &invalid).await.expect_err("it is refused");
         assert!(format!("{refusal:#}").contains(reason), "{refusal:#}");
     }
-    let publish = async |id: &'static str| -> Result<Value> {
-        let mut headers = async_nats::HeaderMap::new();
-        headers.insert("Nats-Msg-Id", id);
-        Ok(serde_json::from_slice(&client.request_with_headers(SOURCE, headers, id.into()).await?.payload)?)
-    };
+    let publish = async |id: &'static str| publish_with_id(&client, id).await;
     cluster.stop(1).await?;
 
-    for id in ["1", "2", "1"] {
-        assert_eq!(publish(id).await?["error"]["err_code"], 60037);
+    for answer in futures::future::try_join_all([publish("1"), publish("2")]).await? {
+        assert_eq!(answer["error"]["err_code"], 60037, "{answer}");
     }
+    assert_eq!(publish("not stored").await?["error"]["err_code"], 60038);
     cluster.kill(0)?;
     [0, 1].into_iter().try_for_each(|server| cluster.start(server))?;
     for id in ["1", "2"] {
@@ -228,13 +235,72 @@ async fn a_confirmed_copy_survives_the_server_on_which_it_waited_and_the_removal
         wait_until("a retry succeeds", PATIENCE, retry).await?;
     }
 
-    let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+    // The new leader has sent the second copy by itself. Only the retry could make the first.
+    let mut bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+    bodies.sort();
     assert_eq!(bodies, ["1", "2"]);
 
     // The same holds for a destination in another account or cluster.
+    let mut config = api_ok(&client, "STREAM.INFO.SOURCE", &Value::Null).await?["config"].take();
+    config["metadata"]["levee.republish"] = json!(" Confirmed");
+    api_ok(&client, "STREAM.UPDATE.SOURCE", &config).await?;
     api_ok(&client, &format!("STREAM.DELETE.{COPY}"), &Value::Null).await?;
     let refused = async || Ok((publish("3").await?["error"]["err_code"] == 60039).then_some(()));
     wait_until("a publish without a destination is refused", PATIENCE, refused).await
+}
+
+#[tokio::test]
+async fn a_full_destination_fails_a_publish_unless_its_copy_is_unconfirmed() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server does not confirm copies");
+        return Ok(());
+    }
+    let cluster = Cluster::with(Setup::default()).await?;
+    let client = cluster.any_client().await?;
+    let copy = json!({ "name": COPY, "max_msgs": 1, "discard": "new", "max_msg_size": 1000 });
+    api_ok(&client, "STREAM.CREATE.COPY", &copy).await?;
+    let mut source = json!({ "name": SOURCE, "republish": { "src": SOURCE, "dest": COPY } });
+    api_ok(&client, "STREAM.CREATE.SOURCE", &source).await?;
+    let acked = async |id: &'static str| {
+        let publish = async || Ok(publish_with_id(&client, id).await?["error"].is_null().then_some(()));
+        wait_until("a publish succeeds", PATIENCE, publish).await
+    };
+
+    // No retry would store this copy.
+    async_nats::jetstream::new(client.clone()).publish(SOURCE, vec![0; 2000].into()).await?.await?;
+    assert!(cluster.node(0).metric("levee_copies_dropped_total").await? >= 1.0);
+
+    acked("1").await?;
+    assert_eq!(publish_with_id(&client, "2").await?["error"]["err_code"], 60037);
+    api_ok(&client, "STREAM.PURGE.COPY", &Value::Null).await?;
+    acked("2").await?;
+
+    source["metadata"] = unconfirmed();
+    api_ok(&client, "STREAM.UPDATE.SOURCE", &source).await?;
+    acked("3").await?;
+    let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+    assert_eq!(bodies, ["2"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_destination_that_is_down_stops_no_plain_or_unconfirmed_publish() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server does not confirm copies");
+        return Ok(());
+    }
+    let (mut cluster, client) = single_replicas(json!({}), -1).await?;
+    cluster.stop(1).await?;
+    assert_eq!(publish_with_id(&client, "1").await?["error"]["err_code"], 60037);
+
+    client.publish(SOURCE, "plain".into()).await?;
+    assert_eq!(publish_with_id(&client, "2").await?["error"]["err_code"], 60038);
+    let mut config = api_ok(&client, "STREAM.INFO.SOURCE", &Value::Null).await?["config"].take();
+    config["metadata"] = unconfirmed();
+    api_ok(&client, "STREAM.UPDATE.SOURCE", &config).await?;
+
+    assert_eq!(publish_with_id(&client, "2").await?["seq"], 3);
+    Ok(())
 }
 
 #[tokio::test]
@@ -243,7 +309,7 @@ async fn copies_wait_for_a_destination_that_is_down_for_longer_than_publishes_ar
         skip::not_claimed("republished", "nats-server drops the copies");
         return Ok(());
     }
-    let (mut cluster, client) = single_replicas(json!({}), 1).await?;
+    let (mut cluster, client) = single_replicas(unconfirmed(), 1).await?;
     let jetstream = async_nats::jetstream::new(client.clone());
     cluster.stop(1).await?;
 
@@ -267,7 +333,7 @@ async fn waiting_copies_survive_their_server_and_are_not_sent_again_once_confirm
         skip::not_claimed("republished", "nats-server drops the copies");
         return Ok(());
     }
-    let (mut cluster, client) = single_replicas(json!({}), -1).await?;
+    let (mut cluster, client) = single_replicas(unconfirmed(), -1).await?;
     let jetstream = async_nats::jetstream::new(client.clone());
     let publish = async |body: &'static str| anyhow::Ok(jetstream.publish(SOURCE, body.into()).await?.await?);
     let problems =
@@ -325,7 +391,7 @@ async fn a_waiting_copy_that_is_lost_with_its_original_raises_an_alert() -> Resu
         skip::not_claimed("republished", "nats-server drops the copies silently");
         return Ok(());
     }
-    let (mut cluster, client) = single_replicas(json!({}), 1).await?;
+    let (mut cluster, client) = single_replicas(unconfirmed(), 1).await?;
     let jetstream = async_nats::jetstream::new(client);
     cluster.stop(1).await?;
     for body in ["1", "2"] {
@@ -344,7 +410,7 @@ async fn a_copy_that_is_refused_after_the_ack_raises_an_alert() -> Result<()> {
         skip::not_claimed("republished", "nats-server drops the copies silently");
         return Ok(());
     }
-    let (mut cluster, client) = single_replicas(json!({}), -1).await?;
+    let (mut cluster, client) = single_replicas(unconfirmed(), -1).await?;
     let jetstream = async_nats::jetstream::new(client);
     for _ in 0..4 {
         jetstream.publish(COPY, vec![0; 512 << 10].into()).await?.await?;
@@ -364,7 +430,7 @@ async fn an_ack_waits_a_second_for_a_destination_that_does_not_respond() -> Resu
         skip::not_claimed("republished", "nats-server does not wait for copies");
         return Ok(());
     }
-    let (cluster, client) = single_replicas(json!({}), -1).await?;
+    let (cluster, client) = single_replicas(unconfirmed(), -1).await?;
     cluster.pause(1)?;
     let began = Instant::now();
 

@@ -181,16 +181,16 @@ impl Application {
         session.wait_for(self.name("JOBS"), |info| info["state"]["consumer_count"] == 2).await.map(drop)
     }
 
-    /// Turns on compression and confirmed republishing, and adds triggers and the topic, while the clients work. Call it between
+    /// Turns on compression and unconfirmed republishing, and adds triggers and the topic, while the clients work. Call it between
     /// two rounds.
     pub(crate) async fn extend(&mut self, route: &Route) -> Result<()> {
         for stream in ["LEDGER", "JOBS", "KV_settings"] {
             let compress = |config: &mut Value| config["metadata"]["levee.compression"] = "zstd".into();
             Session::new(route).update(self.name(stream), compress).await?;
         }
-        // The other account keeps the default, in which PubAcks do not wait long for copies.
-        let confirm = |config: &mut Value| config["metadata"]["levee.republish"] = "confirmed".into();
-        Session::new(route).update(Name { account: ACCOUNTS[0], stream: "ORDERS" }, confirm).await?;
+        // The other account keeps the default, in which a PubAck needs its copy.
+        let relax = |config: &mut Value| config["metadata"]["levee.republish"] = "unconfirmed".into();
+        Session::new(route).update(Name { account: ACCOUNTS[0], stream: "ORDERS" }, relax).await?;
         // Both derived events keep the id of their cause.
         for (kind, subject) in [("invoice", "bus.derived.invoice"), ("receipt", "bus.derived.receipt")] {
             let transform = format!(".type = {kind:?}");

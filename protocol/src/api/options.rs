@@ -142,8 +142,8 @@ const OF_STREAMS: &[Definition] = &[
     Definition {
         key: republish::KEY,
         label: "Republishing",
-        values: Values::OneOf(&["confirmed"]),
-        meaning: "A publish fails unless its republished copy is stored.",
+        values: Values::OneOf(&[republish::CONFIRMED, republish::UNCONFIRMED]),
+        meaning: "Whether a publish fails unless its republished copy is stored. By default, it does if a stream captures the copy.",
         protects_data: true,
     },
     Definition {

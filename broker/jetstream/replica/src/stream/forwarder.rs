@@ -35,6 +35,7 @@ use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::stream::StreamHost;
 use crate::stream::forward::pending::{Batch, Destination, Effects, Pending, Sent};
@@ -67,6 +68,8 @@ pub struct Forwarder {
     /// Wakes the supervisor.
     wake: Arc<Notify>,
     is_stopping: AtomicBool,
+    /// When each stream last lost publishes of this node itself, such as republished copies.
+    dropped_at: Mutex<BTreeMap<GroupId, Instant>>,
 }
 
 /// Streams with recent publishes. The supervisor task runs while there are any.
@@ -106,6 +109,7 @@ impl Forwarder {
             directory,
             host,
             streams: RwLock::default(),
+            dropped_at: Mutex::default(),
             budget: Budget::new(Memory::of_process().unanswered_publishes(), UNANSWERED_BYTES_MIN),
             last_token: AtomicU64::new(Rng::new().draw() >> 1),
             wake: Arc::default(),
@@ -174,6 +178,11 @@ impl Forwarder {
                 tokio::time::sleep(STALLED_POLL_INTERVAL).await;
             }
         }))
+    }
+
+    /// Whether a batch for the stream that this node took no later than `time` is still unanswered.
+    pub(crate) fn has_unanswered_from(&self, group: GroupId, time: Instant) -> bool {
+        self.find(group).is_some_and(|stream| stream.pending.lock().oldest().is_some_and(|at| at <= time))
     }
 
     /// Completes when the plain publishes that a connection has sent to a stream so far are stored or have failed. `None` if

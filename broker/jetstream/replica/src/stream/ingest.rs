@@ -380,7 +380,6 @@ impl Ingest {
         let composition = match composition {
             Ok(composition) => composition,
             Err(error) => {
-                self.note_refused_copies(&batches, &[PublishReply::Rejected(error.clone())]);
                 self.done(BlockSource::Plain(batches), Err(Refused::With(error)));
                 return true;
             }
@@ -557,9 +556,9 @@ impl Ingest {
                         return true;
                     }
                 };
-                let records = (0..composed.block.count()).map(|position| composed.block.record(position));
-                self.refused_chunks.lock().explain(records, &mut replies);
-                self.note_refused_copies(&batches, &replies);
+                let records = || (0..composed.block.count()).map(|position| composed.block.record(position));
+                self.refused_chunks.lock().explain(records(), &mut replies);
+                self.note_refused_copies(records(), &replies);
                 replica.note_replies(&replies);
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
                 let full = route.capacity();
@@ -616,9 +615,9 @@ impl Ingest {
         // that was refused must not see happen; without the ack its publisher times out.
         let has_rejections = replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_)));
         if has_rejections {
-            let records = usage::records(batches.iter().map(|arrived| &arrived.batch));
-            self.refused_chunks.lock().explain(records, &mut replies);
-            self.note_refused_copies(batches, &replies);
+            let records = || usage::records(batches.iter().map(|arrived| &arrived.batch));
+            self.refused_chunks.lock().explain(records(), &mut replies);
+            self.note_refused_copies(records(), &replies);
             if let Some(replica) = self.replica.upgrade() {
                 replica.note_replies(&replies);
             }

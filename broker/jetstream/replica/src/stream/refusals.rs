@@ -86,7 +86,7 @@ impl Replica {
 }
 
 /// Whether working applications get this error: from a condition that they have set, or from a leader change.
-fn is_routine(error: &ApiError) -> bool {
+pub(super) fn is_routine(error: &ApiError) -> bool {
     match error.err_code {
         code::WRONG_LAST_SEQUENCE
         | code::WRONG_LAST_SEQUENCE_CONSTANT

@@ -359,6 +359,13 @@ impl Pending {
         self.is_holding() || !self.parked.is_empty()
     }
 
+    /// When the oldest unanswered batch was accepted.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        let returned = self.returned.values().next().map(|(batch, _)| batch);
+        let firsts = [self.parked.front(), self.sent.values().next(), returned, self.held.front()];
+        firsts.into_iter().flatten().map(|batch| batch.accepted_at).min()
+    }
+
     /// Whether every batch is answered or parked.
     pub(crate) fn is_empty(&self) -> bool {
         self.sent.is_empty() && !self.is_holding()

@@ -6,7 +6,9 @@ use levee_meta::directory::PublishSettings;
 use levee_protocol::api::{ApiError, PubAck, PublishIntent, Rollup, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_router::{ClientInfo, Inbound, InboundItem, no_responders};
+use levee_runtime::clock::monotonic;
 use levee_runtime::metric_names::COPIES_DROPPED;
+use tokio::time::Instant;
 
 use crate::stream::forward::pending::Batch;
 use crate::stream::forwarder::Forwarder;
@@ -14,6 +16,8 @@ use crate::stream::forwarder::Forwarder;
 /// How long a stream must still remember a message id for the message to be resent: the hold time, and the wait in the
 /// next leader's queue.
 const RESEND_MARGIN: Duration = Duration::from_secs(10);
+/// Longer than a republished copy waits for its confirmation.
+const DROP_MEMORY: Duration = Duration::from_secs(60);
 
 impl Forwarder {
     /// Answers publishes that reached no log with "no responders", as nats-server does for a stream without a leader.
@@ -70,7 +74,7 @@ impl Forwarder {
     /// Answers a batch that is not sent again.
     pub(super) fn fail(&self, group: GroupId, batch: &Batch) {
         if batch.is_unattended && !self.directory.is_gone(group) {
-            metrics::counter!(COPIES_DROPPED).increment(batch.messages.items.len() as u64);
+            self.note_dropped(group, batch.messages.items.len());
         }
         if batch.is_in_doubt {
             self.answer_error(&batch.account, group, &batch.messages, &ApiError::publish_outcome_unknown());
@@ -88,10 +92,23 @@ impl Forwarder {
         });
         messages.items = kept;
         let others = Inbound { chunk: messages.chunk.clone(), items };
-        if batch.is_unattended {
-            metrics::counter!(COPIES_DROPPED).increment(others.items.len() as u64);
+        if batch.is_unattended && !others.items.is_empty() {
+            self.note_dropped(group, others.items.len());
         }
         self.answer_error(&batch.account, group, &others, &ApiError::publish_outcome_unknown());
+    }
+
+    /// Whether the stream may have lost a publish of this node itself since `time`.
+    pub(crate) fn has_dropped_since(&self, group: GroupId, time: Instant) -> bool {
+        self.dropped_at.lock().get(&group).is_some_and(|at| *at >= time)
+    }
+
+    fn note_dropped(&self, group: GroupId, count: usize) {
+        metrics::counter!(COPIES_DROPPED).increment(count as u64);
+        let (now, mut dropped_at) = (monotonic(), self.dropped_at.lock());
+        if dropped_at.insert(group, now).is_none() {
+            dropped_at.retain(|_, at| now < *at + DROP_MEMORY);
+        }
     }
 }
 

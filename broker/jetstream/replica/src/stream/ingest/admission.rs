@@ -14,6 +14,7 @@ use crate::stream::StreamHost;
 use crate::stream::forward::receipt::{self, Fate, Origin, Ticket};
 use crate::stream::forward::{self, Malformed};
 use crate::stream::ingest::Ingest;
+use crate::stream::ingest::republishing::Sender;
 
 /// What an ingest did with a tracked batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -139,6 +140,9 @@ impl Ingest {
     /// A peer's link can't be stopped for one stream, so what exceeds the queue's bound is rejected.
     fn refuse_overflow(&self, account: &AccountName, batch: &Inbound) {
         metrics::counter!(levee_runtime::metric_names::FORWARDS_REFUSED).increment(batch.items.len() as u64);
+        if batch.items.iter().any(|item| Sender::of(batch.header(item)) == Sender::Republisher) {
+            self.republishing.note_refusal(&ApiError::too_many_requests());
+        }
         if let Some(replica) = self.replica.upgrade() {
             replica.note_refused(batch.items.len() as u64, &ApiError::too_many_requests().description);
         }

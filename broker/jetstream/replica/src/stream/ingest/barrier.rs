@@ -4,7 +4,7 @@
 //! The barrier request follows the messages on the same link, so it cannot overtake them. The leader replies
 //! once it has answered all publishes that it had then.
 //!
-//! The reply says whether the stream has refused republished copies because of its role between sites, or a lack of space.
+//! The reply says whether the stream has refused republished copies for a cause that can end, such as its role or a lack of space.
 
 use std::collections::HashMap;
 use std::sync::Arc;

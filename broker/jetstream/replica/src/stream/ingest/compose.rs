@@ -186,12 +186,12 @@ impl Composer {
         // A fenced stream's own error names the new origin.
         let first = arrived.first().filter(|_| composition.republishes() && !machine.site().is_frozen());
         let copy_check = first.and_then(|(account, _)| {
-            let confirms = machine.config().is_some_and(|config| config.confirms_copies());
+            let needs_destination = machine.config().is_some_and(|config| config.needs_copy_destination());
             self.republishing.check(
                 host.server.directory(),
                 account,
                 machine.site().is_replicated(),
-                confirms,
+                needs_destination,
             )
         });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
@@ -361,7 +361,9 @@ impl Composer {
         let Some(check) = &draft.copy_check else { return Ok(()) };
         let (subject, sender) =
             (draft.composition.subject(piece.subject(), &mut || self.rng.draw()), Sender::of(piece.header()));
-        check.admit(draft.composition, &subject, sender, &mut self.rng).inspect_err(|error| {
+        let has_reply = piece.item.reply.start < piece.item.reply.end;
+        let is_confirmed = has_reply && draft.machine.config().is_some_and(|config| config.confirms_copies());
+        check.admit(draft.composition, &subject, sender, is_confirmed, &mut self.rng).inspect_err(|error| {
             if sender == Sender::Republisher {
                 self.republishing.note_refusal(error);
             }
@@ -506,14 +508,24 @@ impl Composer {
         (first, last): (Seq, Seq),
     ) -> CopyWait {
         let stream = replica.assignment();
-        let is_required =
-            stream.config.confirms_copies() || self.host.server.directory().is_zero_loss(destination);
+        let is_zero_loss = self.host.server.directory().is_zero_loss(destination);
+        let is_required = stream.config.confirms_copies() || is_zero_loss;
         let stored = (is_required || !self.deferred_acks.is_bypassing())
             .then(|| self.republishing.copies_stored(&self.host, destination, is_required, last));
         let (deadline, backlog) = (clock::monotonic() + DEFER_TIMEOUT, Arc::clone(&self.backlog));
         let wait = async move {
             let confirmed = match stored {
-                Some(stored) if is_required => Some(stored.await?),
+                Some(stored) if is_zero_loss => Some(stored.await?),
+                Some(mut stored) if is_required => match tokio::time::timeout_at(deadline, &mut stored).await
+                {
+                    Ok(answer) => Some(answer?),
+                    // The messages are stored, and their publishers may not retry after an error.
+                    Err(_) => {
+                        let (_, answer) =
+                            tokio::join!(Arc::clone(&backlog).record(destination, first), stored);
+                        Some(answer?)
+                    }
+                },
                 Some(stored) => tokio::time::timeout_at(deadline, stored).await.ok().transpose()?,
                 None => Some(false),
             };
@@ -602,8 +614,15 @@ impl Composer {
             PublishReply::Duplicate { seq } if *seq <= doubtful => Some((position, *seq)),
             _ => None,
         });
-        let config = &replica.assignment().config;
-        let confirms = config.confirms_copies() || config.sync_site().is_some();
+        let stream = replica.assignment();
+        let config = &stream.config;
+        let is_confirmed = |retry: &Record| {
+            let subject = composed.composition.republished_subject(&retry.subject, &mut || 0);
+            let directory = self.host.server.directory();
+            let is_captured =
+                subject.is_some_and(|subject| directory.capturing(&stream.account, &subject).is_some());
+            (is_captured && config.confirms_copies()) || config.sync_site().is_some()
+        };
         let records = inherited.filter_map(|(position, seq)| {
             let record = replica.read_messages(|machine, view| {
                 if machine.stored().contains(seq) { view.record(seq) } else { Ok(None) }
@@ -614,8 +633,7 @@ impl Composer {
                     .then(|| composed.block.record_owned(position, seq))
             };
             match record {
-                Ok(None) if confirms => retry(),
-                Ok(original) => original,
+                Ok(original) => original.or_else(|| retry().filter(is_confirmed)),
                 Err(error) => retry().or_else(|| {
                     tracing::error!("failed to republish message {seq} of stream '{}': {error}", config.name);
                     None

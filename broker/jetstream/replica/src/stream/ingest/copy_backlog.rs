@@ -1,7 +1,7 @@
-//! Republished copies whose originals are acknowledged although their destination has not confirmed them
+//! Republished copies whose originals are stored, and which their destination has not confirmed in time
 //! (broker/design/streams.md).
 //!
-//! Such copies wait only in this server's memory. So before the acks, the leader commits the sequence at which they begin, and
+//! Such copies wait only in this server's memory. So before it answers, the leader commits the sequence at which they begin, and
 //! it clears that once the destination has answered. A leader that inherits such a sequence sends the copies again.
 
 use std::collections::BTreeMap;

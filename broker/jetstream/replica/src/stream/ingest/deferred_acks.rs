@@ -1,6 +1,6 @@
 //! Deferred acks of a stream that republishes into other streams. They wait until those have stored the
 //! copies, because clients expect to read there what they just published here. Only acks wait, in order and
-//! for a bounded time. If a destination reports that it has refused the copies, the acks become errors.
+//! for a bounded time. If a destination has refused the copies, or fails to confirm them, the acks become errors.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use levee_router::RouteBatch;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
-/// The longest an ack is deferred. Clients wait five seconds.
+/// The longest an ack is deferred if its copy need not be confirmed. Clients wait five seconds.
 pub(crate) const DEFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a timeout, acks are not deferred for this long: a stream that is down must not slow down another.
 const BYPASS_AFTER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
-//! Republishing between streams whose roles change one at a time (broker/design/failover.md).
+//! Republishing into streams that may not take the copies (broker/design/streams.md, broker/design/failover.md).
 //!
-//! A fenced stream refuses a republished copy, and a standby does not even capture it. So a source refuses a message, before it
+//! A full or fenced stream refuses a copy, and a standby does not even capture it. So a source refuses a message, before it
 //! stores it, if it knows that the destination would not take the copy. It learns that from meta for a standby, from the
 //! [drain](super::drain) for a planned fence, and otherwise from the [barrier](super::barrier) behind its copies.
 
@@ -14,10 +14,11 @@ use levee_meta::directory::Directory;
 use levee_meta::unavailable;
 use levee_protocol::api::{ApiError, code};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
-use levee_protocol::record::{Block, RecordFlags};
+use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::RouteBatch;
 use levee_runtime::clock::monotonic;
+use levee_runtime::metric_names::COPIES_DROPPED;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
@@ -26,11 +27,11 @@ use tokio::time::Instant;
 use crate::stream::ingest::Ingest;
 use crate::stream::ingest::barrier::{self, Verdict};
 use crate::stream::ingest::compose::republish;
-use crate::stream::ingest::queue::Arrived;
+use crate::stream::refusals::is_routine;
 use crate::stream::{Replica, StreamHost};
 
-/// The errors of zero-loss mode, of a fenced stream, of a standby, and of a full account or server. Unlike a rejection by the
-/// destination's own rules, they affect a whole block, and a retry can succeed.
+/// The errors of zero-loss mode, of a fenced stream, of a standby, and of a full account or server. Unlike the
+/// destination's own limits, they also fail the publishes of a stream that does not confirm its copies.
 const REFUSALS: [u16; 6] = [
     code::SYNC_SITE_UNREACHABLE,
     code::SYNC_SITE_UNCONFIRMED,
@@ -45,6 +46,8 @@ const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How often a destination that refuses copies is asked whether it still does.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a required confirmation checks whether the destination's leader has changed.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An older copy is no longer held for a leader, so the state of its destination says nothing about it.
 const COPY_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -97,7 +100,7 @@ pub(crate) struct OwnWrite(Arc<Republishing>);
 impl Republishing {
     /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::Site::is_replicated)
     /// has always been in this site, so its copies were never meant for a standby's origin. `needs_destination` is for the
-    /// publishes whose copies must be confirmed.
+    /// publishes whose copies a stream must capture.
     pub(super) fn check<'a>(
         &self,
         directory: &'a Directory,
@@ -142,8 +145,8 @@ impl Republishing {
         self.0.lock().last_refusal = Some((monotonic(), error.clone()));
     }
 
-    /// Waits until a destination has answered the copies of the messages up to `through`. Fails if it has refused them, or
-    /// if their confirmation is required and has not come in time. Otherwise returns whether it has come.
+    /// Waits until a destination has answered the copies of the messages up to `through`. Returns whether it has. Without a
+    /// required confirmation, neither a timeout nor the destination's own limits are an error.
     pub(super) fn copies_stored(
         self: &Arc<Self>,
         host: &Arc<StreamHost>,
@@ -151,20 +154,21 @@ impl Republishing {
         is_required: bool,
         through: Seq,
     ) -> BoxFuture<'static, Result<bool, ApiError>> {
-        let verdict = verdict(host, group);
+        let verdict = if is_required {
+            confirmation(host, group).left_future()
+        } else {
+            verdict(host, group).right_future()
+        };
         let (this, host) = (Arc::clone(self), Arc::downgrade(host));
         Box::pin(async move {
             let Err(error) = verdict.await else { return Ok(true) };
-            let is_unknown = error == ApiError::not_available();
-            if is_unknown && !is_required {
-                return Ok(false);
+            if !is_required && concerns_only_confirmed(&error) {
+                return Ok(is_own_limit(&error));
             }
             this.note_uncopied(through);
             let name = host.upgrade().and_then(|host| host.server.directory().name(group));
             let answer = ApiError::republish_unconfirmed(name.unwrap_or_default(), &error.description);
-            if !is_unknown {
-                this.refuse_until_probed(host, group, error);
-            }
+            this.refuse_until_probed(host, group, error);
             Err(answer)
         })
     }
@@ -221,7 +225,7 @@ impl Republishing {
         let barriers = copied_at.iter().map(|(group, at)| {
             let is_recent = at.elapsed() < COPY_LIFETIME;
             verdict(host, *group).map(move |verdict| match verdict {
-                Err(error) if is_recent => Err(ApiError::replication_refused(format_args!(
+                Err(error) if is_recent && !is_own_limit(&error) => Err(ApiError::replication_refused(format_args!(
                     "stream '{}' has not stored its republished copies: {}",
                     host.server.directory().name(*group).unwrap_or_default(),
                     error.description
@@ -257,12 +261,14 @@ impl Drop for OwnWrite {
 }
 
 impl CopyCheck<'_> {
-    /// Refuses a message that would be stored under `subject`, if its copy would be lost.
+    /// Refuses a message that would be stored under `subject`, if its copy would be lost. `is_confirmed` says whether it has a
+    /// PubAck that needs the copy.
     pub(super) fn admit(
         &self,
         composition: &Composition,
         subject: &[u8],
         sender: Sender,
+        is_confirmed: bool,
         rng: &mut Rng,
     ) -> Verdict {
         let Some(subject) = composition.republished_subject(subject, &mut || rng.draw()) else {
@@ -285,7 +291,8 @@ impl CopyCheck<'_> {
         // The copy's key, which selects its partition, is known only once the message is stored.
         let partitions = self.directory.siblings(group);
         let others = partitions.iter().flat_map(|partitions| partitions.groups.iter().flatten());
-        match others.chain([&group]).find_map(|group| self.refusing.get_key_value(group)) {
+        let mut refusals = others.chain([&group]).filter_map(|group| self.refusing.get_key_value(group));
+        match refusals.find(|(_, error)| is_confirmed || !concerns_only_confirmed(error)) {
             Some((group, error)) => refuse(*group, &error.description),
             None if self.is_draining && sender == Sender::Other => {
                 refuse(group, "a switchover is in progress")
@@ -324,7 +331,7 @@ impl Ingest {
                 |flags: RecordFlags| flags == RecordFlags::MARKER || flags.contains(RecordFlags::CLAIM);
             let mut rng = Rng::new();
             for position in (0..block.count()).filter(|position| !is_exempt(block.flags(*position))) {
-                check.admit(&composition, block.record(position).subject, Sender::Other, &mut rng)?;
+                check.admit(&composition, block.record(position).subject, Sender::Other, false, &mut rng)?;
             }
         }
         Ok(write)
@@ -354,18 +361,45 @@ impl Ingest {
         }
     }
 
-    /// Notices if a block with copies was refused because of the stream's role or a lack of space.
-    pub(super) fn note_refused_copies(&self, batches: &[Arrived], replies: &[PublishReply]) {
-        let has_copy = |Arrived { batch, .. }: &Arrived| {
-            batch.items.iter().any(|item| Sender::of(batch.header(item)) == Sender::Republisher)
-        };
-        if let Some(PublishReply::Rejected(error)) = replies.first()
-            && REFUSALS.contains(&error.err_code)
-            && batches.iter().any(has_copy)
-        {
+    /// Notices the copies that the stream has rejected. Takes the messages of a block and their replies.
+    pub(super) fn note_refused_copies<'a>(
+        &self,
+        messages: impl Iterator<Item = RecordRef<'a>>,
+        replies: &[PublishReply],
+    ) {
+        if !replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_))) {
+            return;
+        }
+        let (mut refusal, mut dropped) = (None, 0);
+        for (message, reply) in messages.zip(replies) {
+            let PublishReply::Rejected(error) = reply else { continue };
+            if Sender::of(message.header) != Sender::Republisher {
+                continue;
+            }
+            if REFUSALS.contains(&error.err_code) || is_own_limit(error) || error.is_transient() {
+                refusal = Some(error);
+            } else if !is_routine(error) {
+                // The copy itself is the cause. No retry would store it, and it must not stop the other messages.
+                dropped += 1;
+            }
+        }
+        if let Some(error) = refusal {
             self.republishing.note_refusal(error);
         }
+        if dropped > 0 {
+            metrics::counter!(COPIES_DROPPED).increment(dropped);
+        }
     }
+}
+
+/// Whether a stream is full or sealed. One that stores each subject once treats a second message as a duplicate.
+fn is_own_limit(error: &ApiError) -> bool {
+    matches!(error.err_code, code::STREAM_STORE_FAILED | code::STREAM_SEALED) && !is_routine(error)
+}
+
+/// Whether a destination is at its own limits or unavailable. Refusing a plain publish for that would lose the original too.
+fn concerns_only_confirmed(error: &ApiError) -> bool {
+    is_own_limit(error) || (error.is_transient() && !REFUSALS.contains(&error.err_code))
 }
 
 /// Republishes a block that did not pass the composer. With `own`, a later drain waits for the copies' destinations.
@@ -414,13 +448,48 @@ pub(super) fn destination(
         .or_else(|| is_replicated.then(|| directory.standby_capturing(account, subject)).flatten())
 }
 
+/// Like [`verdict`], but follows the copies to the destination's next leader.
+fn confirmation(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
+    let (began, host) = (monotonic(), Arc::clone(host));
+    let mut asked = (host.server.directory().leader(group), barrier::request(&host, group));
+    let confirmed = async move {
+        loop {
+            if let (leader, Some(barrier)) = asked {
+                let replaced = async {
+                    while host.server.directory().leader(group) == leader {
+                        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    answer = barrier => if answer != Err(ApiError::not_available()) {
+                        let has_dropped = host.forwarder().has_dropped_since(group, began);
+                        return if has_dropped { Err(ApiError::publish_outcome_unknown()) } else { answer };
+                    },
+                    () = replaced => {}
+                }
+            }
+            // The next barrier must not overtake copies that the former leader has yet to return.
+            loop {
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+                if !host.forwarder().has_unanswered_from(group, began) {
+                    break;
+                }
+            }
+            asked = (host.server.directory().leader(group), barrier::request(&host, group));
+        }
+    };
+    in_time(began, confirmed)
+}
+
 /// Sends a barrier now, and waits for its verdict.
 pub(super) fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
-    let (barrier, deadline) = (barrier::request(host, group), monotonic() + VERDICT_TIMEOUT);
-    async move {
-        let barrier = barrier.ok_or_else(ApiError::not_available)?;
-        tokio::time::timeout_at(deadline, barrier)
-            .await
-            .unwrap_or_else(|error| Err(unavailable::because("confirming republished copies", error)))
-    }
+    let barrier = barrier::request(host, group);
+    in_time(monotonic(), async move { barrier.ok_or_else(ApiError::not_available)?.await })
+}
+
+async fn in_time(began: Instant, verdict: impl Future<Output = Verdict>) -> Verdict {
+    tokio::time::timeout_at(began + VERDICT_TIMEOUT, verdict)
+        .await
+        .unwrap_or_else(|error| Err(unavailable::because("confirming republished copies", error)))
 }
