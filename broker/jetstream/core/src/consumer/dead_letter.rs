@@ -6,7 +6,7 @@
 //! derives the same message id, so the dead-letter stream stores it once. The message is then settled.
 //!
 //! Until then it stays unacked, and the publish is retried with exponential backoff without blocking other
-//! messages.
+//! messages. The stream's limits still apply to it, and a letter that they remove is reported as lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +56,9 @@ pub(crate) struct DeadLetterSchedule {
     queue: BTreeSet<(Timestamp, Seq)>,
     /// The number of failed attempts of each dead letter that is being retried.
     failures: BTreeMap<Seq, u32>,
-    in_flight: usize,
+    in_flight: BTreeSet<Seq>,
+    /// The messages that were removed before their dead letters were stored, and are not reported yet.
+    lost: Vec<Seq>,
 }
 
 impl DeadLetterSchedule {
@@ -66,7 +68,7 @@ impl DeadLetterSchedule {
 
     /// When the next dead letter is due; `None` while the in-flight limit is reached.
     pub(crate) fn next(&self) -> Option<Timestamp> {
-        self.queue.first().filter(|_| self.in_flight < IN_FLIGHT_MAX).map(|(at, _)| *at)
+        self.queue.first().filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|(at, _)| *at)
     }
 
     /// Takes the next dead letter that is due and committed in the ledger.
@@ -81,7 +83,7 @@ impl DeadLetterSchedule {
             if !unacked(seq) {
                 self.failures.remove(&seq);
             } else if ledger.ack_state.dead.contains_key(&seq) {
-                self.in_flight += 1;
+                self.in_flight.insert(seq);
                 return Some(seq);
             } else {
                 self.queue.insert((now.plus(COMMIT_POLL_INTERVAL), seq));
@@ -95,18 +97,31 @@ impl DeadLetterSchedule {
     }
 
     pub(crate) fn stored(&mut self, seq: Seq) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.in_flight.remove(&seq);
         self.failures.remove(&seq);
+    }
+
+    /// Records that the stream has removed a dead message. A letter in flight may still be stored.
+    pub(crate) fn note_removed(&mut self, seq: Seq) {
+        if !self.in_flight.contains(&seq) {
+            self.lost.push(seq);
+            // Wakes the driver for the report.
+            self.add(seq, Timestamp::ZERO);
+        }
+    }
+
+    pub(crate) fn take_lost(&mut self) -> Vec<Seq> {
+        std::mem::take(&mut self.lost)
     }
 
     /// Undoes `take_due`.
     pub(crate) fn put_back(&mut self, seq: Seq) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.in_flight.remove(&seq);
         self.add(seq, Timestamp::ZERO);
     }
 
     pub(crate) fn failed(&mut self, seq: Seq, now: Timestamp) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.in_flight.remove(&seq);
         let tries = self.failures.entry(seq).or_default();
         *tries = tries.saturating_add(1);
         self.queue.insert((now.plus(retry_delay(*tries)), seq));

@@ -9,7 +9,7 @@ use levee_broker_core::consumer::{DeadLetter, DeadLetterResult};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_router::MessageRef;
 use levee_runtime::clock;
-use levee_runtime::metric_names::DEAD_LETTERS;
+use levee_runtime::metric_names::{COPIES_DROPPED, DEAD_LETTERS};
 use tokio::time::Instant;
 
 use crate::consumer::Context;
@@ -88,6 +88,17 @@ impl<H: Host> DeadLetterPublisher<H> {
             );
         }
     }
+}
+
+/// Raises the alert for the messages that were removed before their dead letters were stored.
+pub(super) fn report_lost(stream: &str, consumer: &ConsumerName, lost: &[Seq]) {
+    let Some((first, last)) = lost.iter().min().zip(lost.iter().max()) else { return };
+    metrics::counter!(COPIES_DROPPED).increment(lost.len() as u64);
+    tracing::error!(
+        "consumer '{consumer}' of stream '{stream}' has lost {} dead letters: their messages, between the sequences {first} \
+         and {last}, were removed while they waited",
+        lost.len()
+    );
 }
 
 /// Stores the dead letter, then sends it to the subject's subscribers.

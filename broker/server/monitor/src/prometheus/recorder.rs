@@ -70,7 +70,7 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     (PEER_DROPPED, Kind::OptionalCounter, "Messages not routed to a server because it was too far behind"),
     (PEER_PENDING, Kind::OptionalGauge, "Bytes queued for a server"),
     (FORWARDS_REFUSED, Kind::Counter, "Publishes from other servers refused because a stream's queue was full"),
-    (COPIES_DROPPED, Kind::Counter, "Republished copies and advisories that may not have reached their stream"),
+    (COPIES_DROPPED, Kind::Counter, "Republished copies, dead letters and advisories that may not have reached their stream"),
     (SPANS_EXPORTED, Kind::OptionalCounter, "Spans that the OpenTelemetry collector accepted"),
     (SPANS_DROPPED, Kind::OptionalCounter, "Spans dropped because the collector was unreachable or too slow"),
     (DEAD_LETTERS, Kind::Counter, "Messages stored as dead letters"),

@@ -158,14 +158,20 @@ impl Dispatch {
                 reason: reason.into(),
             }));
         }
+        if self.ack_state.dead.contains_key(&seq) {
+            self.dead_letters.note_removed(seq);
+        }
         self.settle_one(seq, Settlement::Terminated, now);
     }
 
     /// After a takeover, settles the open messages that were removed while no leader tracked them.
     pub(super) fn drop_removed(&mut self, stream: &StreamMachine) {
         let open = self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied();
-        let dead: Vec<Seq> = open.filter(|seq| !stream.stored().contains(*seq)).collect();
-        for seq in dead {
+        let removed: Vec<Seq> = open.filter(|seq| !stream.stored().contains(*seq)).collect();
+        for seq in removed {
+            if self.ack_state.dead.contains_key(&seq) {
+                self.dead_letters.note_removed(seq);
+            }
             self.ack_state.settle(seq);
             self.progress.settled(seq, Settlement::Terminated);
         }

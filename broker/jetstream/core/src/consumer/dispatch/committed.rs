@@ -223,8 +223,16 @@ impl Dispatch {
             DeadLetterResult::Failed if self.ack_state.dead.contains_key(&seq) => {
                 self.dead_letters.failed(seq, now)
             }
-            DeadLetterResult::Failed => self.dead_letters.stored(seq),
+            DeadLetterResult::Failed => {
+                self.dead_letters.stored(seq);
+                self.dead_letters.note_removed(seq);
+            }
         }
+    }
+
+    /// Takes the messages that the stream has removed while their dead letters waited.
+    pub fn take_lost_dead_letters(&mut self) -> Vec<Seq> {
+        self.dead_letters.take_lost()
     }
 
     /// Whether a dead letter could not be stored, and is being retried.

@@ -149,6 +149,24 @@ fn a_message_that_is_removed_first_leaves_no_dead_letter() {
     world.run();
     world.commit();
     assert_eq!(world.numbers(), [1, 1, 1, 1, 0, 0, 5]);
+    assert_eq!(world.dispatch().take_lost_dead_letters(), [Seq(1)]);
+}
+
+#[test]
+fn a_dead_letter_whose_message_is_removed_in_flight_is_lost_only_if_it_fails() {
+    let mut world = two_given_up();
+    world.commit();
+    world.moment();
+    assert_eq!(world.letters().len(), 2);
+    world.delete(1);
+    world.delete(2);
+    world.run();
+    assert!(world.dispatch().take_lost_dead_letters().is_empty());
+
+    world.posted(1, DeadLetterResult::Stored);
+    world.posted(2, DeadLetterResult::Failed);
+
+    assert_eq!(world.dispatch().take_lost_dead_letters(), [Seq(2)]);
 }
 
 #[test]

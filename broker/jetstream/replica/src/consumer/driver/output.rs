@@ -7,7 +7,7 @@ use levee_router::{MessageRef, RouteBatch};
 use levee_runtime::blocking::lock;
 
 use super::Driver;
-use crate::consumer::dead_letters::DeadLetterPublisher;
+use crate::consumer::dead_letters::{DeadLetterPublisher, report_lost};
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::spans;
 
@@ -26,6 +26,7 @@ impl<H: Host> Driver<H> {
             return Ok(());
         }
         let (stream, is_push) = (replica.stream_name(), dispatch.deliver_subject().is_some());
+        report_lost(&stream, &self.name, &dispatch.take_lost_dead_letters());
         replica.try_read_messages(|machine, view| {
             let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
             // The ledger of a replaced leader counts its successor's deliveries, which may be of the same messages.
