@@ -1,7 +1,13 @@
 //! The replicas of a stream whose request names no count (broker/design/streams.md).
 
+use crate::api::confirmation::BUS_MARK;
+use crate::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use crate::api::{PersistMode, StreamConfig};
 use crate::feature_level::FeatureLevel;
+use crate::topic::GROUPS_STREAM;
+
+/// The default stream for the dead letters of connectors.
+pub const CONNECTORS_DEAD_STREAM: &str = "CONNECT_DEAD";
 
 /// What such a stream gets where nothing limits it.
 pub const REPLICAS_DEFAULT: i32 = 3;
@@ -24,5 +30,21 @@ impl StreamConfig {
     #[must_use]
     pub fn may_be_replicated(&self) -> bool {
         self.persist_mode == PersistMode::Default && self.subjects.iter().all(|subject| subject != ">")
+    }
+
+    /// Whether Levee creates such a stream for its own state.
+    #[must_use]
+    pub fn is_levees_own(&self) -> bool {
+        [GROUPS_STREAM, MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS, CONNECTORS_DEAD_STREAM]
+            .contains(&self.name.as_str())
+            || self.is_connector_bucket()
+    }
+
+    /// Whether it is one of Levee's own, a bus or a Kafka topic. Unlike the streams of NATS clients, these have always had
+    /// three replicas by default, so the limits of accounts allow for that.
+    #[must_use]
+    pub fn is_created_by_levee(&self) -> bool {
+        let is_topic = self.subjects.iter().any(|subject| subject.strip_prefix("kafka.") == Some(self.whole_name()));
+        self.is_levees_own() || self.metadata.contains_key(BUS_MARK) || is_topic
     }
 }

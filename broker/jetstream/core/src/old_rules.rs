@@ -8,11 +8,10 @@ use std::borrow::Cow;
 
 use levee_protocol::api::bucket::CONNECTORS_DESCRIPTION;
 use levee_protocol::api::confirmation::BUS_MARK;
-use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{ApiError, BucketKind, ConsumerConfig, RetentionPolicy, StreamConfig};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::{GROUPS_STREAM, Partition};
+use levee_protocol::topic::Partition;
 use levee_protocol::transaction;
 
 use crate::meta::MetaMachine;
@@ -284,9 +283,7 @@ fn has_count_of_levee(meta: &MetaMachine, stream: &StreamAssignment) -> bool {
         let document = bus.and_then(|bus| serde_json::from_str::<serde_json::Value>(&bus.body).ok());
         document.is_some_and(|bus| bus["spec"]["replicas"].as_u64().is_none_or(|count| count >= 3))
     };
-    let is_own = [GROUPS_STREAM, MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS].contains(&config.name.as_str())
-        || config.is_connector_bucket()
-        || config.metadata.get(BUS_MARK).is_some_and(leaves_count);
+    let is_own = config.is_levees_own() || config.metadata.get(BUS_MARK).is_some_and(leaves_count);
     is_own && config.standby_of().is_none()
 }
 

@@ -255,7 +255,7 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
     quota.check_reserved(config.storage, u64::MAX).is_err()
 }
 
-/// The nodes with capacity for what a request asks. Replicas that nobody asked for keep none from succeeding.
+/// The nodes with capacity for what a request asks. Replicas that were not requested keep none from succeeding.
 pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
     let unasked = |meta: &MetaMachine, node| meta.unasked_reservations_on(node, cx.account, config);
     nodes_with_room(cx.jetstream, cx.account, config, nodes, unasked)

@@ -9,7 +9,7 @@
 //! | [`state`](self) | the replicated state, its invariants and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
 //! | `unchanged` | the reply to a create or an update that would change nothing |
-//! | `default_replicas` | the streams whose count of replicas nobody chose, and their growth |
+//! | `default_replicas` | the streams with the default count of replicas, and their growth |
 //! | `usage` | the number of streams and their reservations, by account and by node |
 //! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
