@@ -254,3 +254,25 @@ async def test_a_plain_payload_on_which_the_transform_fails_is_stored_unchanged(
 
     stored = [(await streams.get_msg("BUS_b", seq)).data or b"" for seq in range(1, 7)]
     assert stored == [*payloads, b"{}"]
+
+
+async def test_a_denied_message_is_reported_and_refused_ones_are_kept_within_a_bound(start):
+    user = "{user: a, permissions: {publish: {deny: 'secret'}}}"
+    account = f"A {{ jetstream {{ max_store: 100000 }}, users: [{user}] }}"
+    node = await start_with_mqtt(start, f"accounts {{ {account} }}, no_auth_user: a")
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    await streams.add_stream(name="IN", subjects=["in"], max_msg_size=500)
+    device, large = Raw.connected(node.mqtt, "device", V3), bytes(11000)
+
+    assert exchange(device, "secret", b"denied", 1) == b""
+    [cause] = await problems(node, "mqtt_messages_refused")
+    assert '"device"' in cause and 'may not publish on "secret"' in cause
+
+    assert exchange(device, "in", large, 1) == b""
+    device.publish("in", large, 1, 2)
+    assert device.read() is None
+    assert await refused(node) == [("in", large)]
+
+    await limit(node, "$MQTT_refused", max_bytes=50000)
+    assert exchange(Raw.connected(node.mqtt, "device", V3), "in", large, 1) == b""
+    assert await refused(node) == [("in", large)] * 2

@@ -10,8 +10,8 @@ use std::time::Duration;
 use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
-    ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig, call, code,
-    replicas,
+    AccountLimits, ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig,
+    StreamInfo, call, code, replicas,
 };
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
@@ -47,6 +47,10 @@ const TOO_MANY_RESULTS: u16 = 413;
 const FENCED: u16 = 409;
 /// The `max_consumers` of the stream of messages, unless the account has a limit.
 pub const CONSUMERS_DEFAULT: i64 = 1_000_000;
+/// The most that the stream of refused messages holds, unless it has limits of its own.
+const REFUSED_BYTES_MAX: i64 = 256 << 20;
+/// It also holds at most this share of the account's storage limit.
+const REFUSED_PERCENT_MAX: i64 = 10;
 
 /// One of the streams.
 pub(crate) struct Stream {
@@ -208,7 +212,7 @@ impl Store {
         if !self.is_ready.load(Ordering::Relaxed) {
             let created = [&RETAINED, &MESSAGES, &SESSIONS].map(|stream| self.create(stream));
             let created = futures::future::try_join_all(created).await?;
-            self.retained_created.store(created[0].0, Ordering::Relaxed);
+            self.retained_created.store(created[0].created.0, Ordering::Relaxed);
             self.is_ready.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -219,10 +223,29 @@ impl Store {
         self.is_ready.store(false, Ordering::Relaxed);
     }
 
-    /// Returns when the stream was created.
-    pub(crate) async fn create(&self, stream: &Stream) -> Result<Timestamp, StoreError> {
+    /// Creates the stream of refused messages if it is missing, and fails if it is full. Its bound is no `max_bytes`, because
+    /// that reservation could make the creation of this stream, or of a user's, fail.
+    pub(crate) async fn check_room_for_refused(&self) -> Result<(), StoreError> {
+        let StreamInfo { config, state, .. } = self.create(&REFUSED).await?;
+        if config.max_bytes > 0 || config.max_msgs > 0 {
+            return Ok(());
+        }
+        let of_account = self.lowest_limit(|limits| limits.max_storage).await?;
+        let max = of_account.map_or(REFUSED_BYTES_MAX, |all| {
+            REFUSED_BYTES_MAX.min(all / 100 * REFUSED_PERCENT_MAX / config.replica_count() as i64)
+        });
+        if state.bytes <= max.unsigned_abs() {
+            return Ok(());
+        }
+        Err(StoreError::Refused(ApiError::stream_store_failed(format_args!(
+            "stream {MQTT_REFUSED} holds more than {max} bytes: read and purge it, or give it a higher max_bytes"
+        ))))
+    }
+
+    /// Creates the stream if it is missing.
+    async fn create(&self, stream: &Stream) -> Result<StreamInfo, StoreError> {
         if let Some(info) = self.call_if_exists(call::stream_info(stream.name)).await? {
-            return Ok(info.created);
+            return Ok(info);
         }
         let chosen = self.parts.settings.load().stream_replicas;
         let level = (self.parts.level)().unwrap_or(FeatureLevel::FLOOR);
@@ -239,35 +262,32 @@ impl Store {
             config.retention = RetentionPolicy::Interest;
             // A full stream refuses publishes, and does not drop acknowledged ones.
             config.discard = DiscardPolicy::New;
-            config.max_consumers = self.consumers_max().await?;
+            // Each session has a consumer, so the server's default limit is too low. The account's limit still applies.
+            config.max_consumers =
+                self.lowest_limit(|limits| limits.max_consumers).await?.unwrap_or(CONSUMERS_DEFAULT);
         } else if stream.name == REFUSED.name {
             config.discard = DiscardPolicy::New;
         } else {
             config.max_msgs_per_subject = 1;
             config.allow_direct = true;
         }
-        let info = match self.call(call::stream_create(&config)).await {
+        match self.call(call::stream_create(&config)).await {
             Err(StoreError::Refused(error)) if error.err_code == code::STREAM_NAME_EXISTS => {
-                self.call(call::stream_info(stream.name)).await?
+                self.call(call::stream_info(stream.name)).await
             }
-            created => created?,
-        };
-        Ok(info.created)
+            created => created,
+        }
     }
 
     pub(crate) fn retained_position(&self, seq: u64) -> Position {
         Position { stream: self.retained_created.load(Ordering::Relaxed), seq }
     }
 
-    /// Each session has a consumer, so the server's default limit for a stream is too low. The account's limit still applies.
-    async fn consumers_max(&self) -> Result<i64, StoreError> {
+    /// One limit of the account, or the lowest among its tiers. `None` if it has none.
+    async fn lowest_limit(&self, limit: fn(AccountLimits) -> i64) -> Result<Option<i64>, StoreError> {
         let account = self.call(call::account_info()).await?;
         let limits = account.tiers.values().map(|tier| tier.limits).chain([account.limits]);
-        Ok(limits
-            .map(|limits| limits.max_consumers)
-            .filter(|max| *max > 0)
-            .min()
-            .unwrap_or(CONSUMERS_DEFAULT))
+        Ok(limits.map(limit).filter(|max| *max > 0).min())
     }
 
     /// Calls the JetStream API, and retries while it is unavailable. The request must be idempotent.

@@ -150,7 +150,7 @@ impl Connection {
     #[inline]
     fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, stored: Option<&Message>) -> u8 {
         if is_internal(message.subject, message.reply) {
-            return reason::NOT_AUTHORIZED;
+            return self.deny(flags.qos, message.subject);
         }
         let wait = match flags.qos {
             _ if flags.retain || !self.held.is_empty() => Wait::Always,
@@ -158,7 +158,7 @@ impl Connection {
             _ => Wait::ForStreams,
         };
         match self.client.offer(message, wait) {
-            Offered::Denied => return reason::NOT_AUTHORIZED,
+            Offered::Denied => return self.deny(flags.qos, message.subject),
             Offered::Published => self.stage_writes(message, flags, stored.map(|stored| stored.id.as_str())),
             Offered::Held(reservation, streams) => {
                 let held = stored.cloned().unwrap_or_else(|| Message::new(self.next_message_id(), message));
@@ -232,7 +232,8 @@ impl Connection {
             return Ok(());
         }
         if !may_publish(&mut self.client, message.subject, message.reply) {
-            self.stage(None, pubrec(reason::NOT_AUTHORIZED));
+            let code = self.deny(2, message.subject);
+            self.stage(None, pubrec(code));
             return Ok(());
         }
         if self.inbound.unreleased_bytes > self.client.limits().max_pending {

@@ -1,5 +1,6 @@
 //! The messages that can never be stored where they belong. MQTT 3.1.1 cannot tell a client so, and a client without an
 //! acknowledgment repeats its message for ever. So the message is kept in a stream for the operator, and then acknowledged.
+//! A denied message is only reported, because keeping it would let its user store what the permissions forbid.
 
 use bytes::Bytes;
 use levee_protocol::wire::headers::HeaderBuilder;
@@ -10,7 +11,7 @@ use super::receive::{may_publish, set_subject};
 use super::{Connection, Then};
 use crate::ending::Ending;
 use crate::packet::publish::Oversized;
-use crate::packet::{Ack, Version, kind};
+use crate::packet::{Ack, Version, kind, reason};
 use crate::refusal::Refusal;
 use crate::store::{MSG_ID, REFUSED, StoreError};
 
@@ -58,7 +59,7 @@ impl Connection {
         let (store, payload) = (&self.account.store, &original.payload);
         let subject = Bytes::from([REFUSED.prefix.as_bytes(), original.subject.as_slice()].concat());
         let client_id = shortened(&self.session.record.client_id);
-        store.create(&REFUSED).await?;
+        store.check_room_for_refused().await?;
         for start in (0..payload.len().max(1)).step_by(piece_max) {
             let mut header = HeaderBuilder::new();
             header.push(MSG_ID, format!("{id}.{start}"));
@@ -140,6 +141,17 @@ impl Connection {
 
     fn over_max_payload(&self, bytes: usize) -> Refusal {
         Refusal::over_max_payload(bytes, self.client.limits().max_payload)
+    }
+
+    /// Returns the reason code for a denied publish. Notifies the operator if the client will take it for stored.
+    #[cold]
+    pub(super) fn deny(&self, qos: u8, subject: &[u8]) -> u8 {
+        if qos > 0 && self.version != Version::V5 {
+            let subject = shortened(&String::from_utf8_lossy(subject));
+            let cause = format!("its user may not publish on {subject:?}, so it is not kept");
+            self.report(&Refusal { code: reason::NOT_AUTHORIZED, cause });
+        }
+        reason::NOT_AUTHORIZED
     }
 
     /// Notifies the operator of a refused message.
