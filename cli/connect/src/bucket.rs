@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::config::Settings;
-use crate::nats;
 
 const WRITE_ATTEMPTS: usize = 3;
 
@@ -31,7 +30,7 @@ pub(crate) async fn open(client: &Client, settings: &Settings) -> anyhow::Result
         deny_delete: true,
         allow_direct: true,
         discard: stream::DiscardPolicy::New,
-        num_replicas: nats::replicas(client, settings.replicas),
+        num_replicas: settings.replicas.unwrap_or(0),
         ..stream::Config::default()
     };
     let create = subject(client, Endpoint::StreamCreate, bucket);

@@ -8,12 +8,11 @@ use tokio::time::sleep;
 use crate::context::Context;
 use crate::headers::{self, Headers};
 use crate::mapping::Message;
-use crate::nats;
 use crate::supervisor::BACKOFF;
 use crate::writer::{ACK_TIMEOUT, Outcome};
 
 /// The stream of the connectors that have no `dead_letter` subject, and the first token of its subjects.
-const DEFAULT_STREAM: &str = "CONNECT_DEAD";
+const DEFAULT_STREAM: &str = levee_protocol::api::replicas::CONNECTORS_DEAD_STREAM;
 const DEFAULT_PREFIX: &str = "connect-dead";
 /// What remains of a payload that is too large for a dead letter too.
 const EXCERPT_BYTES: usize = 1024;
@@ -116,7 +115,7 @@ async fn create_default_stream(cx: &Context<'_>) -> anyhow::Result<()> {
         name: DEFAULT_STREAM.to_owned(),
         description: "Dead letters of levee connect".to_owned(),
         subjects: vec![format!("{DEFAULT_PREFIX}.>")],
-        num_replicas: nats::replicas(&cx.client, cx.settings.replicas).try_into()?,
+        num_replicas: cx.settings.replicas.unwrap_or(0).try_into()?,
         ..StreamConfig::default()
     };
     cx.client.call(call::stream_create(&config)).await.map(drop).with_context(what)

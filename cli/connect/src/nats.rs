@@ -46,9 +46,3 @@ impl Nats {
         Ok(Client::new(nats, self.api_prefix.as_str()).with_denials(denials))
     }
 }
-
-/// The replicas of the bucket and of the dead-letter stream: as configured, or else three in a cluster. On a single server
-/// they have no count, so that they grow with it.
-pub(crate) fn replicas(client: &Client, configured: Option<usize>) -> usize {
-    configured.unwrap_or_else(|| if client.nats().server_info().cluster.is_some() { 3 } else { 0 })
-}
