@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use levee_failover::protect::Plan;
+use levee_protocol::api::replicas::{default_count, of_standby};
 use levee_protocol::api::site::protection::{Exclusions, Policy};
 use levee_protocol::api::site::records::{RecordKind, UnreadableRecord};
 use levee_protocol::api::site::resources::MQTT_SESSIONS;
@@ -12,6 +13,7 @@ use levee_protocol::api::site::{
     ConflictKind, InfoRequest, ProtectRule, Replication, Role, may_protect, standby_config,
 };
 use levee_protocol::api::{StreamInfoRequest, call, code};
+use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
 use crate::site::accounts::Accounts;
@@ -297,14 +299,18 @@ pub(super) async fn create_standby(
         if let Err(reason) = may_protect(&origin.config, here.name()) {
             return Ok(Row::not_applicable(name, reason, options));
         }
-        let servers = i32::try_from(here.status.servers).unwrap_or(i32::MAX).max(1);
-        let replicas = replicas.unwrap_or_else(|| origin.config.num_replicas.clamp(1, servers));
-        let detail = format!("new standby of {} (R{replicas})", options.from);
+        let request = InfoRequest { config: true, ..InfoRequest::default() };
+        let awaits_growth = there.api.info_with(name, &request).await?.awaits_growth;
+        let (level, servers) = (here.status.feature_level.unwrap_or(FeatureLevel::FLOOR), here.status.servers);
+        let replicas = replicas.unwrap_or_else(|| of_standby(&origin.config, awaits_growth, level, servers));
+        let detail = |count: i32| format!("new standby of {} (R{count})", options.from);
+        let mut count = if replicas == 0 { default_count(servers) } else { replicas };
         if dry_run {
-            return Ok(Row::new(name, Outcome::Planned, detail));
+            return Ok(Row::new(name, Outcome::Planned, detail(count)));
         }
         let config = standby_config(&origin.config, &options.from, replicas);
-        if let Err(error) = here.api.call(call::stream_create(&config)).await {
+        let created = here.api.call(call::stream_create(&config)).await;
+        if let Err(error) = created.map(|created| count = created.config.num_replicas) {
             // The rule of an earlier `protect --all` may have created it meanwhile.
             let is_taken = api_error::has_code(&error, code::STREAM_NAME_EXISTS);
             let is_standby = |local: Replication| local.role == Role::Standby && local.site == options.from;
@@ -312,7 +318,7 @@ pub(super) async fn create_standby(
                 return Err(error);
             }
         }
-        Ok(Row::new(name, Outcome::Done, detail))
+        Ok(Row::new(name, Outcome::Done, detail(count)))
     };
     created.await.unwrap_or_else(|error| Row::failed(name, &error))
 }

@@ -25,6 +25,16 @@ pub fn count_to_request(level: FeatureLevel, servers: usize) -> i32 {
     if level == FeatureLevel::FLOOR { default_count(servers) } else { 0 }
 }
 
+/// The `num_replicas` to request for a standby in a site of this level and size, unless the operator names one. If the origin
+/// is still to grow, it is the default, so that the standby does not stay behind.
+#[must_use]
+pub fn of_standby(origin: &StreamConfig, awaits_growth: bool, level: FeatureLevel, servers: usize) -> i32 {
+    if awaits_growth && level >= FeatureLevel::V8 {
+        return 0;
+    }
+    origin.num_replicas.min(i32::try_from(servers).unwrap_or(i32::MAX)).max(1)
+}
+
 impl StreamConfig {
     /// Whether its other settings allow more than one replica.
     #[must_use]
@@ -46,5 +56,22 @@ impl StreamConfig {
     pub fn is_created_by_levee(&self) -> bool {
         let is_topic = self.subjects.iter().any(|subject| subject.strip_prefix("kafka.") == Some(self.whole_name()));
         self.is_levees_own() || self.metadata.contains_key(BUS_MARK) || is_topic
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_asks_for_the_default_only_if_its_origin_is_still_to_grow() {
+        let count = |num_replicas, awaits_growth, level, servers| {
+            of_standby(&StreamConfig { num_replicas, ..StreamConfig::default() }, awaits_growth, level, servers)
+        };
+
+        assert_eq!(count(1, true, FeatureLevel::V8, 3), 0);
+        assert_eq!(count(1, false, FeatureLevel::V8, 3), 1);
+        assert_eq!(count(5, false, FeatureLevel::V8, 3), 3);
+        assert_eq!(count(2, true, FeatureLevel::FLOOR, 3), 2);
     }
 }

@@ -272,6 +272,9 @@ pub struct Replication {
     /// The configuration of the origin, if it was requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin_config: Option<Box<StreamConfig>>,
+    /// With the configuration: whether the stream has the default count of replicas, and is still to grow to three.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_growth: bool,
     /// The consumers that a promotion brings along, if they were requested and the server knows the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub survey: Option<Box<ConsumerSurvey>>,

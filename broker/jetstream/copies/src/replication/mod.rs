@@ -122,5 +122,7 @@ pub fn describe(
     }
     let mut origins = leader.duty::<Receivers>().lags();
     origins.extend(leader.duty::<RoleTasks>().lag(server));
-    Replication { origins, standbys, seeding: replica.assignment().seed.is_some(), ..replication }
+    let stream = replica.assignment();
+    let awaits_growth = request.config && stream.awaits_growth();
+    Replication { origins, standbys, seeding: stream.seed.is_some(), awaits_growth, ..replication }
 }

@@ -14,7 +14,7 @@ use levee_protocol::api::site::protection::PruneRequest;
 use levee_protocol::api::site::{
     InfoRequest, ProtectRule, Replication, Role, STATUS_PAGE, Unprotected, may_protect, standby_config,
 };
-use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig, replicas};
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::topic::partition_name;
 use levee_runtime::clock;
@@ -201,7 +201,7 @@ async fn protect(
     };
     if namesake.is_none() {
         delete_unpartitioned(replicator, RemoteAccount { site: &rule.from, account }, config).await?;
-        return create_standby(replicator, account, rule, config).await.map(|()| true);
+        return create_standby(replicator, account, rule, config, origin.awaits_growth).await.map(|()| true);
     }
     let local: Replication = replicator.api.send(account, Endpoint::SiteInfo, name, &()).await?;
     // The status of a copy of the same stream says what is left to do.
@@ -254,10 +254,11 @@ async fn create_standby(
     account: &AccountName,
     rule: &ProtectRule,
     origin: &StreamConfig,
+    awaits_growth: bool,
 ) -> Result<(), ApiError> {
-    let servers =
-        i32::try_from(replicator.host.nodes.meta().read(|meta| meta.nodes().count())).unwrap_or(i32::MAX);
-    let replicas = if rule.replicas > 0 { rule.replicas } else { origin.num_replicas.min(servers) };
+    let (level, servers) = replicator.host.nodes.meta().read(|meta| (meta.level(), meta.nodes().count()));
+    let replicas =
+        if rule.replicas > 0 { rule.replicas } else { replicas::of_standby(origin, awaits_growth, level, servers) };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
     replicator.api.send::<IgnoredAny>(account, Endpoint::StreamCreate, name, &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);
