@@ -103,6 +103,7 @@ def test_a_drained_server_gets_no_stream_and_an_only_copy_is_given_up_only_on_re
 
     other.levee("server", "drain", drained.name, "--yes")
     assert declare(other, "CREATE", "later") == 2
+    assert other.levee("status", expect=None).count("online, drained") == 1
     other.levee("server", "drain", drained.name, "--undo")
     until(lambda: "desired" not in (group := other.info("later")["cluster"]) and len(group["replicas"]) == 2)
 

@@ -301,7 +301,8 @@ pub(super) async fn create_standby(
         }
         let request = InfoRequest { config: true, ..InfoRequest::default() };
         let awaits_growth = there.api.info_with(name, &request).await?.awaits_growth;
-        let (level, servers) = (here.status.feature_level.unwrap_or(FeatureLevel::FLOOR), here.status.servers);
+        let (level, servers) =
+            (here.status.feature_level.unwrap_or(FeatureLevel::FLOOR), here.status.servers);
         let replicas = replicas.unwrap_or_else(|| of_standby(&origin.config, awaits_growth, level, servers));
         let detail = |count: i32| format!("new standby of {} (R{count})", options.from);
         let mut count = if replicas == 0 { default_count(servers) } else { replicas };

@@ -164,7 +164,8 @@ fn server_row(server: &Server) -> [String; 8] {
     let if_reported = |cell: String| if server.version.is_empty() { NONE.to_owned() } else { cell };
     [
         server.name.clone(),
-        if server.online { "online" } else { "offline" }.to_owned(),
+        if server.online { "online" } else { "offline" }.to_owned()
+            + if server.drained { ", drained" } else { "" },
         if_reported(server.version.clone()),
         if_reported(server.uptime.clone()),
         if_reported(HumanCount(server.connections).to_string()),

@@ -40,6 +40,9 @@ pub(crate) struct Summary {
 pub(super) struct Server {
     pub(super) name: String,
     pub(super) online: bool,
+    /// Whether it gets no new replicas.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) drained: bool,
     pub(super) version: String,
     pub(super) uptime: String,
     pub(super) connections: u64,
@@ -86,7 +89,10 @@ impl Summary {
 
         let row = |name: &str, online| {
             let seen = observations.iter().find(|seen| seen.server.name == name);
-            seen.map_or_else(|| Server::unreported(name, online, &view), |seen| Server::of(seen, &view))
+            let server =
+                seen.map_or_else(|| Server::unreported(name, online, &view), |seen| Server::of(seen, &view));
+            let mut metas = observations.iter().filter_map(|seen| seen.jsz.meta_cluster.as_ref());
+            Server { drained: metas.any(|meta| meta.drained.iter().any(|drained| drained == name)), ..server }
         };
         let mut servers: BTreeMap<&String, Server> =
             view.servers.iter().map(|(name, online)| (name, row(name, *online))).collect();
@@ -132,6 +138,7 @@ impl Server {
         Self {
             name: name.clone(),
             online: true,
+            drained: false,
             version: varz.levee.as_ref().unwrap_or(&varz.version).clone(),
             uptime: varz.uptime.clone(),
             connections: varz.connections as u64,

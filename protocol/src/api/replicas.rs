@@ -54,7 +54,8 @@ impl StreamConfig {
     /// three replicas by default, so the limits of accounts allow for that.
     #[must_use]
     pub fn is_created_by_levee(&self) -> bool {
-        let is_topic = self.subjects.iter().any(|subject| subject.strip_prefix("kafka.") == Some(self.whole_name()));
+        let is_topic =
+            self.subjects.iter().any(|subject| subject.strip_prefix("kafka.") == Some(self.whole_name()));
         self.is_levees_own() || self.metadata.contains_key(BUS_MARK) || is_topic
     }
 }
@@ -66,7 +67,12 @@ mod tests {
     #[test]
     fn a_standby_asks_for_the_default_only_if_its_origin_is_still_to_grow() {
         let count = |num_replicas, awaits_growth, level, servers| {
-            of_standby(&StreamConfig { num_replicas, ..StreamConfig::default() }, awaits_growth, level, servers)
+            of_standby(
+                &StreamConfig { num_replicas, ..StreamConfig::default() },
+                awaits_growth,
+                level,
+                servers,
+            )
         };
 
         assert_eq!(count(1, true, FeatureLevel::V8, 3), 0);

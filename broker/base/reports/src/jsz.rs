@@ -117,6 +117,9 @@ pub struct Meta {
     pub quorum_needed: usize,
     /// The names of the voters. Only Levee lists them.
     pub voters: Vec<String>,
+    /// The names of the servers that get no new replicas because they were drained. Only Levee lists them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drained: Vec<String>,
     /// Entries that are committed and not yet applied.
     pub pending: u64,
     pub snapshot: MetaSnapshot,

@@ -354,6 +354,8 @@ pub struct MetaFacts {
     pub size: usize,
     /// The names of the voters, sorted.
     pub voters: Vec<String>,
+    /// The names of the drained servers.
+    pub drained: Vec<String>,
     /// Entries committed and not yet applied here.
     pub pending: u64,
     /// Entries applied here since the last checkpoint.

@@ -407,8 +407,13 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
             peer.current = is_led && !peer.offline;
         }
     }
+    let drained: Vec<_> = jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.nodes().map(|node| node.id).filter(|node| meta.is_drained(*node)).collect());
     Some(MetaFacts {
         cluster,
+        drained: drained.into_iter().map(|node| jetstream.nodes.name(node)).collect(),
         leader: group.leader_seen().map(|leader| jetstream.nodes.name(leader)),
         leader_id: group.leader_seen().map(members::peer_id),
         replicas,

@@ -102,7 +102,9 @@ fn count_after_update(cx: &Context<'_>, config: &StreamConfig) -> i32 {
         }
         highest(config, config.num_replicas, |config| meta.can_place(config))
     });
-    let Some(count) = fitting.filter(|count| *count < config.num_replicas) else { return config.num_replicas };
+    let Some(count) = fitting.filter(|count| *count < config.num_replicas) else {
+        return config.num_replicas;
+    };
     tracing::warn!(
         "an update lowers the replicas of stream '{} > {}' from {} to {count}, because its placement has too few servers",
         cx.account,
@@ -130,7 +132,8 @@ fn is_within_limits(jetstream: &JetStream, account: &AccountName, config: &Strea
 /// decides nothing, because later streams and messages are unknown, and giving replicas back would lower the durability.
 fn takes_limited_room(jetstream: &JetStream, account: &AccountName, config: &StreamConfig) -> bool {
     let (accounts, count) = (jetstream.server.accounts(), config.replica_count());
-    let Some((one, more)) = accounts.stream_limits(account, 1).zip(accounts.stream_limits(account, count)) else {
+    let Some((one, more)) = accounts.stream_limits(account, 1).zip(accounts.stream_limits(account, count))
+    else {
         return false;
     };
     let is_limited = more.check_reserved(config.storage, i64::MAX).is_err()

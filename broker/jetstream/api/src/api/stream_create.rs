@@ -111,7 +111,9 @@ fn check_changed_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), Api
     if config.standby_of().is_some() {
         return Ok(());
     }
-    if config.needs_copy_destination() && (config.allow_atomic || config.allow_batched || config.allow_msg_counter) {
+    if config.needs_copy_destination()
+        && (config.allow_atomic || config.allow_batched || config.allow_msg_counter)
+    {
         return Err(ApiError::stream_invalid_config(format_args!(
             "metadata {}: confirmed can not be combined with batches or counters, whose retries do not make missing copies",
             republish::KEY

@@ -257,8 +257,11 @@ async fn create_standby(
     awaits_growth: bool,
 ) -> Result<(), ApiError> {
     let (level, servers) = replicator.host.nodes.meta().read(|meta| (meta.level(), meta.nodes().count()));
-    let replicas =
-        if rule.replicas > 0 { rule.replicas } else { replicas::of_standby(origin, awaits_growth, level, servers) };
+    let replicas = if rule.replicas > 0 {
+        rule.replicas
+    } else {
+        replicas::of_standby(origin, awaits_growth, level, servers)
+    };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
     replicator.api.send::<IgnoredAny>(account, Endpoint::StreamCreate, name, &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);

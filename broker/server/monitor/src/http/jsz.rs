@@ -190,6 +190,7 @@ pub(super) fn meta(meta: MetaFacts) -> Meta {
         cluster_size: meta.size,
         quorum_needed: meta.voters.len() / 2 + 1,
         voters: meta.voters,
+        drained: meta.drained,
         pending: meta.pending,
         snapshot: MetaSnapshot { pending_entries: meta.since_checkpoint },
     }

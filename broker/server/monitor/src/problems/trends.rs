@@ -72,7 +72,10 @@ impl Trends {
                 kinds::LEAF_LINKS_CUT_OFF,
                 self.events("leaf links closed as slow", 10, |at| at.slow_leaf_links),
             ),
-            (kinds::COPIES_DROPPED, self.events("copies, dead letters or advisories dropped", 10, |at| at.copies_dropped)),
+            (
+                kinds::COPIES_DROPPED,
+                self.events("copies, dead letters or advisories dropped", 10, |at| at.copies_dropped),
+            ),
             (kinds::CORRUPTION_FOUND, self.events("checksum failures", 60, |at| at.corruptions)),
             (kinds::FSYNCS_SLOW, self.slow_share("disk syncs", FSYNC_MAX, |at| at.fsyncs)),
             (kinds::COMMITS_SLOW, self.slow_share("commits", COMMIT_MAX, |at| at.commits)),

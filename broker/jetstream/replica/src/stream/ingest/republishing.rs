@@ -225,11 +225,13 @@ impl Republishing {
         let barriers = copied_at.iter().map(|(group, at)| {
             let is_recent = at.elapsed() < COPY_LIFETIME;
             verdict(host, *group).map(move |verdict| match verdict {
-                Err(error) if is_recent && !is_own_limit(&error) => Err(ApiError::replication_refused(format_args!(
-                    "stream '{}' has not stored its republished copies: {}",
-                    host.server.directory().name(*group).unwrap_or_default(),
-                    error.description
-                ))),
+                Err(error) if is_recent && !is_own_limit(&error) => {
+                    Err(ApiError::replication_refused(format_args!(
+                        "stream '{}' has not stored its republished copies: {}",
+                        host.server.directory().name(*group).unwrap_or_default(),
+                        error.description
+                    )))
+                }
                 Ok(()) | Err(_) => Ok(()),
             })
         });
