@@ -726,5 +726,5 @@ groups:
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}
         annotations:
-          summary: "Writes that are meant for {{ $labels.stream }} in cluster {{ $labels.remote_cluster }} may be stored in this cluster."
+          summary: "Another cluster, hub or leaf has a bucket of the name {{ $labels.stream }} too."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebucketshadowed

@@ -875,11 +875,11 @@ async def an_unreachable_cluster(scraped, tmp_path):
 async def a_bucket_in_both_clusters(watcher, node, other):
     await other.ready()
     here, there = await node.nats(), await other.nats()
-    for client in (here, there):
-        await client.jetstream().create_object_store("files")
-
-    await here.jetstream(domain="south").object_store("files")
-    await watcher.sees(bucket_shadowed="has opened this bucket in cluster")
+    # An update is not refused.
+    await there.jetstream().add_stream(name="OBJ_files", subjects=["files"])
+    await here.jetstream().create_object_store("files")
+    await there.jetstream().update_stream(name="OBJ_files", subjects=["$O.files.>"])
+    await watcher.sees(bucket_shadowed="cluster south has a bucket of this name")
 
     await there.jetstream().delete_object_store("files")
     await watcher.sees_end("bucket_shadowed")

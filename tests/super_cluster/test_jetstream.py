@@ -116,6 +116,18 @@ async def test_a_bucket_is_reached_by_domain_only(clusters, east, west, name):
     assert await west.count(f"KV_{name}") == 1
 
 
+async def test_a_bucket_is_not_created_if_another_cluster_has_its_name(clusters, east, west, north, name):
+    bucket, keys = f"KV_{name}", f"$KV.{name}.>"
+    await west.create(bucket, keys)
+    await announced(clusters[1], f"$JS.BUCKET.{bucket}", clusters[0], clusters[2])
+
+    refusal = await east.request(f"STREAM.CREATE.{bucket}", name=bucket, subjects=[keys])
+
+    assert "cluster west has a bucket of this name" in refusal["error"]["description"]
+    await north.create(bucket, mirror={"name": bucket, "external": {"api": "$JS.west.API"}})
+    await west.create(bucket, keys)
+
+
 async def test_exactly_one_cluster_stores_a_publish_and_the_own_one_wins(clusters, east, west, north, name):
     for api in (west, north):
         await api.create(name, name)

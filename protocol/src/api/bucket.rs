@@ -23,6 +23,13 @@ impl BucketKind {
         [Self::KeyValue, Self::ObjectStore].into_iter().find(|kind| stream.starts_with(kind.name_prefix()))
     }
 
+    /// The kind whose name and subjects a stream has. Entries are applied by this rule.
+    #[must_use]
+    pub fn of_stream(name: &str, subjects: &[String]) -> Option<Self> {
+        Self::of_name(name)
+            .filter(|kind| subjects.iter().any(|subject| subject.starts_with(kind.subject_prefix())))
+    }
+
     /// What precedes the bucket's name in that of its stream.
     #[must_use]
     pub const fn name_prefix(self) -> &'static str {
@@ -55,8 +62,7 @@ impl StreamConfig {
     /// The kind of bucket whose name and subjects the stream has. Entries are applied by this rule.
     #[must_use]
     pub fn bucket_kind(&self) -> Option<BucketKind> {
-        BucketKind::of_name(self.whole_name())
-            .filter(|kind| self.subjects.iter().any(|subject| subject.starts_with(kind.subject_prefix())))
+        BucketKind::of_stream(self.whole_name(), &self.subjects)
     }
 
     /// Whether it has the [mark](CONNECTORS_KEY) of the connectors' bucket.

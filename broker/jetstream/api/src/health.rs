@@ -2,6 +2,7 @@
 //! problems.
 
 mod accounts;
+mod buckets;
 mod clients;
 mod fsync;
 mod in_sync;
@@ -24,6 +25,7 @@ use levee_storage::SpaceClass;
 use serde::Serialize;
 
 pub use self::accounts::{check_account_change, missing_accounts};
+pub(crate) use self::buckets::check_new_bucket;
 pub use self::in_sync::replicas_out_of_sync;
 pub use self::list::{is_quorum_at_risk, list};
 pub use self::writable::write_failure;

@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use levee_meta::directory::Directory;
+use levee_protocol::api::bucket::BucketKind;
 use levee_protocol::api::call;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_router::Router;
+use levee_protocol::topic::PartitionName;
 use levee_router::leaf::{Reach, Served};
+use levee_router::{Router, buckets};
 
 /// Filters for the API without pulls and direct gets, which are announced for each stream. They are as short as that allows.
 fn api_filters() -> BTreeSet<String> {
@@ -93,6 +95,10 @@ impl LeafInterest {
         let of_stores =
             stream.subjects.iter().filter(|filter| filter.starts_with("$KV.") || filter.starts_with("$OBJ."));
         let mut filters: Vec<_> = of_stores.filter_map(|filter| self.in_domain(filter)).collect();
+        let whole = PartitionName::stream_of(&name);
+        if !stream.is_passive && BucketKind::of_stream(whole, &stream.subjects).is_some() {
+            filters.extend(buckets::marks(whole, self.domain().unwrap_or_default()));
+        }
         filters.extend(stream.subjects.into_iter().map(|filter| (filter, reach)));
         filters.push((format!("$JS.ACK.{name}.>"), reach));
         filters.push((format!("$JS.SNAPSHOT.*.{name}.>"), Reach::OneCluster));

@@ -32,6 +32,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod changes;
+pub mod buckets;
 pub mod closing;
 pub mod crossing;
 pub mod encoding;
@@ -106,7 +107,6 @@ pub struct Router {
     crossings: crossing::registry::Registry,
     /// The cluster's name, if it has a cluster gateway.
     gateway_name: OnceLock<String>,
-    bucket_lookups: super_cluster::buckets::BucketLookups,
     homes: homes::Homes,
     misdirected: misdirected::Writers,
     pause_gate: PauseGate,
@@ -141,7 +141,6 @@ impl Router {
         Arc::new(Self {
             accounts: RwLock::new(HashMap::default()),
             tables: watch::Sender::default(),
-            bucket_lookups: super_cluster::buckets::BucketLookups::default(),
             changes: InterestLog::default(),
             services: ServiceRegistry::default(),
             local_interest: LocalInterest::default(),

@@ -16,12 +16,10 @@
 //! | [`receiver`] | the messages of an inbound connection |
 //! | [`replies`] | the subjects that lead a response or an ack back to one cluster |
 //! | [`namesakes`] | consumers of the same name in several clusters |
-//! | [`buckets`] | buckets of the same name in several clusters |
 //! | [`direct`] | the node's own messages to chosen clusters |
 //! | [`encode`] | `RS+`, `RS-`, `RMSG` and `HMSG` |
 
 pub mod announcement;
-pub mod buckets;
 mod direct;
 pub(crate) mod encode;
 pub mod interest;

@@ -394,6 +394,7 @@ fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiEr
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (config, count, options) = requested_config(cx).await?;
+    crate::health::check_new_bucket(cx.jetstream, cx.account, &config)?;
     Box::pin(super::site::check_new_standby(cx, &config)).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;

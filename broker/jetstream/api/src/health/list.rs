@@ -17,7 +17,7 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, clients, fsync, memory, partitions, replica_failure,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, buckets, clients, fsync, memory, partitions, replica_failure,
     server_failure, sites, tier,
 };
 use crate::JetStream;
@@ -56,6 +56,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
         add_followers(jetstream, config, &connectivity, led.replica.group(), &stream, &mut found);
         found.extend(ineffective_setting(&led, &stream));
+        found.extend(buckets::problem(jetstream, &assignment));
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));

@@ -9,7 +9,6 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_reports::problemz::{Affected, Problem, kinds};
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
-use levee_router::super_cluster::buckets::ShadowedBucket;
 use levee_router::super_cluster::interest::{ClusterInterest, InterestView};
 
 use super::handle::Handle;
@@ -175,18 +174,8 @@ impl ClusterGateway {
             );
             problems.push(problem(&self.settings().config.name, cause));
         }
-        problems.extend(self.sessions.router().shadowed_buckets().into_iter().map(shadowed_bucket));
         problems
     }
-}
-
-fn shadowed_bucket(ShadowedBucket { account, stream, cluster }: ShadowedBucket) -> Problem {
-    let cause = format!(
-        "a client has opened this bucket in cluster {cluster:?}, but its object puts, and key-value puts with nats-py, go to the \
-         bucket of the same name here"
-    );
-    let affected = Affected { remote_cluster: Some(cluster), ..Affected::stream(account.as_str(), &stream) };
-    kinds::BUCKET_SHADOWED.of(affected, cause)
 }
 
 impl Handle {

@@ -47,7 +47,7 @@ impl Router {
     }
 
     /// Whether another Levee cluster has such a stream. Standbys and fenced streams announce no acks.
-    pub(super) fn has_writable_stream(&self, cluster: &str, account: &AccountName, stream: &str) -> bool {
+    fn has_writable_stream(&self, cluster: &str, account: &AccountName, stream: &str) -> bool {
         let ack = [ACK_PREFIX, stream.as_bytes(), b".consumer"].concat();
         let takes_acks = |end: &ClusterEnd, one: &Subscription| {
             end.name == cluster && *one.queue == *SERVICE_QUEUE && one.filter.starts_with(ACK_PREFIX)

@@ -142,9 +142,6 @@ impl Route {
             if is_served || (is_api && !may_request) {
                 return self.drop_clusters();
             }
-            for cluster in self.leaves.iter().filter_map(LeafTarget::cluster_name) {
-                router.note_remote_request(account, subject, cluster);
-            }
             self.drop_sinks();
         } else if is_served {
             self.leaves.iter_mut().for_each(|target| target.drop_services(is_own));
