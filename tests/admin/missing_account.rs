@@ -15,7 +15,7 @@ const ACCOUNTS: &str = "accounts { BILLING { users [{user: a, password: a}], jet
 
 /// A server with the stream INVOICES, and the operator's context in `ops.json`.
 async fn with_invoices(extra: &str) -> Result<Cluster> {
-    let cluster = Cluster::with(Setup { extra: extra.to_owned(), ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { extra: format!("{extra}\nlevee {{\n}}"), ..Setup::default() }).await?;
     create_stream(&cluster.client(0).await?, "INVOICES", 1).await?;
     let context = json!({"url": cluster.node(0).url(), "user": "ops", "password": "pw"});
     std::fs::write(cluster.dir().join("ops.json"), context.to_string())?;
@@ -27,11 +27,19 @@ async fn reload(cluster: &Cluster, old: &str, new: &str) -> Result<Finished> {
     levee(cluster.dir(), &["reload", &cluster.node(0).pid().context("it runs")?.to_string()]).await
 }
 
-async fn restart(cluster: &mut Cluster, old: &str, new: &str) -> Result<()> {
+/// The start is refused, and works with the line that it prints, which is returned.
+async fn restart_without(cluster: &mut Cluster, account: &str, old: &str, new: &str) -> Result<String> {
     cluster.stop(0).await?;
     cluster.reword(0, &[(old, new)])?;
     cluster.start(0)?;
-    cluster.ready().await
+    ensure!(!cluster.ended(0).await?.success());
+    let line = format!("removed_accounts: [\"{account}\"]");
+    ensure!(cluster.node(0).log().contains(&line), "{}", cluster.node(0).log());
+
+    cluster.reword(0, &[("levee {", &format!("levee {{\n{line}\n"))])?;
+    cluster.start(0)?;
+    cluster.ready().await?;
+    Ok(line)
 }
 
 async fn as_operator(cluster: &Cluster, arguments: &[&str]) -> Result<Finished> {
@@ -58,7 +66,7 @@ async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Re
     let mut cluster = with_invoices(ACCOUNTS).await?;
     std::fs::write(cluster.dir().join("key"), "0123456789abcdef".repeat(4))?;
 
-    restart(&mut cluster, "BILLING {", "FINANCE {").await?;
+    let line = restart_without(&mut cluster, "BILLING", "BILLING {", "FINANCE {").await?;
     let reloaded = reload(&cluster, "FINANCE {", "FINANCE {").await?;
     let status = as_operator(&cluster, &["status"]).await?;
     let backup = as_operator(&cluster, &["backup", "create", "--to", "backups", "--key-file", "key"]).await?;
@@ -80,7 +88,10 @@ async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Re
     .await?;
     ensure!(disabled.stderr.contains("account BILLING has no JetStream"), "{disabled:?}");
 
-    let restored = reload(&cluster, "password: a}] ", "password: a}], jetstream: enabled").await?;
+    reload(&cluster, "password: a}] ", "password: a}], jetstream: enabled")
+        .await?
+        .refused("is in levee.removed_accounts")?;
+    let restored = reload(&cluster, &line, "").await?;
     ensure!(restored.code == 0 && restored.stderr.is_empty(), "{restored:?}");
     let info = api_ok(&cluster.client(0).await?, "STREAM.INFO.INVOICES", &Value::Null).await?;
     assert_eq!(info["state"]["messages"], 1);
@@ -95,7 +106,7 @@ async fn a_renamed_account_is_reported_everywhere_until_its_name_returns() -> Re
 async fn the_printed_command_deletes_the_streams_from_before_the_accounts() -> Result<()> {
     let Some(nats) = tools::nats_cli() else { return skip::missing("the purge", "it needs `nats`") };
     let mut cluster = with_invoices("ping_max: 2").await?;
-    restart(&mut cluster, "ping_max: 2", ACCOUNTS).await?;
+    restart_without(&mut cluster, "$G", "ping_max: 2", ACCOUNTS).await?;
 
     let status = as_operator(&cluster, &["status"]).await?.stdout;
     ensure!(status.contains("remove the accounts again"), "{status}");

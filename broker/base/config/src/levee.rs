@@ -22,6 +22,7 @@ pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
+use super::account::Accounts;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
 use super::memory::Memory;
@@ -81,6 +82,8 @@ pub struct Levee {
     pub fsync: FsyncPolicy,
     /// Whether leaders refuse new subjects while the streams' state is near the limit of the server's memory. Default: no.
     pub low_memory_refuses_subjects: bool,
+    /// The accounts whose streams may stay behind until they are purged. None of them may have JetStream. Default: none.
+    pub removed_accounts: Vec<String>,
     /// Whether the server refuses to start without a marker in `store_dir`. Set it if the store has its own volume. Default: no.
     pub require_store_marker: bool,
     /// How long servers may differ in a shared setting before that is a problem. Set it above one step of a rolling change.
@@ -115,6 +118,7 @@ impl Default for Levee {
             account_access: Vec::new(),
             fsync: FsyncPolicy::default(),
             low_memory_refuses_subjects: false,
+            removed_accounts: Vec::new(),
             require_store_marker: false,
             settings_grace_period: None,
             unencrypted_ports: Vec::new(),
@@ -133,6 +137,14 @@ impl Levee {
                 "levee.auto_finalize has no effect without JetStream: set it on a server that has it"
                     .to_owned(),
             );
+        }
+        let accounts = Accounts::of(config);
+        let has_streams = |name: &&String| accounts.with_streams().any(|(known, _)| known.as_str() == name.as_str());
+        if let Some(name) = self.removed_accounts.iter().find(has_streams) {
+            return Err(format!(
+                "account {name} has JetStream, but is in levee.removed_accounts. Take it off that list, and it gets the streams \
+                 of that name that were not purged"
+            ));
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
         self.account_access.iter().try_for_each(|grant| grant.validate(config))?;
@@ -210,6 +222,9 @@ fn read_key(
             return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
         }
         "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
+        "removed_accounts" => options::texts(entry).map(|names| {
+            levee.removed_accounts = names.into_iter().map(|(_, name)| name.to_owned()).collect();
+        }),
         "require_fsync" => levee.fsync.read_required(entry),
         "require_store_marker" => boolean(entry).map(|on| levee.require_store_marker = on),
         "tiering" => return tiering::read(config, entry, levee),

@@ -174,6 +174,7 @@ impl Config {
             ("accounts", self.accounts != new.accounts),
             ("levee.account_access", self.levee.account_access != new.levee.account_access),
             ("levee.default_fsync or levee.require_fsync", self.levee.fsync != new.levee.fsync),
+            ("levee.removed_accounts", self.levee.removed_accounts != new.levee.removed_accounts),
             ("mappings", self.mappings != new.mappings),
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),

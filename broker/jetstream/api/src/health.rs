@@ -24,7 +24,7 @@ use levee_raft::Group;
 use levee_storage::SpaceClass;
 use serde::Serialize;
 
-pub use self::accounts::{check_account_change, missing_accounts};
+pub use self::accounts::{check_accounts, missing_accounts};
 pub(crate) use self::buckets::check_new_bucket;
 pub use self::in_sync::replicas_out_of_sync;
 pub use self::list::{is_quorum_at_risk, list};

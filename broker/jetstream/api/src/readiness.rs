@@ -97,10 +97,15 @@ fn is_waiting_to_join(nodes: &Nodes) -> bool {
         && nodes.peers().peers().iter().any(|peer| peer.jetstream && is_bound(&peer.meta))
 }
 
+/// Whether this node's copy of meta is current. The stored one may have streams that were deleted since.
+#[must_use]
+pub fn knows_streams(meta: &Meta) -> bool {
+    meta.group().is_some_and(|group| group.leader_seen().is_some() && group.is_current())
+}
+
 /// How many streams have no leader that serves them; `None` while this node does not know which streams there are.
 fn missing(meta: &Meta, directory: &Directory) -> Option<usize> {
-    let group = meta.group()?;
-    if group.leader_seen().is_none() || !group.is_current() {
+    if !knows_streams(meta) {
         return None;
     }
     let assigned: Vec<GroupId> = meta.read(|meta| {

@@ -31,6 +31,9 @@ pub enum StartError {
     /// The server would run without data that is on its disk.
     #[error("{0}")]
     PassedOverStore(String),
+    /// The configuration lacks an account that has streams.
+    #[error("{0}")]
+    OrphanedStreams(String),
     /// The meta group can't be opened.
     #[error("JetStream can not start: {0}")]
     Raft(#[from] levee_raft::Error),

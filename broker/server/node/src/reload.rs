@@ -27,11 +27,8 @@ impl Node {
         self.active_config.load().config.may_become(&config)?;
         if let Some(jetstream) = &self.jetstream {
             jetstream.check_fsync_policy(&config.levee.fsync).map_err(ConfigError::Invalid)?;
-            // In operator mode the accounts come from the resolver, and a name is a key that no other tenant can get.
-            if config.operator.is_none() {
-                health::check_account_change(jetstream, &Accounts::of(&config))
-                    .map_err(ConfigError::Invalid)?;
-            }
+            let old = Arc::clone(&self.active_config.load().config);
+            health::check_accounts(jetstream, Some(&*old), &config).map_err(ConfigError::Invalid)?;
         }
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })

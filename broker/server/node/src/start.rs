@@ -18,7 +18,7 @@ use levee_frontend::nats_ports::NatsPorts;
 use levee_frontend::super_cluster::{ClusterGateway, ClusterGatewayParts, SuperClusterFrontend};
 use levee_frontend::{Frontend, settings};
 use levee_jetstream::proxy::Proxy;
-use levee_jetstream::{JetStream, homes, readiness};
+use levee_jetstream::{JetStream, health, homes, readiness};
 use levee_monitor::system::System;
 use levee_monitor::{Monitor, http, otlp, prometheus};
 use levee_protocol::ids::NodeId;
@@ -130,7 +130,9 @@ impl Node {
                 updates.catch_up(&base.tasks).await;
             }
         };
-        let is_ready = cancel.unless_stopped(ready).await.is_some();
+        let has_waited = cancel.unless_stopped(ready).await.is_some();
+        let accounts = if has_waited { base.check_accounts(&streams) } else { Ok(()) };
+        let is_ready = has_waited && accounts.is_ok();
         let frontends = if is_ready {
             base.accept_clients(&monitor, clients, account_updates.as_deref())
         } else {
@@ -161,7 +163,7 @@ impl Node {
         if !is_ready {
             node.stop().await;
         }
-        Ok(is_ready.then_some(node))
+        accounts.map(|()| is_ready.then_some(node))
     }
 }
 
@@ -442,6 +444,14 @@ impl Base {
             () = readiness::wait(jetstream) => homes::catch_up(&jetstream.server).await,
             () = self.stop.stopped() => {}
         }
+    }
+
+    /// A server that reaches no quorum cannot tell which streams still exist, so it starts, and reports the account later.
+    fn check_accounts(&self, Streams { jetstream, .. }: &Streams) -> Result<(), StartError> {
+        let current = jetstream.as_ref().filter(|jetstream| readiness::knows_streams(jetstream.nodes.meta()));
+        current
+            .map_or(Ok(()), |jetstream| health::check_accounts(jetstream, None, &self.config))
+            .map_err(StartError::OrphanedStreams)
     }
 
     fn accept_clients(

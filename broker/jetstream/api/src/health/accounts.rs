@@ -1,7 +1,8 @@
-//! Accounts that have streams, and that this server lacks or gives no JetStream, or would after a reload.
+//! Accounts that have streams, and that this server lacks or gives no JetStream, or would after a start or a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::jwt::KeyKind;
 use levee_protocol::ids::AccountName;
@@ -23,22 +24,36 @@ pub fn missing_accounts(jetstream: &JetStream) -> Vec<Problem> {
     problems.collect()
 }
 
-/// Why the server must not change to these accounts, with a line for each account that would lose its streams. A later account of
-/// that name would get them.
-pub fn check_account_change(jetstream: &JetStream, new: &Accounts) -> Result<(), String> {
-    let old = jetstream.server.accounts();
-    let orphans =
-        streams_of(jetstream, |account| old.may_have_streams(account) && !new.may_have_streams(account));
-    let lines: Vec<String> = orphans
+/// Why the server must not run with the configuration `new`, with a line for each account whose streams it would leave behind. A
+/// later account of that name would get them. `old` is the configuration before a reload.
+pub fn check_accounts(jetstream: &JetStream, old: Option<&Config>, new: &Config) -> Result<(), String> {
+    // In operator mode the accounts come from the resolver, and a name is a key that no other tenant can get.
+    if new.operator.is_some() {
+        return Ok(());
+    }
+    let (before, after) = (old.map(accounted_for), accounted_for(new));
+    // A running server may lack an account that only its peers have got yet.
+    let is_orphaned = |account: &AccountName| {
+        !after.contains(account.as_str()) && before.as_ref().is_none_or(|names| names.contains(account.as_str()))
+    };
+    let lines: Vec<String> = streams_of(jetstream, is_orphaned)
         .map(|(account, streams)| {
             format!(
                 "account {account} would have no JetStream, so clients could not reach {streams}. Either keep the account, or \
-                 delete its data with `{}` as a user of the system account, and reload again",
+                 add `removed_accounts: [\"{account}\"]` to the `levee` block until you have deleted its data with `{}` as a \
+                 user of the system account",
                 purge_command(account.as_str(), None)
             )
         })
         .collect();
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
+}
+
+/// The accounts that have JetStream, or are declared as removed.
+fn accounted_for(config: &Config) -> BTreeSet<String> {
+    let mut names: BTreeSet<String> = config.levee.removed_accounts.iter().cloned().collect();
+    names.extend(Accounts::of(config).with_streams().map(|(name, _)| name.to_string()));
+    names
 }
 
 /// Each chosen account that has streams, with a phrase that names them.
