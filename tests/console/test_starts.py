@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import tempfile
 
 import pytest
 from support.harness import LEVEE, TIMEOUT, free_port
@@ -97,6 +98,25 @@ def test_streams_of_nats_server_are_not_passed_over(machine, place, keys):
     machine.refuses(f"jetstream {{ {keys} }}", "`levee migrate")
 
     assert [entry.name for entry in store.iterdir()] == ["$G"]
+
+
+def test_a_volume_that_is_not_mounted_is_not_passed_over(machine):
+    records, mount_point = machine.root / "the volumes", (machine.root / "work").resolve()
+    machine.env["LEVEE_VOLUMES_DIR"] = str(records)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as on_volume:
+        machine.serve("-sd", f"{on_volume}/first")
+        machine.serve("-sd", f"{on_volume}/second")
+    # Unmounting takes privileges, so the record is moved to a plain directory.
+    (record,) = records.rglob(".mounted")
+    moved = records / mount_point.relative_to("/") / record.name
+    moved.parent.mkdir(parents=True)
+    record.rename(moved)
+
+    machine.refuses("jetstream { store_dir: data }", f"`rm '{moved}'`")
+
+    assert not (mount_point / "data").exists()
+    moved.unlink()
+    machine.serve_file("jetstream { store_dir: data }")
 
 
 def test_a_cluster_gateway_needs_a_domain(machine):

@@ -22,6 +22,7 @@ mod protocols;
 mod reload;
 mod start;
 mod store;
+mod volume;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use levee_config::{Config, JetStream};
 use levee_storage::{is_store, streams_of_nats_server};
 
+use crate::volume::Volumes;
+
 /// The default `store_dir` of `levee serve` up to 0.7.0.
 const WORKING_STORE_DIR: &str = "levee-data";
 
@@ -22,7 +24,8 @@ pub fn passed_over_store(config: &Config) -> Option<String> {
         ));
     };
     let own = jetstream.data_dir();
-    unmigrated(&own).or_else(|| if jetstream.store_dir.is_none() { in_other_default(&own) } else { None })
+    let refusal = Volumes::of_process().unmounted(&own).or_else(|| unmigrated(&own));
+    refusal.or_else(|| if jetstream.store_dir.is_none() { in_other_default(&own) } else { None })
 }
 
 /// For a server without `store_dir`, whose data goes to `own`.

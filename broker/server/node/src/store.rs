@@ -12,6 +12,7 @@ use levee_runtime::tasks;
 use levee_storage::{Options, Storage, Sync, VerifiedStore};
 
 use super::{StartError, new_node_id, node_id};
+use crate::volume::Volumes;
 
 /// Locks and checks the store without writing to it. `None` without JetStream.
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
@@ -42,8 +43,12 @@ pub(super) async fn open(
     let Some(verified) = verified else { return Ok(None) };
     // A server without routes is the one that the others join.
     let has_routes = config.cluster.as_ref().is_some_and(|cluster| !cluster.routes.is_empty());
+    let dir = config.jetstream.as_ref().map(levee_config::JetStream::data_dir);
     blocking(move || {
         let storage = verified.open()?;
+        if let Some(dir) = &dir {
+            Volumes::of_process().remember(dir);
+        }
         if has_routes && early_start::unbind_if_unused(&storage)? {
             tracing::info!(
                 "the store is that of a single server and has never held data, so it starts as a new one"
