@@ -271,7 +271,7 @@ def test_a_rejoin_with_a_selection_brings_zero_loss_mode_back(servers):
     east.levee("option", "set", "S", "sync_site=west")
     east.publish("S.a")
     site(west, "promote", *FROM_EAST)
-    assert options(west, "S") == {}
+    assert options(west, "S") == {"suspended_sync_site": "east"}
 
     site(east, "rejoin", "--stream", "S", "--yes")
 

@@ -209,18 +209,19 @@ def test_a_rejoin_reads_no_message_from_before_the_promotion_over_the_link(two_s
     assert 0 < json.loads(east.levee("site", "status", "--json"))["links"][0]["received_bytes"] < size
 
 
-def test_zero_loss_mode_returns_although_the_first_rejoin_did_not_get_that_far(two_sites):
+@pytest.mark.parametrize("loses_disks", [False, True])
+def test_zero_loss_mode_returns_with_a_rejoin_that_does_not_wait(two_sites, loses_disks):
     east, west = two_sites
     east.create("paid", metadata=ZERO_LOSS)
     east.create("split", metadata={"levee.partitions": "2", **ZERO_LOSS})
     site(west, "protect", "--yes")
     east.kill()
     site(west, "promote", "--yes")
-    come_back(east)
-    assert "Zero-loss mode stays off for paid, split" in site(east, "rejoin", "--yes", "--no-wait")
+    if loses_disks:
+        shutil.rmtree(east.store)
     come_back(east)
 
-    site(east, "rejoin", "--yes")
+    assert "Zero-loss mode is on again for paid, split" in site(east, "rejoin", "--yes", "--no-wait")
 
     modes = [metadata(west, name).get("levee.sync_site") for name in ("orders", "paid", "split")]
     assert modes == [None, "east", "east"]

@@ -39,7 +39,7 @@ pub(super) struct Snapshot {
     pub(super) without_standby: Vec<Unprotected>,
     /// Its standbys that were origins in zero-loss mode, and whose own origins have not returned to that mode.
     pub(super) left_zero_loss: Vec<String>,
-    /// Its streams whose zero-loss mode a restore has ended, each with the site that it named.
+    /// Its streams whose zero-loss mode a restore or a promotion has ended, each with the site that is to confirm.
     pub(super) suspended_zero_loss: BTreeMap<String, String>,
     view: SiteView,
 }

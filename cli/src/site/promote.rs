@@ -411,11 +411,7 @@ fn notes(promoted: &[Promoted], options: &Options) -> Vec<String> {
     }
     notes.push(format!("When {from} is back, run there: {}", options.suggest("rejoin")));
     if promoted.iter().any(|promoted| promoted.left_zero_loss_mode) {
-        notes.push(if options.selects_all() {
-            "That also turns zero-loss mode on again.".to_owned()
-        } else {
-            format!("After that, `levee option set STREAM sync_site={from}` turns zero-loss mode on again.")
-        });
+        notes.push("That also turns zero-loss mode on again.".to_owned());
     }
     notes
 }

@@ -20,7 +20,7 @@ use crate::table;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rejoin {
-    /// Do not wait until the standbys have caught up.
+    /// Wait only for the standbys that return to zero-loss mode.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -60,14 +60,9 @@ impl Rejoin {
         report.finish(options)
     }
 
-    /// Whether the command goes on to what needs standbys that have caught up.
-    const fn completes(&self) -> bool {
-        !self.no_wait && !self.options.dry_run
-    }
-
     /// Whether the command offers to publish the diverged messages again.
     const fn republishes(&self) -> bool {
-        self.completes() && self.options.is_bare && !self.options.all_accounts
+        !self.no_wait && !self.options.dry_run && self.options.is_bare && !self.options.all_accounts
     }
 
     async fn in_account(&self, here: &Snapshot) -> Result<Report> {
@@ -99,14 +94,9 @@ impl Rejoin {
         report.note(here.account(), warnings.iter().cloned());
 
         let zero_loss = zero_loss::ended(here, &there, &names);
-        let zero_loss_plan = listed(zero_loss.iter().copied()).map(|names| {
-            if self.no_wait {
-                format!("Zero-loss mode stays off for {names}, until you run this command without --no-wait.")
-            } else {
-                format!("Zero-loss mode will be on again for {names}, once this site has caught up.")
-            }
-        });
-        report.note(here.account(), zero_loss_plan.clone().filter(|_| !self.completes()));
+        let zero_loss_plan = listed(zero_loss.iter().copied())
+            .map(|names| format!("Zero-loss mode will be on again for {names}, once this site has caught up."));
+        report.note(here.account(), zero_loss_plan.clone().filter(|_| options.dry_run));
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {
             Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
@@ -145,20 +135,21 @@ impl Rejoin {
                 Some(index) if row.result == Outcome::Unchanged => planned[index].clone().carried_out(),
                 _ => row,
             }));
-        } else if let Some(plan) = zero_loss_plan.filter(|_| self.completes()) {
+        } else if let Some(plan) = zero_loss_plan {
             options.confirm(&(accounts::note(here.account(), &plan) + "\n"), "Continue?")?;
         }
 
         standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
-        if !self.no_wait && !options.dry_run {
-            standbys = catch_up::wait_for_all(&here.api, standbys, &there, options).await;
+        if !options.dry_run {
+            let is_awaited = |row: &Row| !self.no_wait || zero_loss.contains(there.whole_name(&row.stream));
+            let awaited: Vec<Row>;
+            (awaited, standbys) = standbys.into_iter().partition(is_awaited);
+            standbys.extend(catch_up::wait_for_all(&here.api, awaited, &there, options).await);
         }
         report.streams.extend(standbys);
-        if self.completes() {
+        if !options.dry_run {
             let note = zero_loss::restore(here, &there, zero_loss, &mut report.streams, options).await;
             report.note(here.account(), note);
-        }
-        if !options.dry_run {
             // A conflict is a change that was made here and never reached the other site.
             let resources = resources::check(&here.api, from)
                 .await

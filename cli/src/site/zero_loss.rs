@@ -15,10 +15,10 @@ use crate::site::report::{Outcome, Row};
 /// their whole stream.
 pub(super) fn ended<'a>(here: &Snapshot, there: &'a Snapshot, names: &BTreeSet<&str>) -> BTreeSet<&'a str> {
     let former_origins = here.streams.values().filter(|stream| stream.sync_site == there.name());
-    let restored_here = here.suspended_zero_loss.iter().filter(|(_, site)| *site == there.name());
-    let restored_there = there.suspended_zero_loss.iter().filter(|(_, site)| *site == here.name());
-    let restored = restored_here.chain(restored_there).map(|(name, _)| name);
-    let had_it = former_origins.map(|stream| &stream.stream).chain(&here.left_zero_loss).chain(restored);
+    let suspended_here = here.suspended_zero_loss.iter().filter(|(_, site)| *site == there.name());
+    let suspended_there = there.suspended_zero_loss.iter().filter(|(_, site)| *site == here.name());
+    let suspended = suspended_here.chain(suspended_there).map(|(name, _)| name);
+    let had_it = former_origins.map(|stream| &stream.stream).chain(&here.left_zero_loss).chain(suspended);
     let origins =
         had_it.filter(|name| names.contains(name.as_str())).filter_map(|name| there.streams.get(name));
     let lacking = origins.filter(|origin| origin.role == Role::Origin && origin.sync_site.is_empty());

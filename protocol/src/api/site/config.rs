@@ -14,8 +14,8 @@ pub const SYNC_SITE_KEY: &str = "levee.sync_site";
 pub const DIVERGED_FROM_KEY: &str = "levee.diverged_from";
 /// Metadata of a standby, which the server maintains: an [`OriginLoss`].
 pub const ORIGIN_LOSS_KEY: &str = "levee.origin_loss";
-/// Metadata of a restored stream, which the server maintains: its former [`SYNC_SITE_KEY`], which a rejoin brings back.
-pub const SUSPENDED_SYNC_SITE_KEY: &str = "levee.restored_without_sync_to";
+/// Metadata of a restored or promoted stream, which the server maintains: the [`SYNC_SITE_KEY`] that a rejoin brings back.
+pub const SUSPENDED_SYNC_SITE_KEY: &str = "levee.suspended_sync_site";
 /// The site of a standby that a client fills through `IMPORT`. No link has this name.
 pub const IMPORT_SITE: &str = "$IMPORT";
 
@@ -82,7 +82,7 @@ impl StreamConfig {
         self.metadata.get(SYNC_SITE_KEY).map(|site| site.trim()).filter(|site| !site.is_empty())
     }
 
-    /// The site that confirmed each publish until a restore ended zero-loss mode.
+    /// The site that is to confirm each publish again, after a restore or a promotion has ended zero-loss mode.
     #[must_use]
     pub fn suspended_sync_site(&self) -> Option<&str> {
         self.metadata.get(SUSPENDED_SYNC_SITE_KEY).map(String::as_str).filter(|_| self.mirror.is_none())

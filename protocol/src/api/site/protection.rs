@@ -157,7 +157,7 @@ pub struct StatusPage {
     /// The standbys of this page that were origins in zero-loss mode, and whose own origins have not returned to that mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_zero_loss: Vec<String>,
-    /// The streams of this page whose zero-loss mode a restore has ended, each with the site that it named.
+    /// The streams of this page whose zero-loss mode a restore or a promotion has ended, each with the site that is to confirm.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub suspended_zero_loss: BTreeMap<String, String>,
 }

@@ -53,6 +53,11 @@ impl<'a> OptionChange<'a> {
         // Whoever sets or removes the mode has decided what a rejoin would.
         if requested.contains_key(SYNC_SITE_KEY) {
             config.metadata.remove(SUSPENDED_SYNC_SITE_KEY);
+        } else if let Some(site) = before.get(SUSPENDED_SYNC_SITE_KEY)
+            && !requested.contains_key(SUSPENDED_SYNC_SITE_KEY)
+        {
+            // Also with `keep_options=false`, because no application knows this key.
+            config.metadata.insert(SUSPENDED_SYNC_SITE_KEY.to_owned(), site.clone());
         }
         if !requested.contains_key(fsync::KEY) {
             super::fsync::add_default(cx, config);
