@@ -230,6 +230,29 @@ def test_zero_loss_mode_returns_with_a_rejoin_that_does_not_wait(two_sites, lose
     assert "Zero-loss" not in site(east, "rejoin", "--yes")
 
 
+def test_the_commands_with_all_move_the_clients(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+
+    def belong_to(home, name, other):
+        until(lambda: (login(home), login(other)) == ("PONG", moved_to(name)))
+
+    site(west, "protect", "--from", "east", "--all", "--yes")
+    belong_to(east, "east", west)
+    site(west, "switchover", "--from", "east", "--all", "--yes")
+    belong_to(west, "west", east)
+    west.publish("orders.new")
+    until(lambda: operate(east, "STREAM.INFO.orders")["state"]["messages"] == 1)
+
+    west.kill()
+    site(east, "promote", "--from", "west", "--all", "--yes")
+    east.publish("orders.new")
+    come_back(west)
+
+    belong_to(east, "east", west)
+    assert east.count("orders") == 2
+
+
 def test_the_suggested_fail_back_and_a_released_one_bring_the_clients_along(two_sites):
     east, west = two_sites
     east.kill()
