@@ -165,6 +165,9 @@ pub struct FetchAnswer {
     /// The origin's promotions, if they were asked for.
     #[prost(message, optional, tag = "14")]
     pub lineage: Option<Lineage>,
+    /// The sequence at which the origin was told to begin, or 0.
+    #[prost(uint64, tag = "15")]
+    pub began_at: u64,
 }
 
 impl FetchAnswer {

@@ -323,18 +323,25 @@ pub(crate) async fn a_recreated_source_is_read_from_its_beginning(ground: &Groun
     reaches(&all, 3).await?;
     assert_eq!(bodies(&all).await?, ["1", "2", "3"]);
     if ground.cluster.program().is_levee() {
-        wait_until("the mirror reports what it skips", PATIENCE, async || {
-            Ok(info(&mirror).await?["mirror"]["error"]
-                .to_string()
-                .contains("sequences up to 2")
-                .then_some(()))
-        })
-        .await?;
         for body in ["4", "5"] {
             origin.publish("a", body, &[]).await?;
         }
+        reaches(&all, 5).await?;
+        wait_until("the mirror has stopped", PATIENCE, async || {
+            Ok(info(&mirror).await?["mirror"]["error"].to_string().contains("created again").then_some(()))
+        })
+        .await?;
+
+        // The removal of what the mirror lacks does not let it go on. It retries every two seconds.
+        origin.api("STREAM.PURGE", &json!({"seq": 3})).await?;
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        assert_eq!(bodies(&mirror).await?, ["1", "2"]);
+
+        api_ok(&ground.client, &format!("STREAM.DELETE.{}", origin.name), &Value::Null).await?;
+        let beyond = json!({"subjects": [format!("{}.>", origin.name)], "first_seq": 3});
+        stream(ground, &origin.name, beyond).await?.publish("a", "6", &[]).await?;
         reaches(&mirror, 3).await?;
-        assert_eq!(bodies(&mirror).await?, ["1", "2", "5"]);
+        assert_eq!(bodies(&mirror).await?, ["1", "2", "6"]);
     }
     Ok(())
 }

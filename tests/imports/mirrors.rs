@@ -128,20 +128,17 @@ async fn readers_notice_an_origin_that_is_restored_from_an_archive() -> Result<(
 
     holds(&b, "S", 6).await?;
     ensure!(numbers(&b, "S").await? == Vec::from_iter(0..6));
-    wait_until("the mirror reports what it skips", PATIENCE, async || {
+
+    // The mirror stays stopped although the origin has passed it.
+    store(&a, "orders.new", 6..9, 1).await?;
+    holds(&b, "S", 9).await?;
+    wait_until("the mirror has stopped", PATIENCE, async || {
         let info = api_ok(&b, "STREAM.INFO.M", &Value::Null).await?;
-        Ok(info["mirror"]["error"].to_string().contains("sequences up to 5").then_some(()))
+        Ok(info["mirror"]["error"].to_string().contains("sequences after 2 again").then_some(()))
     })
     .await?;
-
-    // The mirror goes on once the origin has passed it, and keeps its error until the gap is purged.
-    store(&a, "orders.new", 6..9, 1).await?;
-    holds(&b, "M", 6).await?;
-    let error =
-        async || anyhow::Ok(api_ok(&b, "STREAM.INFO.M", &Value::Null).await?["mirror"]["error"].take());
-    ensure!(error().await?.to_string().contains("sequences up to 5"));
-    api_ok(&b, "STREAM.PURGE.M", &Value::Null).await?;
-    wait_until("the error ends", PATIENCE, async || Ok(error().await?.is_null().then_some(()))).await
+    ensure!(numbers(&b, "M").await? == Vec::from_iter(0..5));
+    Ok(())
 }
 
 #[tokio::test]

@@ -167,7 +167,7 @@ impl Receiver {
         self.copier.mirrors()
     }
 
-    /// A mirror that has skipped messages goes on, and shows an error until it has removed the first message after them.
+    /// A mirror that has skipped messages under 0.7.0 shows an error until it has removed the first message after them.
     pub(super) fn describe(&self) -> StreamSourceInfo {
         let skipped = self.replica.upgrade().filter(|_| self.mirrors()).and_then(|replica| {
             let (seq, first) =
@@ -226,7 +226,7 @@ impl Receiver {
                 continue;
             } else if let Err(not_stored) = self.check_history(&answer) {
                 Err(not_stored)
-            } else if let Err(not_stored) = self.check_recreation(&answer, &mut proposer).await {
+            } else if let Err(not_stored) = self.check_recreation(&answer) {
                 Err(not_stored)
             } else if let Err(not_stored) = self.check_witness(&answer, &mut proposer).await {
                 Err(not_stored)
@@ -415,35 +415,21 @@ impl Receiver {
         );
     }
 
-    /// A mirror continues after its last sequence when its origin is created again, as in nats-server. It fails until the origin
-    /// is there, and then records what it skips.
-    async fn check_recreation(&self, answer: &FetchAnswer, proposer: &mut Proposer) -> Result<(), NotStored> {
+    /// Fails if the origin was created again, and uses sequences that this mirror has passed, even if it has removed them.
+    fn check_recreation(&self, answer: &FetchAnswer) -> Result<(), NotStored> {
         let source = self.copier.source();
         if !self.mirrors() || source.consumer.is_some() {
             return Ok(());
         }
-        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
-            return Err(NotStored(None));
-        };
+        let Some(replica) = self.replica.upgrade() else { return Err(NotStored(None)) };
         let has = replica.read(|machine, _| machine.source(""));
         let is_recreated =
             !has.identity.is_empty() && !answer.identity.is_empty() && has.identity != answer.identity;
-        let first_new = answer.first_seq.max(answer.restored_to + 1).max(source.opt_start_seq);
+        let first_new = answer.began_at.max(answer.restored_to + 1).max(source.opt_start_seq);
         if !is_recreated || first_new > has.seq {
             return Ok(());
         }
-        let error = skips_recreated(has.seq);
-        if answer.last_seq < has.seq {
-            return Err(NotStored(Some(error)));
-        }
-        if has.unread_to == has.seq {
-            return Ok(());
-        }
-        let block = self.copier.pass_over(&has, replica.now(host.server.clock()));
-        propose_claim(&host, &replica, &block, &mut proposer.route, &mut proposer.rng).await?;
-        let name = &replica.assignment().config.name;
-        tracing::warn!("stream '{name}' continues to mirror '{}': {}", self.origin(), error.description);
-        Ok(())
+        Err(NotStored(Some(mirror_is_ahead("was created again", answer.restored_to, has.seq))))
     }
 
     /// The incarnation of the origin under which to store a response.

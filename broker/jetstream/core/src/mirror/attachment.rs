@@ -284,6 +284,7 @@ impl Attachment {
             born: self.origin.born,
             first_seq: self.origin.first_seq,
             restored_to: self.origin.restored_to,
+            began_at: self.origin.began_at,
             lineage: self.origin.lineage.clone(),
             ..FetchAnswer::default()
         }

@@ -113,14 +113,6 @@ impl Copier {
         Some(mirroring(&claim, 0).finish(now))
     }
 
-    /// Builds a block without messages that records that a mirror at `has` passes over as many sequences of another stream.
-    #[must_use]
-    pub fn pass_over(&self, has: &Origin, now: Timestamp) -> Block {
-        let (identity, born, after) = (has.label(), has.created, has.seq);
-        let claim = OriginClaim { identity, born, after, unread_to: after, ..OriginClaim::default() };
-        mirroring(&claim, 0).finish(now)
-    }
-
     /// Builds a block without messages that records a source's position under its label, and moves it back to `seq`.
     #[must_use]
     pub fn reposition(&self, position: &Origin, seq: u64, now: Timestamp) -> Block {

@@ -20,7 +20,7 @@ pub struct Puller {
     start_seq: u64,
     start_time: Option<Timestamp>,
     filters: Vec<String>,
-    /// Sources detect a recreated origin. A mirror keeps its position, as in nats-server.
+    /// Sources detect a recreated origin. A mirror keeps its position, and its receiver stops it.
     tracks_identity: bool,
     identity: String,
     /// The next sequence to fetch; 0 means the configured start.

@@ -108,7 +108,12 @@ pub fn tracking_command(
         }));
     }
     let Some(known) = known else {
+        let read = identity_of(&reader.identity);
         let from = match (has, restored_to) {
+            // Such a mirror stops, and the messages stay for the one that replaces it.
+            (0, _) if reader.mirrors && !read.is_empty() && read != identity => {
+                server::first_wanted(machine, view, &from_its_start(request), &identity)?
+            }
             (0, _) => server::first_wanted(machine, view, request, &identity)?,
             // The next command settles the restored messages that the reader already has.
             (_, 1..) => server::first_wanted(machine, view, &from_its_start(request), &identity)?,
@@ -127,17 +132,8 @@ pub fn tracking_command(
     {
         return Ok(Some(StreamCommand::DeleteConsumer { now, name, incarnation: None }));
     }
-    let floor = known.ack_state().floor().stream;
-    if stored <= floor {
-        // A mirror resumes after its last message from the previous incarnation, and never copies the new
-        // messages with those sequences.
-        let known = identity_of(&reader.identity);
-        let is_recreated = !known.is_empty() && known != identity;
-        let skips = reader.mirrors && is_recreated && has < reader.stored && floor < Seq(reader.stored);
-        let seq = Seq(reader.stored).next();
-        return Ok(skips.then_some(StreamCommand::ResetConsumer { now, name, seq }));
-    }
-    Ok(Some(settle(known, name, stored, now)))
+    let is_behind = known.ack_state().floor().stream < stored;
+    Ok(is_behind.then(|| settle(known, name, stored, now)))
 }
 
 /// The name of a reader's consumer. It gets a suffix if an earlier stream of the reader's name has moved away with the plain one.

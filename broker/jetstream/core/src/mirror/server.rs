@@ -93,12 +93,19 @@ pub(crate) fn empty_response(machine: &StreamMachine, from: u64) -> FetchAnswer 
         identity: lineage.identity,
         born: lineage.born,
         restored_to: machine.restored_to(),
+        began_at: began_at(machine),
         first_seq: machine.first_seq().0,
         last_seq,
         from,
         through: last_seq,
         ..FetchAnswer::default()
     }
+}
+
+/// The sequence at which the stream was told to begin, or 0. Unlike its first sequence, removals do not move it.
+#[must_use]
+pub fn began_at(machine: &StreamMachine) -> u64 {
+    machine.config().map_or(0, |config| config.first_seq.min(machine.first_seq().0))
 }
 
 /// [`respond_at`] the time of the stream's last command.

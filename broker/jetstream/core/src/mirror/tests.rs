@@ -944,7 +944,7 @@ fn a_readers_consumer_from_nats_server_is_restored_only_under_interest_retention
 }
 
 #[test]
-fn a_mirror_settles_nothing_of_an_origin_that_was_created_again_but_what_it_copied() {
+fn a_mirror_settles_nothing_of_an_origin_that_was_created_again() {
     let before = keeping(RetentionPolicy::WorkQueue, &["1", "2", "3"]);
     let (mut mirror, copier) = mirror(source("O"), limitless());
     mirror.catch_up(&copier, &before);
@@ -959,12 +959,14 @@ fn a_mirror_settles_nothing_of_an_origin_that_was_created_again_but_what_it_copi
     for body in ["again 3", "4"] {
         after.publish("o.a", "", body);
     }
-    mirror.catch_up(&copier, &after);
 
-    assert_eq!(mirror.bodies(), ["1", "2", "3", "4"]);
-    assert_eq!(mirror.bench.machine.source("").identity, server::identity(&after.bench.machine));
+    // The mirror has stopped, so the messages stay for the one that replaces it.
     let noted = note_mirror(&mut after, &mirror);
-    assert_eq!(noted, (owned(&["again 1", "again 2", "again 3"]), 1));
+    assert_eq!(noted, (owned(&["again 1", "again 2", "again 3", "4"]), 1));
+    let (mut next, copier) = self::mirror(source("O"), limitless());
+    next.catch_up(&copier, &after);
+    assert_eq!(next.bodies(), noted.0);
+    assert_eq!(note_mirror(&mut after, &next), (owned(&[]), 1));
 }
 
 #[test]
@@ -979,11 +981,9 @@ fn a_mirror_settles_no_messages_that_reuse_sequences_after_a_restore() {
 
     assert_eq!(note_mirror(&mut after, &mirror), (owned(&["again 3", "again 4"]), 1));
     after.publish("o.a", "", "5");
-    mirror.catch_up(&copier, &after);
 
-    assert_eq!(mirror.bodies(), ["1", "2", "3", "4", "5"]);
-    assert_eq!(mirror.bench.machine.source("").identity, server::identity(&after.bench.machine));
-    assert_eq!(note_mirror(&mut after, &mirror), (owned(&["again 3", "again 4"]), 1));
+    // The mirror has stopped, also now that the origin has passed it.
+    assert_eq!(note_mirror(&mut after, &mirror), (owned(&["again 3", "again 4", "5"]), 1));
 }
 
 #[test]

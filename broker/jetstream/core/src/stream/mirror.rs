@@ -78,7 +78,7 @@ pub struct Origin {
     /// When the origin stored the newest of those messages, in nanoseconds; 0 if that is unknown. See
     /// [`witness`](crate::mirror::witness).
     pub witness: i64,
-    /// Of a mirror: the last sequence that it has passed over in an origin that was created again, or 0. It only serves to report
+    /// Of a mirror: the last sequence that 0.7.0 has passed over in an origin that was created again, or 0. It only serves to report
     /// that, and neither a standby nor a backup gets it.
     pub unread_to: u64,
 }

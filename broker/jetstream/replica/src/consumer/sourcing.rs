@@ -1,6 +1,6 @@
 //! What an origin and a mirror or source that reads through the client protocol tell each other, beyond what nats-server does.
 
-use levee_broker_core::mirror::terms;
+use levee_broker_core::mirror::{server, terms};
 use levee_broker_core::stream::StreamMachine;
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::api::site::terms::TermReport;
@@ -23,6 +23,9 @@ const START_KEY: &str = "_levee.reader.start";
 pub struct Extent {
     /// The last sequence that it has restored from an archive, or 0.
     pub restored_to: u64,
+    /// See [`server::began_at`]. 0.7.0 does not show it.
+    #[serde(default)]
+    pub began_at: u64,
     /// Its first sequence.
     pub first_seq: u64,
     /// Its last sequence.
@@ -84,6 +87,7 @@ pub fn show_lineage(config: &mut ConsumerConfig, machine: &StreamMachine) {
     config.metadata.insert(LINEAGE_KEY.to_owned(), lineage);
     let extent = Extent {
         restored_to: machine.restored_to(),
+        began_at: server::began_at(machine),
         first_seq: machine.first_seq().0,
         last_seq: machine.last_seq().0,
     };
