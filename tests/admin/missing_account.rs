@@ -15,7 +15,8 @@ const ACCOUNTS: &str = "accounts { BILLING { users [{user: a, password: a}], jet
 
 /// A server with the stream INVOICES, and the operator's context in `ops.json`.
 async fn with_invoices(extra: &str) -> Result<Cluster> {
-    let cluster = Cluster::with(Setup { extra: format!("{extra}\nlevee {{\n}}"), ..Setup::default() }).await?;
+    let cluster =
+        Cluster::with(Setup { extra: format!("{extra}\nlevee {{\n}}"), ..Setup::default() }).await?;
     create_stream(&cluster.client(0).await?, "INVOICES", 1).await?;
     let context = json!({"url": cluster.node(0).url(), "user": "ops", "password": "pw"});
     std::fs::write(cluster.dir().join("ops.json"), context.to_string())?;

@@ -200,7 +200,8 @@ async fn only_sides_with_different_domains_create_buckets_of_one_name() -> Resul
     spread(&[&hub, &edge]).await?;
     create(&edge, bucket.clone()).await?;
     let extra = format!("leafnodes {{ {} }}", Options::remote(&hub.urls("nats://"), "").leafnodes);
-    let leaf = Cluster::with(Setup { extra, jetstream: "domain: hub".to_owned(), ..Setup::default() }).await?;
+    let leaf =
+        Cluster::with(Setup { extra, jetstream: "domain: hub".to_owned(), ..Setup::default() }).await?;
     let client = leaf.client(0).await?;
     interest_spread(&[client.clone(), hub.client().clone()]).await?;
 

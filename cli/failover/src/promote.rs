@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::api::site::{Lag, Replication, Role};
+use levee_protocol::feed::gap;
 
 use crate::copies::{has_moved, is_same_stream};
 use crate::topology::{Rank, promotion_rank};
@@ -69,10 +70,28 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Whether the other site should be read for [`Self::refuse_taken_over`]. Otherwise nothing waits for it, because it may be lost.
+    /// Whether the other site should be read for [`Self::refuse_taken_over`] and [`Self::refuse_overtaken`]. Otherwise nothing
+    /// waits for it, because it may be lost.
     #[must_use]
     pub fn needs_other_site(&self) -> bool {
-        self.here.is_connected_to(self.from) && self.streams.iter().any(|stream| stream.role == Role::Fenced)
+        let is_doubtful = |stream: &&Replication| {
+            stream.role == Role::Fenced || stream.origins.first().is_some_and(Lag::needs_rejoin)
+        };
+        self.here.is_connected_to(self.from) && self.streams.iter().any(is_doubtful)
+    }
+
+    /// Leaves out the standbys whose origin in `there` is beyond the gap that they would leave at the time `now`, as it is after the
+    /// restore of a lost stream. Its readers would skip all new messages.
+    pub fn refuse_overtaken(&mut self, there: &SiteView, now: i64) {
+        let from = self.from;
+        self.refuse(|stream| {
+            let other = there.streams.get(&stream.stream).filter(|other| is_same_stream(stream, other))?;
+            let end = gap::next_end(stream.lineage.as_ref()?, stream.last_seq, now);
+            (other.role == Role::Origin && other.last_seq > end).then(|| format!(
+                "{from} has restored it and uses later sequences, so its readers would skip new messages; run `levee site rejoin`, \
+                 which can republish what only this site has, or pass --no-gap and restart the clients"
+            ))
+        });
     }
 
     /// Leaves out the fenced streams whose copy in `there` accepts writes. Promoting one would fence that copy and displace its
@@ -147,6 +166,23 @@ pub fn follows(stream: &Replication, from: &str) -> bool {
 mod tests {
     use super::*;
     use crate::copies::stream;
+
+    #[test]
+    fn a_standby_is_not_promoted_below_its_restored_origin_until_its_gap_passes_that() {
+        const DAY: i64 = 86_400_000_000_000;
+        let standby = stream(Role::Standby, "east", 1, "a");
+        let last_seq = gap::next_end_of_lost(standby.lineage.as_ref().unwrap(), 0, DAY);
+        let there = SiteView::of("east", [Replication { last_seq, ..stream(Role::Origin, "", 1, "a") }]);
+        let here = SiteView::of("west", [standby]);
+
+        let promoted = [2 * DAY, 30 * DAY].map(|now| {
+            let mut plan = Plan::new(&here, "east", Selection::All, Included::default());
+            plan.refuse_overtaken(&there, now);
+            plan.streams.len()
+        });
+
+        assert_eq!(promoted, [0, 1]);
+    }
 
     #[test]
     fn a_refused_partition_holds_back_its_stream_and_no_other() {

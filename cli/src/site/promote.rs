@@ -16,6 +16,7 @@ use levee_failover::topology::Rank;
 use levee_protocol::api::call;
 use levee_protocol::api::site::{ConflictKind, PromoteRequest, Promoted, Replication, Role, SetAside};
 use levee_protocol::graph::waves;
+use levee_runtime::clock::Clock;
 
 use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
@@ -226,6 +227,9 @@ impl Promote {
         if selected.needs_other_site() {
             let refusal = match here.of_remote(from).await {
                 Ok(there) => {
+                    if !self.no_gap {
+                        selected.refuse_overtaken(&there, Clock::system().now().0);
+                    }
                     let count = selected.streams.len();
                     selected.refuse_taken_over(&there);
                     // The clients would follow the other fenced streams, away from those that have moved.

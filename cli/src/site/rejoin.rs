@@ -94,8 +94,9 @@ impl Rejoin {
         report.note(here.account(), warnings.iter().cloned());
 
         let zero_loss = zero_loss::ended(here, &there, &names);
-        let zero_loss_plan = listed(zero_loss.iter().copied())
-            .map(|names| format!("Zero-loss mode will be on again for {names}, once this site has caught up."));
+        let zero_loss_plan = listed(zero_loss.iter().copied()).map(|names| {
+            format!("Zero-loss mode will be on again for {names}, once this site has caught up.")
+        });
         report.note(here.account(), zero_loss_plan.clone().filter(|_| options.dry_run));
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {

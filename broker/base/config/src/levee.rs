@@ -139,7 +139,8 @@ impl Levee {
             );
         }
         let accounts = Accounts::of(config);
-        let has_streams = |name: &&String| accounts.with_streams().any(|(known, _)| known.as_str() == name.as_str());
+        let has_streams =
+            |name: &&String| accounts.with_streams().any(|(known, _)| known.as_str() == name.as_str());
         if let Some(name) = self.removed_accounts.iter().find(has_streams) {
             return Err(format!(
                 "account {name} has JetStream, but is in levee.removed_accounts. Take it off that list, and it gets the streams \

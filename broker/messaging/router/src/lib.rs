@@ -31,8 +31,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub(crate) mod batch;
-pub(crate) mod changes;
 pub mod buckets;
+pub(crate) mod changes;
 pub mod closing;
 pub mod crossing;
 pub mod encoding;

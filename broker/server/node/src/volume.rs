@@ -18,7 +18,11 @@ pub(super) struct Volumes(PathBuf);
 impl Volumes {
     pub(super) fn of_process() -> Self {
         let default = || JetStream::default().data_dir().with_file_name("volumes");
-        Self(std::env::var_os(RECORDS_VARIABLE).filter(|dir| !dir.is_empty()).map_or_else(default, PathBuf::from))
+        Self(
+            std::env::var_os(RECORDS_VARIABLE)
+                .filter(|dir| !dir.is_empty())
+                .map_or_else(default, PathBuf::from),
+        )
     }
 
     /// Records the mount point of an open store. A server also runs where it cannot write that, as in a read-only container.
@@ -66,6 +70,7 @@ fn is_mount_point(dir: &Path) -> bool {
 /// The absolute path without links. It need not exist.
 fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let found = path.ancestors().find_map(|dir| Some(dir.canonicalize().ok()?.join(path.strip_prefix(dir).ok()?)));
+    let found =
+        path.ancestors().find_map(|dir| Some(dir.canonicalize().ok()?.join(path.strip_prefix(dir).ok()?)));
     found.unwrap_or(path)
 }

@@ -34,7 +34,8 @@ pub fn check_accounts(jetstream: &JetStream, old: Option<&Config>, new: &Config)
     let (before, after) = (old.map(accounted_for), accounted_for(new));
     // A running server may lack an account that only its peers have got yet.
     let is_orphaned = |account: &AccountName| {
-        !after.contains(account.as_str()) && before.as_ref().is_none_or(|names| names.contains(account.as_str()))
+        !after.contains(account.as_str())
+            && before.as_ref().is_none_or(|names| names.contains(account.as_str()))
     };
     let lines: Vec<String> = streams_of(jetstream, is_orphaned)
         .map(|(account, streams)| {

@@ -21,12 +21,16 @@ pub(crate) fn check_new_bucket(
         Namesake::InCluster(_) => "use that one through its domain",
         Namesake::BehindLeafLink => "give each side a `jetstream.domain` of its own",
     };
-    Err(ApiError::stream_invalid_config(format_args!("{}: {remedy}, or choose another name", cause(&namesake))))
+    Err(ApiError::stream_invalid_config(format_args!(
+        "{}: {remedy}, or choose another name",
+        cause(&namesake)
+    )))
 }
 
 /// Both may have been created at once, while the link was down, or by a restore.
 pub(super) fn problem(jetstream: &JetStream, stream: &StreamAssignment) -> Option<Problem> {
-    let namesake = namesake(jetstream, &stream.account, &stream.config).filter(|_| stream.fenced_by.is_none())?;
+    let namesake =
+        namesake(jetstream, &stream.account, &stream.config).filter(|_| stream.fenced_by.is_none())?;
     let cause = cause(&namesake);
     let remote_cluster = match namesake {
         Namesake::InCluster(name) => Some(name),

@@ -17,8 +17,8 @@ use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::machines::{self, Connectivity};
 use super::{
-    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, buckets, clients, fsync, memory, partitions, replica_failure,
-    server_failure, sites, tier,
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, buckets, clients, fsync, memory, partitions,
+    replica_failure, server_failure, sites, tier,
 };
 use crate::JetStream;
 

@@ -85,7 +85,9 @@ pub(super) fn taking_over(
     let mut config = promoted_config(standby, origin, sync_site);
     // The former origin may lose its disks, so this stream remembers the mode too.
     config.metadata.remove(SUSPENDED_SYNC_SITE_KEY);
-    if let Some(site) = origin.sync_site().or_else(|| origin.suspended_sync_site()).filter(|_| sync_site.is_none()) {
+    if let Some(site) =
+        origin.sync_site().or_else(|| origin.suspended_sync_site()).filter(|_| sync_site.is_none())
+    {
         let site = if request.from == IMPORT_SITE { site } else { request.from.as_str() };
         config.metadata.insert(SUSPENDED_SYNC_SITE_KEY.to_owned(), site.to_owned());
     }
