@@ -84,6 +84,21 @@ async def test_events_keep_their_order_wherever_the_bus_finds_their_key(
     assert sum("Nats-Expected-Last-Msg-Id" not in message.headers for message in chain(*stored)) < 100
 
 
+async def test_a_bus_masks_and_drops_records_and_holds_one_that_it_cannot_mask(
+    postgres, streams, connect, nodes
+):
+    bus = {"subject": "in.{type}", "transform": "select(.data.n != 1) | del(.data.card)"}
+    await nodes[0].create("/v1/buses/b", bus)
+    table = postgres.outbox()
+    rows = [json.dumps({"n": n, "card": 4111}) for n in range(3)] + ["4111"]
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES " + ", ".join(f"('{row}')" for row in rows))
+
+    instance = connect(postgres_outbox={"url": postgres.url, "table": table}, subject="in.a")
+
+    await instance.reaches("failing", "its transform failed")
+    assert [json.loads(one.data) for one in await streams.read(2, "BUS_b")] == [{"n": 0}, {"n": 2}]
+
+
 async def read_partitions(streams, partitions, total):
     async def has_all():
         return await streams.count() >= total

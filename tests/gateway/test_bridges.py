@@ -171,15 +171,13 @@ async def test_a_bus_below_a_topic_has_its_records(node, sink):
         assert await take(response, 1) == [(1, event("paid"))]
 
 
-async def test_schemas_check_the_records_on_the_subject_of_a_topic_only_with_bindings(node):
+async def test_schemas_check_the_records_on_the_subject_of_a_topic(node):
     produce(node, 1, [])
     bus = {"stream": "payments", "subject": "kafka.payments.{type}", "schema_mode": "strict"}
     writer, records = matrix.Writer(node.kafka, "payments", "kafka"), [(None, None, {}, "x")]
 
     await node.create("/v1/buses/orders", bus)
-    writer.write(records)
 
-    await node.request("PUT", "/v1/buses/orders", bus | {"bindings": True}, expect=200)
     with pytest.raises(AssertionError, match="INVALID_RECORD"):
         writer.write(records)
 

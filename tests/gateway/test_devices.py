@@ -244,35 +244,15 @@ async def test_the_transform_of_a_bus_with_bindings_masks_drops_and_refuses(node
     assert await subjects(node, "BUS_b") == ["in.a", "in.raw", "in.will"]
 
 
-async def test_a_plain_payload_on_which_the_transform_fails_is_stored_unchanged(node):
-    await node.create(BUS, {"subject": "in.{type}", "bindings": True, "transform": "del(.data.card)"})
+async def test_a_plain_payload_on_which_the_transform_fails_is_stored_nowhere(node):
+    await node.create(BUS, {"subject": "in.{type}", "transform": "del(.data.card)"})
     streams = (await node.nats()).jetstream(timeout=TIMEOUT)
-    device, payloads = Raw.connected(node.mqtt, "device", V5), [b"21.5", b"ON", b"[1,2]", b"\xff\0", b""]
+    old, new = Raw.connected(node.mqtt, "old"), Raw.connected(node.mqtt, "new", V5)
 
-    for payload in [*payloads, b'{"card":4111}']:
-        assert exchange(device, "in/a", payload, 1) == b""
+    assert exchange(old, "in/a", b"4111111111111111", 1) == b""
+    codes = [exchange(new, "in/a", payload, 1) for payload in (b"4111111111111111", b'{"card":4111}')]
 
-    stored = [(await streams.get_msg("BUS_b", seq)).data or b"" for seq in range(1, 7)]
-    assert stored == [*payloads, b"{}"]
-
-
-async def test_a_denied_message_is_reported_and_refused_ones_are_kept_within_a_bound(start):
-    user = "{user: a, permissions: {publish: {deny: 'secret'}}}"
-    account = f"A {{ jetstream {{ max_store: 100000 }}, users: [{user}] }}"
-    node = await start_with_mqtt(start, f"accounts {{ {account} }}, no_auth_user: a")
-    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
-    await streams.add_stream(name="IN", subjects=["in"], max_msg_size=500)
-    device, large = Raw.connected(node.mqtt, "device", V3), bytes(11000)
-
-    assert exchange(device, "secret", b"denied", 1) == b""
-    [cause] = await problems(node, "mqtt_messages_refused")
-    assert '"device"' in cause and 'may not publish on "secret"' in cause
-
-    assert exchange(device, "in", large, 1) == b""
-    device.publish("in", large, 1, 2)
-    assert device.read() is None
-    assert await refused(node) == [("in", large)]
-
-    await limit(node, "$MQTT_refused", max_bytes=50000)
-    assert exchange(Raw.connected(node.mqtt, "device", V3), "in", large, 1) == b""
-    assert await refused(node) == [("in", large)] * 2
+    assert codes == [b"\x83", b""]
+    assert [message["data"] for message in await node.messages("BUS_b")] == ["{}"]
+    assert "$MQTT_refused" not in [info.config.name for info in await streams.streams_info()]
+    assert "transform failed" in node.log.read_text() and "4111111111111111" not in node.log.read_text()

@@ -53,14 +53,14 @@ pub(crate) async fn store(
                 return Ok(());
             }
             (Outcome::Duplicate, _) => return Ok(()),
-            (Outcome::TooLarge(_), Extent::WholeWithRow) => extent = Extent::Whole,
-            (Outcome::TooLarge(_), Extent::Whole) => extent = Extent::HeadersAndExcerpt,
-            (Outcome::TooLarge(_), Extent::HeadersAndExcerpt) => extent = Extent::IdOnly,
+            (Outcome::Rejected(_), Extent::WholeWithRow) => extent = Extent::Whole,
+            (Outcome::Rejected(_), Extent::Whole) => extent = Extent::HeadersAndExcerpt,
+            (Outcome::Rejected(_), Extent::HeadersAndExcerpt) => extent = Extent::IdOnly,
             (Outcome::Failed(_), _) if may_create_stream => {
                 may_create_stream = false;
                 create_default_stream(cx).await?;
             }
-            (Outcome::Failed(error) | Outcome::TooLarge(error), _) => {
+            (Outcome::Failed(error) | Outcome::Rejected(error), _) => {
                 cx.status
                     .fail(&anyhow!("publish dead letter {} ({reason}) to {subject}: {error}", message.id));
                 sleep(backoff.next_jittered()).await;
@@ -101,7 +101,7 @@ fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (
 async fn publish(cx: &Context<'_>, subject: &str, id: &str, (headers, payload): (Headers, Bytes)) -> Outcome {
     let header = headers.for_publish(id, None);
     if header.len() + payload.len() > cx.client.nats().max_payload() {
-        return Outcome::TooLarge("it exceeds max_payload".to_owned());
+        return Outcome::Rejected("it exceeds max_payload".to_owned());
     }
     Outcome::of(cx.client.with_timeout(ACK_TIMEOUT).publish(subject.to_owned(), header, payload).await)
 }

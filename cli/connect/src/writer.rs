@@ -17,7 +17,6 @@ use futures::StreamExt as _;
 use levee_client::{Error, header_map, pub_ack};
 use levee_protocol::api::call::PubAckResponse;
 use levee_protocol::api::code;
-use levee_protocol::ids::Seq;
 use levee_runtime::backoff::Backoff;
 use tokio::time::{sleep, timeout};
 
@@ -36,8 +35,9 @@ const FIRST_CHAIN_LEN: usize = 64;
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The JetStream errors for a message, and for its headers, that are too large.
-const TOO_LARGE: [u16; 2] = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM];
+/// The JetStream errors for a message, or its headers, that are too large, and for a violated schema. A record that a transform
+/// should have masked is not among them, because its dead letter would store it as it is.
+const REJECTIONS: [u16; 3] = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM, code::BUS_REFUSED];
 
 /// Messages that are stored in order: those of one partition of the source, and for one partition of a partitioned stream.
 type Lane = VecDeque<Message>;
@@ -181,7 +181,7 @@ impl<'a> Writer<'a> {
             }
             // Only a head is rejected for its own sake. Any other message is the head of the next chain.
             match (chain.into_iter().next(), lane.front_mut()) {
-                (Some(Outcome::TooLarge(reason)), Some(head)) => head.defect = Some(reason),
+                (Some(Outcome::Rejected(reason)), Some(head)) => head.defect = Some(reason),
                 (Some(Outcome::Failed(reason)), Some(head)) => {
                     let subject = head.subject.as_deref().unwrap_or_default();
                     failure = Some(anyhow!("publish to {subject}: {reason}"));
@@ -267,10 +267,11 @@ impl<'a> Writer<'a> {
 /// The response to a publish.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Outcome {
+    /// Or dropped by the transform of a bus.
     Stored,
     Duplicate,
     /// The stream will never accept this message.
-    TooLarge(String),
+    Rejected(String),
     /// A retry may succeed, possibly after an operator's action.
     Failed(String),
 }
@@ -278,13 +279,11 @@ pub(crate) enum Outcome {
 impl Outcome {
     pub(crate) fn of(response: Result<PubAckResponse<'_>, Error>) -> Self {
         match response {
-            Err(Error::Api(error)) if TOO_LARGE.contains(&error.err_code) => {
-                Self::TooLarge(error.description)
+            Err(Error::Api(error)) if REJECTIONS.contains(&error.err_code) => {
+                Self::Rejected(error.description)
             }
-            Err(Error::Api(error)) => Self::Failed(error.description),
-            Err(Error::Malformed(_)) | Ok(PubAckResponse { seq: Seq(0), .. }) => {
-                Self::Failed("the response is not a PubAck".to_owned())
-            }
+            Err(Error::Api(error)) => Self::Failed(error.reportable().to_owned()),
+            Err(Error::Malformed(_)) => Self::Failed("the response is not a PubAck".to_owned()),
             Err(error) => Self::Failed(error.to_string()),
             Ok(PubAckResponse { duplicate: true, .. }) => Self::Duplicate,
             Ok(_) => Self::Stored,

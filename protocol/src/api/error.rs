@@ -46,6 +46,17 @@ impl ApiError {
             )
     }
 
+    /// The description for logs and reports. It lacks the detail that may quote a message which a transform has not masked.
+    #[must_use]
+    pub fn reportable(&self) -> &str {
+        // A caller may have put its own words and a colon before the bus's.
+        let cause = self.description.find(", because ").unwrap_or(0);
+        match self.description[cause..].find(": ") {
+            Some(end) if self.err_code == code::BUS_REFUSED_UNMASKED => &self.description[..cause + end],
+            _ => &self.description,
+        }
+    }
+
     /// The other site had no responder for a request.
     #[must_use]
     pub fn remote_endpoint_missing(site: impl Display) -> Self {
@@ -367,6 +378,8 @@ api_errors! {
     60122 400 transactions_refused(reason) "the stream takes no transactions: {reason}" => TRANSACTIONS_REFUSED;
     60123 400 transaction_limit(limit) "the stream's open transactions would exceed {limit}" => TRANSACTION_LIMIT;
     60124 409 transactions_open(what) "{what} must wait until the stream has no open transaction" => TRANSACTIONS_OPEN;
+    60140 400 bus_refused(bus, cause, detail) "the bus {bus} refuses the message, because {cause}: {detail}" => BUS_REFUSED;
+    60141 400 bus_refused_unmasked(bus, cause, detail) "the bus {bus} refuses the message, because {cause}: {detail}" => BUS_REFUSED_UNMASKED;
 }
 
 #[cfg(test)]
@@ -376,7 +389,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 266);
+        assert_eq!(ERRORS.len(), 268);
     }
 
     #[test]

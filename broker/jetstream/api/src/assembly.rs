@@ -31,7 +31,7 @@ use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
 use crate::options::OptionLocks;
-use crate::subsystem::batch_check::BatchCheck;
+use crate::subsystem::bus_intake::BusIntake;
 use crate::subsystem::endpoints::FrontendEndpoints;
 
 impl JetStream {
@@ -75,7 +75,7 @@ impl JetStream {
                 finalizer: crate::upgrade::automatic::Finalizer::default(),
                 api_stats: ApiStats::default(),
                 frontend_endpoints: FrontendEndpoints::default(),
-                batch_check: BatchCheck::default(),
+                bus_intake: BusIntake::default(),
             }
         });
         backup::register_duty(&jetstream.backups);

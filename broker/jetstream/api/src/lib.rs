@@ -35,4 +35,4 @@ mod waiting_readers;
 
 pub use self::api_stats::ApiCalls;
 pub use self::subsystem::JetStream;
-pub use self::subsystem::batch_check::{BatchCheck, BatchRules, Verdict};
+pub use self::subsystem::bus_intake::{BusIntake, SinkWrapper};

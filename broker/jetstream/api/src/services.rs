@@ -90,7 +90,7 @@ impl Services for StreamServices {
         };
         let mut resolved = self.jetstream.host.forwarder().resolve(group);
         if let Some(stream) = self.jetstream.server.directory().stream_of_buses(group) {
-            self.jetstream.batch_check.wrap(account, &stream, &mut resolved.sinks);
+            self.jetstream.bus_intake.wrap(account, &stream, &mut resolved.sinks);
         }
         resolved
     }

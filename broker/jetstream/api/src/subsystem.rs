@@ -1,6 +1,6 @@
 //! The whole of JetStream on one node. Only the layers above this module see it: the API, reports and the assembly.
 
-pub(crate) mod batch_check;
+pub(crate) mod bus_intake;
 pub mod context;
 pub(crate) mod endpoints;
 
@@ -18,7 +18,7 @@ use levee_upkeep::rebuild::Rebuilds;
 use levee_upkeep::recovery::Recovery;
 use levee_upkeep::scrub::Scrubber;
 
-use self::batch_check::BatchCheck;
+use self::bus_intake::BusIntake;
 use self::endpoints::FrontendEndpoints;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
@@ -54,8 +54,8 @@ pub struct JetStream {
     pub api_stats: ApiStats,
     /// The endpoints that frontends serve.
     pub frontend_endpoints: FrontendEndpoints,
-    /// What frontends ask before they append a batch to a log.
-    pub batch_check: BatchCheck,
+    /// What a frontend does with the publishes for a stream of buses.
+    pub bus_intake: BusIntake,
     /// Forwarded requests that may block on their stream.
     pub(crate) lanes: Lanes,
     /// The order of the requests that write one configuration.

@@ -17,7 +17,7 @@ use crate::meta::{MetaMachine, Resource};
 pub const RECEIPTS: &str = "receipts";
 /// The document of a copy starts with this instead of its opening brace. A change through the event gateway drops the member.
 const COPY_PREFIX: &str = r#"{"copy":true,"#;
-const BUSES: &str = "buses";
+pub(crate) const BUSES: &str = "buses";
 const HOOKS: &str = "hooks";
 
 /// The resources of an account in one site.
@@ -361,7 +361,7 @@ fn bus_of(path: &[String], body: &str) -> Option<String> {
 }
 
 /// A hook outlives its bus, and then belongs to the stream that such a bus would create.
-fn stream_of_bus(bus: &str, body: Option<&str>) -> String {
+pub(crate) fn stream_of_bus(bus: &str, body: Option<&str>) -> String {
     body.and_then(|body| Spec::of(body).stream).unwrap_or_else(|| format!("BUS_{bus}"))
 }
 

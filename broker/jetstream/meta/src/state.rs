@@ -8,7 +8,7 @@ pub mod testing;
 
 use std::sync::{Arc, OnceLock};
 
-use levee_broker_core::meta::{MetaMachine, MetaReply, Touched};
+use levee_broker_core::meta::{MetaMachine, MetaReply, RuledStreams, Touched};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Group, ProposeError};
@@ -26,6 +26,8 @@ pub struct Meta {
     machine: RwLock<MetaMachine>,
     /// While the replica is being rebuilt, the copy that it applies to instead of `machine`.
     staged: Mutex<Option<MetaMachine>>,
+    /// That of `machine`. The message path reads it, and must not wait for a command that is being applied.
+    ruled: RwLock<Arc<RuledStreams>>,
     storage: Arc<Storage>,
     /// Counts changes of the machine.
     changed: watch::Sender<u64>,
@@ -49,6 +51,7 @@ impl Meta {
         };
         Ok(Arc::new(Self {
             group: OnceLock::new(),
+            ruled: RwLock::new(Arc::clone(machine.ruled_streams())),
             machine: RwLock::new(machine),
             staged: Mutex::new(None),
             storage: Arc::clone(storage),
@@ -77,7 +80,7 @@ impl Meta {
     pub fn attach(&self, group: Group) {
         let mut staged = self.staged.lock();
         if let Some(rebuilt) = staged.take() {
-            *self.machine.write() = rebuilt;
+            self.write_current(|machine| *machine = rebuilt);
         }
         drop(staged);
         let mut slot = &self.group;
@@ -98,8 +101,22 @@ impl Meta {
     fn write<T>(&self, change: impl FnOnce(&mut MetaMachine) -> T) -> T {
         match &mut *self.staged.lock() {
             Some(staged) => change(staged),
-            None => change(&mut self.machine.write()),
+            None => self.write_current(change),
         }
+    }
+
+    fn write_current<T>(&self, change: impl FnOnce(&mut MetaMachine) -> T) -> T {
+        let mut machine = self.machine.write();
+        let result = change(&mut machine);
+        if !Arc::ptr_eq(&self.ruled.read(), machine.ruled_streams()) {
+            *self.ruled.write() = Arc::clone(machine.ruled_streams());
+        }
+        result
+    }
+
+    /// Reads which streams have the rules of a bus, without waiting for the state.
+    pub fn ruled_streams<T>(&self, look: impl FnOnce(&RuledStreams) -> T) -> T {
+        look(&self.ruled.read())
     }
 
     /// Reads the state.

@@ -81,6 +81,8 @@ pub enum Call {
     Resources = 80,
     /// The state of a trigger, from the event gateway of its stream's leader.
     TriggerStatus = 81,
+    /// Answered when the peer applies the current rules of all buses. Builds with feature level 8 answer it.
+    BusRules = 84,
     /// Account JWTs that the caller has accepted.
     PushAccounts = 140,
     /// The account JWTs of which the peer has a later version than the caller.
@@ -134,7 +136,7 @@ mod tests {
             Health 32, LevelApplied 33, LinkStatus 40, DrainRepublish 46, FeedTunnel 47, OfferLeaders 50,
             Capacity 51, LostMessages 60, SkipLost 61, Scrub 65, Digest 66, RebuildOutlier 67, TierReport 68,
             OfflineReason 70, RecoverySurvey 75, RecoveryFence 76, RecoveryForce 77, RecoveryRemove 78,
-            Resources 80, TriggerStatus 81, HasConsumer 88, Echo 90, LastContact 97, PushAccounts 140,
+            Resources 80, TriggerStatus 81, BusRules 84, HasConsumer 88, Echo 90, LastContact 97, PushAccounts 140,
             PullAccounts 141, ConsoleReport 160, LogPositions 170, ConsumerGroup 172,
             LogAddresses 173, TransactionCoordinator 175, EndTransaction 176, BrokerState 177, GroupRequest 178,
             ConsumerParts 180, Pins 185, PassPulls 186, WaitingReaders 187, AutoFinalize 188, Clients 195, Configuration 211,

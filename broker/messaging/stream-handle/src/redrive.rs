@@ -38,6 +38,9 @@ const INVALID_RESET: u16 = 10204;
 /// In a trigger's dead letter whose original can be returned: the original's time, a space, and the mark of its last return or 0.
 pub const RETURN: &str = "Levee-Dead-Return";
 
+/// The start of the message id of a dead letter that is published again.
+pub const ID_PREFIX: &str = "levee.redrive.";
+
 /// The reason to skip a dead letter that only [`Destination::Subject`] can send back.
 pub const ORIGINAL_IS_GONE: &str =
     "its original is no longer stored, so it can only be published again for all consumers";

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use levee_events::Event;
-use levee_events::codec::stored::Message;
+use levee_events::codec::stored::{self, Message};
 use levee_events::resource::Bus;
 use levee_protocol::subject;
 
@@ -28,6 +28,14 @@ impl LiveBus {
         }
     }
 
+    /// The event that a publisher has sent, for the rules. They know the forms of all protocols, also without `bindings`.
+    pub(crate) fn sent_event(&self, message: &Message<'_>) -> Option<Event> {
+        let plain = (!self.rules.spec.bindings).then(|| stored::decode(message.header, message.payload));
+        plain
+            .flatten()
+            .or_else(|| message.decode_by_bindings().map(|_| message.to_event_by_bindings(None, None)))
+    }
+
     /// The subject that filters see. A Kafka record that names none gets the one that HTTP would have given its event.
     pub(crate) fn filtered_subject<'a>(&self, event: &Event, stored: &'a str) -> Cow<'a, str> {
         let is_default = |filter: &String| {
@@ -41,11 +49,9 @@ impl LiveBus {
         }
     }
 
-    /// The stream may have other subjects than those of the bus. Schemas cover a topic's own subject only with `bindings`, because
-    /// release 0.5.0 has accepted any record there.
-    pub(crate) fn checks_subject(&self, stored: &[u8]) -> bool {
-        let checked = if self.rules.spec.bindings { &self.subjects[..] } else { &self.subjects[..1] };
-        checked.iter().any(|filter| subject::matches(filter.as_bytes(), stored))
+    /// The stream may have other subjects than those of the bus.
+    pub(crate) fn has_subject(&self, stored: &[u8]) -> bool {
+        self.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), stored))
     }
 
     /// The subjects that a user gets who may read those of the template. That permission may not cover a topic's own subject.

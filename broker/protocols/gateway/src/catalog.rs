@@ -17,10 +17,13 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::sync::OnceCell;
 use tokio::sync::Semaphore;
 
 use crate::access::TIMEOUT;
 use crate::gateway::Gateway;
+use crate::ingest::seal::Sealer;
+use crate::keys::Key;
 use crate::metrics::BusMetrics;
 use crate::problem::Problem;
 use crate::programs::{Failure, Pool, Program};
@@ -53,6 +56,9 @@ pub(crate) struct Document {
     /// It is a bus whose `attempts` were written apart from its other settings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_separate_attempts: bool,
+    /// The key of a bus's [seals](crate::ingest::seal). Here it follows the bus into other sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) seal_key: Option<Key>,
     /// It was copied from another site, and has not been changed here since.
     #[serde(default, skip_serializing)]
     pub(crate) copy: bool,
@@ -94,6 +100,8 @@ pub(crate) struct LiveBus {
     pub(crate) subjects: Vec<String>,
     pub(crate) buckets: Buckets,
     pub(crate) recorder: Recorder,
+    /// See [`Sealer::of`].
+    pub(crate) sealer: OnceCell<Sealer>,
     pub(crate) metrics: BusMetrics,
     /// After a leader change, thousands of triggers would otherwise ask at once, time out, and ask again.
     pub(crate) trigger_checks: Semaphore,
@@ -331,6 +339,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
         buckets,
         metrics,
         recorder: Recorder::default(),
+        sealer: OnceCell::new(),
         trigger_checks: Semaphore::new(TRIGGER_CHECKS_MAX),
         unconfirmed_at: AtomicU64::new(0),
         warned_at: AtomicU64::new(0),

@@ -16,7 +16,7 @@ use crate::access::Access;
 use crate::block::{AwsCredentials, GatewayBlock};
 use crate::catalog::Catalog;
 use crate::filters::FilterThreads;
-use crate::ingest::batches::BusSchemas;
+use crate::ingest::rules::BusRules;
 use crate::read::Tails;
 use crate::shares::Shares;
 use crate::trigger::Triggers;
@@ -58,7 +58,7 @@ impl Gateway {
     ) -> Arc<Self> {
         let settings = Settings::new(config, own_addresses, &sessions, Stop::new());
         let catalog = Arc::new(Catalog::new(sessions.limits().max_payload));
-        BusSchemas::install(&jetstream, &catalog);
+        BusRules::install(&jetstream, &catalog);
         let shares = Shares::new(config, &settings.options, &sessions);
         Arc::new(Self {
             sessions,

@@ -13,7 +13,8 @@
 //! | `bus_directory` | what other protocols' publishers need to know of buses |
 //! | `bus_events` | from a stored message to an event |
 //! | `owned_streams` | which streams a bus created |
-//! | `ingest` | from a request to a stored event |
+//! | `ingest` | from a request to a stored event, and the rules of a bus for all protocols |
+//! | `keys` | the secret keys of an account |
 //! | `schedule` | events on a timer |
 //! | `read` | Server-Sent Events, WebSocket and pages |
 //! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
@@ -34,6 +35,7 @@ mod filters;
 mod gateway;
 mod health;
 mod ingest;
+mod keys;
 mod manage;
 mod metrics;
 mod owned_streams;

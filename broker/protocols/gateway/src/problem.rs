@@ -161,6 +161,7 @@ impl From<ApiError> for Problem {
             | code::ATOMIC_INCOMPLETE
             | code::ATOMIC_TOO_MANY_INFLIGHT
             | code::MSG_ID_IN_PROCESS => StatusCode::SERVICE_UNAVAILABLE,
+            code::BUS_REFUSED | code::BUS_REFUSED_UNMASKED => StatusCode::UNPROCESSABLE_ENTITY,
             code::STREAM_SEALED | code::STREAM_SUBJECT_OVERLAP => StatusCode::CONFLICT,
             // JetStream reports an invalid configuration as 500.
             code::STREAM_INVALID_CONFIG | code::CONSUMER_CREATE_FAILED | code::REPLICAS_NOT_SUPPORTED => {

@@ -11,7 +11,7 @@ use levee_runtime::tasks;
 
 use crate::block::{self, GatewayBlock};
 use crate::catalog::Catalog;
-use crate::ingest::batches::BusSchemas;
+use crate::ingest::rules::BusRules;
 
 /// The event gateway, for a program's list of protocols.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,11 +30,12 @@ impl Protocol for EventGateway {
         crate::frontend(parts)
     }
 
-    /// Schemas also hold on a server without the gateway's port. One that has it replaces this catalog with its own.
+    /// The rules of buses also hold on a server without the gateway's port. One that has it replaces this catalog with its own.
     fn attach(&self, jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
         let catalog = Arc::new(Catalog::new(Config::default().max_payload as usize));
-        tasks.spawn("idle schema workers", Arc::clone(&catalog.workers).prune());
-        BusSchemas::install(jetstream, &catalog);
+        tasks.spawn("idle rule workers", Arc::clone(&catalog.workers).prune());
+        BusRules::install(jetstream, &catalog);
+        crate::manage::confirm::register_rpc(jetstream);
         crate::trigger::devices::register_rpc(jetstream);
         tasks.spawn("directory of buses", crate::bus_directory::follow(Arc::clone(jetstream)));
     }

@@ -11,6 +11,8 @@ pub(crate) struct Refusal {
     /// The reason code of its PUBACK or PUBREC. MQTT 3.1.1 has none.
     pub(crate) code: u8,
     pub(crate) cause: String,
+    /// A transform should have masked the message, so no copy of it may be kept.
+    pub(crate) is_unmasked: bool,
 }
 
 impl Refusal {
@@ -26,11 +28,16 @@ impl Refusal {
             }
             _ => return None,
         };
-        Some(Self { code, cause: error.description.clone() })
+        let is_unmasked = error.err_code == code::BUS_REFUSED_UNMASKED;
+        Some(Self { code, cause: error.reportable().to_owned(), is_unmasked })
     }
 
     pub(crate) fn over_max_payload(bytes: usize, max: usize) -> Self {
-        Self { code: reason::QUOTA_EXCEEDED, cause: format!("{bytes} bytes exceed the max_payload of {max}") }
+        Self {
+            code: reason::QUOTA_EXCEEDED,
+            cause: format!("{bytes} bytes exceed the max_payload of {max}"),
+            is_unmasked: false,
+        }
     }
 }
 

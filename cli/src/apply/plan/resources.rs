@@ -38,6 +38,10 @@ impl Plan<'_> {
         self.status = status.unwrap_or_default();
         let spec = &match (target, &before) {
             (Target::Bus(name), Some(before)) => self.merged_bus(name, before, spec).await?,
+            // As the server does, an entry without settings leaves the type alone.
+            (Target::Type { .. }, Some(before)) if spec.as_object().is_some_and(Map::is_empty) => {
+                before.clone()
+            }
             _ => spec.clone(),
         };
         secrets::restore(&mut spec.clone(), before.as_ref()).map_err(|mut error| {

@@ -2,6 +2,7 @@
 //!
 //! While the origin has more, the next messages are fetched while the previous ones are being stored.
 
+mod content;
 mod progress;
 mod terms;
 
@@ -22,6 +23,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
+use levee_replica::stream::content::{Checked, Rules};
 use levee_replica::stream::ingest::{Ingest, with_republish_timeout};
 use levee_replica::stream::write::{Admitted, Cost, Writer};
 use levee_replica::stream::{Replica, StreamHost};
@@ -30,6 +32,7 @@ use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 
+use self::content::Passed;
 use self::progress::Progress;
 use self::terms::TermCheck;
 use crate::mirror::backpressure::Backpressure;
@@ -550,6 +553,11 @@ impl Receiver {
             seqs: &answer.seqs,
             through: answer.through,
         };
+        let passed = match Rules::of(&host, &replica) {
+            Some(rules) => Some(Passed::of(&rules, &replica, &self.copier, &copied).await),
+            None => None,
+        };
+        let copied = passed.as_ref().map_or(copied, |passed| passed.replace(copied));
         let counts = replica.read(|machine, _| machine.composition().is_some_and(|all| all.counts));
         let _turn = if counts { Some(self.counter_lock.lock().await) } else { None };
         let mut attempts = 0;
@@ -563,7 +571,7 @@ impl Receiver {
             }
             let (ingest, cost) = (ingest_of(&replica)?, Cost::Bytes(block.as_bytes().len()));
             let admitted = Writer::Leader(&ingest)
-                .admit(&host, &replica, cost)
+                .admit_checked(&host, &replica, cost, passed.as_ref().map(|passed| passed.checked))
                 .map_err(|error| NotStored(Some(error)))?;
             let now = replica.now(host.server.clock());
             let next = replica.read(|machine, view| {
@@ -598,7 +606,10 @@ impl Receiver {
                     }
                     Err(not_stored) => return Err(not_stored),
                 },
-                Ok(Ok(None)) => return Ok(()),
+                Ok(Ok(None)) => {
+                    let refusal = passed.as_ref().and_then(|passed| passed.refusal.clone());
+                    return refusal.map_or(Ok(()), |error| Err(NotStored(Some(error))));
+                }
                 Ok(Err(error)) => return Err(NotStored(Some(error))),
                 Err(error) => return Err(NotStored(Some(ApiError::stream_general(error)))),
             }
@@ -713,8 +724,9 @@ async fn propose_claim(
     rng: &mut Rng,
 ) -> Result<(), NotStored> {
     let ingest = ingest_of(replica)?;
-    let admitted =
-        Writer::Leader(&ingest).admit(host, replica, Cost::Free).map_err(|error| NotStored(Some(error)))?;
+    let admitted = Writer::Leader(&ingest)
+        .admit_checked(host, replica, Cost::Free, Some(Checked::NO_NEW_CONTENT))
+        .map_err(|error| NotStored(Some(error)))?;
     propose(admitted, block, route, rng).await?.map_err(|(_, error)| NotStored(Some(error)))
 }
 

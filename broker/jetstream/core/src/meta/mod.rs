@@ -41,6 +41,7 @@ pub mod protection;
 pub(crate) mod recovery;
 mod replacement;
 mod resources;
+mod ruled_streams;
 mod site_records;
 mod sites;
 mod state;
@@ -64,6 +65,7 @@ pub use offline::TooFewOnline;
 pub use partitions::PartitionedStream;
 pub use replacement::Fate;
 pub use resources::Resource;
+pub use ruled_streams::RuledStreams;
 pub use state::{MetaMachine, Touched};
 pub use usage::AccountUsage;
 

@@ -1,7 +1,8 @@
 //! Resources: small documents that frontends keep in the meta state, per account. The event gateway's buses, triggers,
-//! event types and hooks are such. Meta does not interpret them.
+//! event types and hooks are such. Meta reads only which stream a bus uses, and whether it has rules.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use levee_protocol::api::ApiError;
 use levee_protocol::command::codec::meta::DocumentKey;
@@ -10,6 +11,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
+use super::ruled_streams::{RuledBus, RuledStreams};
 use super::{MetaMachine, MetaReply, document_rows};
 use crate::old_rules::Rules;
 use crate::rows::StateRow;
@@ -40,6 +42,7 @@ pub struct Resource {
 pub(super) struct Resources {
     all: BTreeMap<Key, Resource>,
     dirty: BTreeSet<Key>,
+    ruled: Arc<RuledStreams>,
 }
 
 impl MetaMachine {
@@ -59,6 +62,12 @@ impl MetaMachine {
     #[must_use]
     pub fn resource(&self, account: &AccountName, path: &[String]) -> Option<&Resource> {
         self.resources.all.get(&(account.clone(), path.to_vec()))
+    }
+
+    /// The streams that have the rules of a bus. A change replaces the value if it is shared.
+    #[must_use]
+    pub fn ruled_streams(&self) -> &Arc<RuledStreams> {
+        &self.resources.ruled
     }
 }
 
@@ -85,7 +94,7 @@ impl Resources {
         let Some(body) = body else {
             let deleted: Vec<Key> = self.within(&key).map(|(key, _)| key.clone()).collect();
             for key in deleted {
-                self.all.remove(&key);
+                self.remove(&key);
                 self.dirty.insert(key);
             }
             return Ok(MetaReply::ResourceChanged);
@@ -112,7 +121,18 @@ impl Resources {
     }
 
     pub(super) fn load(&mut self, resource: Resource) {
-        self.all.insert((resource.account.clone(), resource.path.clone()), resource);
+        let key = (resource.account.clone(), resource.path.clone());
+        self.remove(&key);
+        if let Some(bus) = RuledBus::of(&resource) {
+            Arc::make_mut(&mut self.ruled).insert(bus);
+        }
+        self.all.insert(key, resource);
+    }
+
+    fn remove(&mut self, key: &Key) {
+        if let Some(bus) = self.all.remove(key).as_ref().and_then(RuledBus::of) {
+            Arc::make_mut(&mut self.ruled).remove(&bus);
+        }
     }
 
     pub(super) fn dirty_rows(&mut self) -> Vec<StateRow> {
@@ -186,6 +206,25 @@ mod tests {
             }
             change(&mut machine, 20_000, "buses/a/triggers/last", 0, Some("{}"))
         });
+    }
+
+    #[test]
+    fn a_stream_has_rules_while_any_of_its_buses_has_and_also_after_a_restart() {
+        let mut machine = MetaMachine::new();
+        let ruled = |machine: &MetaMachine| {
+            ["BUS_a", "S"].map(|stream| machine.ruled_streams().contains(&AccountName::global(), stream))
+        };
+        change(&mut machine, 1, "buses/a", 0, Some(r#"{"spec":{"transform":"."}}"#));
+        change(&mut machine, 2, "buses/b", 0, Some(r#"{"spec":{"stream":"S","schema_mode":"enforce"}}"#));
+        change(&mut machine, 3, "buses/c", 0, Some(r#"{"spec":{"stream":"S","schema_mode":"strict"}}"#));
+        assert_eq!(ruled(&MetaMachine::load(machine.all_rows().into_iter()).unwrap()), [true, true]);
+
+        change(&mut machine, 4, "buses/a", 1, Some(r#"{"spec":{"schema_mode":"off","transform":null}}"#));
+        change(&mut machine, 5, "buses/b", 2, None);
+        assert_eq!(ruled(&machine), [false, true]);
+
+        change(&mut machine, 6, "buses/c", 3, None);
+        assert!(machine.ruled_streams().is_empty());
     }
 
     #[test]

@@ -283,7 +283,7 @@ impl Copier {
 
     /// The subject to store a message under: applies the source's first matching transform, then the
     /// stream's.
-    fn subject<'a>(
+    pub fn subject<'a>(
         &self,
         composition: Option<&std::sync::Arc<Composition>>,
         subject: &'a [u8],

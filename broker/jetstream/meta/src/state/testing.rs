@@ -7,7 +7,7 @@ use crate::Meta;
 
 /// Applies a command to this copy of the meta state only, and notifies nobody.
 pub fn apply(meta: &Meta, index: u64, command: &MetaCommand) -> MetaReply {
-    meta.machine.write().apply(index, command)
+    meta.write_current(|machine| machine.apply(index, command))
 }
 
 /// Wakes the watchers of the meta state.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::log::Log;
 use crate::spans;
+use crate::stream::content::{Candidate, Checked, Rewrite, Rules, Verdict};
 use crate::stream::duty::Duty;
 use crate::stream::ingest::{CONFIRM_TIMEOUT, DirectWrite};
 use crate::stream::memory::check_subject;
@@ -230,7 +231,11 @@ impl Log {
                 bytes += size(&next.0);
                 runs.push(next);
             }
-            match self.propose_block(&runs, bytes, &mut rng) {
+            let checked = self.apply_rules(&mut runs).await;
+            if runs.is_empty() {
+                continue;
+            }
+            match self.propose_block(&runs, bytes, checked, &mut rng) {
                 Ok((block, proposed)) => {
                     runs.iter_mut().for_each(|(_, responder)| responder.is_proposed = true);
                     slot.send(InFlight { runs, block, proposed, write });
@@ -240,10 +245,42 @@ impl Log {
         }
     }
 
+    /// Refuses and removes each run of which the stream's rules refuse a message.
+    async fn apply_rules(&self, runs: &mut Vec<(Run, Responder)>) -> Option<Checked> {
+        let rules = Rules::of(&self.host, &self.replica)?;
+        let composition = self.replica.read(|machine, _| machine.composition().cloned());
+        let mut candidates = Vec::new();
+        for (Run { messages, .. }, _) in runs.iter() {
+            candidates.extend(
+                messages.items.iter().map(|item| Candidate::of(messages, item, composition.as_deref())),
+            );
+        }
+        let (verdicts, checked) = rules.apply(candidates, Rewrite::Forbidden).await;
+        let mut rest = &verdicts[..];
+        for (run, responder) in std::mem::take(runs) {
+            let own;
+            (own, rest) = rest.split_at(run.messages.items.len());
+            let refusal = own.iter().find_map(|verdict| match verdict {
+                Verdict::Unchanged => None,
+                Verdict::Refused(error) => Some(error.clone()),
+                Verdict::Changed { .. } | Verdict::Dropped => Some(ApiError::bad_request()),
+            });
+            match refusal {
+                Some(error) => {
+                    self.note_refused(error.reportable());
+                    responder.respond(Err(error));
+                }
+                None => runs.push((run, responder)),
+            }
+        }
+        Some(checked)
+    }
+
     fn propose_block(
         &self,
         runs: &[(Run, Responder)],
         bytes: usize,
+        checked: Option<Checked>,
         rng: &mut Rng,
     ) -> Result<(Block, Proposed), ApiError> {
         let writer = Writer::Runs(&self.leader.ingest);
@@ -251,7 +288,7 @@ impl Log {
         let block = self.block(runs, bytes, composition.as_deref(), rng);
         let is_free = runs.iter().all(|(run, _)| run.is_free);
         let cost = if is_free { Cost::Free } else { Cost::Bytes(block.as_bytes().len()) };
-        let admitted = writer.admit(&self.host, &self.replica, cost)?;
+        let admitted = writer.admit_checked(&self.host, &self.replica, cost, checked)?;
         // Each run has a claim before its messages.
         let arrivals = runs
             .iter()

@@ -12,9 +12,11 @@ use levee_protocol::ids::GroupId;
 use levee_raft::JoinMode;
 use levee_runtime::budget::Budget;
 use levee_tier::Tier;
+use parking_lot::RwLock;
 
 use crate::consumer::pins::ReceivedPins;
 use crate::consumer::pulls::Pulls;
+use crate::stream::content::RuleRunner;
 use crate::stream::duty::DutyRegistry;
 use crate::stream::forwarder::Forwarder;
 use crate::stream::ingest::barrier::PendingBarriers;
@@ -44,6 +46,7 @@ pub struct StreamHost {
     pending_barriers: PendingBarriers,
     tier_ownership: Arc<Ownership>,
     duties: DutyRegistry,
+    rule_runner: RwLock<Option<Arc<dyn RuleRunner>>>,
     pub(super) probe: OnceLock<Box<dyn Probe>>,
 }
 
@@ -75,6 +78,7 @@ impl StreamHost {
             pending_barriers: PendingBarriers::default(),
             tier_ownership: Arc::default(),
             duties: DutyRegistry::default(),
+            rule_runner: RwLock::default(),
             probe: OnceLock::new(),
         })
     }
@@ -158,6 +162,16 @@ impl StreamHost {
     /// Sets the probe, before any replica is opened.
     pub fn attach_probe(&self, probe: Box<dyn Probe>) {
         assert!(self.probe.set(probe).is_ok(), "a node has one probe");
+    }
+
+    /// Replaces what runs the [rules](super::content) of streams.
+    pub fn set_rule_runner(&self, runner: Arc<dyn RuleRunner>) {
+        *self.rule_runner.write() = Some(runner);
+    }
+
+    /// See [`Self::set_rule_runner`].
+    pub fn rule_runner(&self) -> Option<Arc<dyn RuleRunner>> {
+        self.rule_runner.read().clone()
     }
 
     /// What this server may do in the object store.

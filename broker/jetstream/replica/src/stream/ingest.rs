@@ -15,6 +15,7 @@
 mod admission;
 pub mod barrier;
 pub(crate) mod batches;
+mod checking;
 pub(crate) mod compose;
 mod composer_message;
 mod copy_backlog;
@@ -50,6 +51,7 @@ use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::Admission;
 pub use self::admission::take_tracked;
+use self::checking::{Check, RefusedBatches};
 use self::copy_backlog::CopyBacklog;
 pub(crate) use self::direct::DirectWrite;
 use self::in_flight::InFlight;
@@ -64,7 +66,7 @@ use crate::stream::ingest::queue::{Arrived, Queue};
 pub use crate::stream::ingest::standbys::StandbySeqs;
 use crate::stream::ingest::standbys::Standbys;
 use crate::stream::write::{Admitted, Cost, Outcome, Refused, Writer, replies_of};
-use crate::stream::{Replica, StreamHost, usage};
+use crate::stream::{Replica, StreamHost, content, usage};
 
 /// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
 /// next apply.
@@ -272,6 +274,8 @@ impl Ingest {
         let mut room = RepublishCapacity::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
         let mut unconfirmed_until = None;
+        let mut check: Fuse<BoxFuture<'static, Check>> = Fuse::terminated();
+        let mut refused_batches = RefusedBatches::default();
         loop {
             if kept.is_terminated() && self.answering.lock().route.is_some() {
                 kept = tokio::time::sleep(RESPONSE_BUFFER_IDLE).boxed().fuse();
@@ -290,6 +294,7 @@ impl Ingest {
                 }
                 () = tokio::time::sleep_until(unconfirmed_until.unwrap_or_else(monotonic)), if unconfirmed_until.is_some() => {}
                 answers = composer.deferred_acks.next() => self.send(answers),
+                checked = &mut check => self.finish_check(checked, &mut refused_batches),
                 () = &mut room => {}
                 () = &mut settling => {}
                 () = &mut kept => self.free_response_buffers(),
@@ -309,6 +314,11 @@ impl Ingest {
                 if !self.answer_next(&mut composer, &mut room) {
                     break;
                 }
+            }
+            if check.is_terminated()
+                && let Some(next) = self.next_check()
+            {
+                check = next.fuse();
             }
         }
     }
@@ -333,19 +343,22 @@ impl Ingest {
                 .try_read()
                 .is_some_and(|machine| machine.composition().is_none() && !machine.site().is_frozen())
         };
-        let is_low_on_memory = self.host.upgrade().is_some_and(|host| host.memory.is_refusing());
-        if self.is_behind() || is_low_on_memory || !is_simple() {
+        let is_restricted =
+            |host: Arc<StreamHost>| host.memory.is_refusing() || content::has_rules(&host, &replica);
+        if self.is_behind() || self.host.upgrade().is_some_and(is_restricted) || !is_simple() {
             return false;
         }
         let mut queue = self.queue.lock();
-        if !queue.is_idle() || queue.proposing {
+        if !queue.is_idle() || queue.proposing || queue.needs_check {
             return false;
         }
-        let Some(batches) = self.take(&mut queue) else { return true };
+        let Some(mut batches) = self.take(&mut queue) else { return true };
         queue.proposing = true;
         drop(queue);
         let proposing = Proposing(self);
-        self.propose(&replica, batches);
+        if self.follow_verdicts(&replica, &mut batches) {
+            self.propose(&replica, batches);
+        }
         drop(proposing);
         self.queue.lock().is_empty()
     }
@@ -364,7 +377,9 @@ impl Ingest {
             let own = Writer::Publishes(self).composition(machine);
             own.map(|own| own.or_else(|| composer.host.memory.composition(machine)))
         });
+        let has_rules = content::has_rules(&composer.host, &replica);
         let mut queue = self.queue.lock();
+        queue.needs_check = has_rules;
         // A sum follows from the one before, so that one has to be applied.
         let counts = matches!(&composition, Ok(Some(composition)) if composition.counts);
         // The next messages of a gapless batch depend on the outcome of those in flight.
@@ -375,8 +390,11 @@ impl Ingest {
             return false;
         }
         let is_lone = queue.has_lone_publisher();
-        let Some(batches) = self.take(&mut queue) else { return false };
+        let Some(mut batches) = self.take(&mut queue) else { return false };
         drop(queue);
+        if !self.follow_verdicts(&replica, &mut batches) {
+            return true;
+        }
         let composition = match composition {
             Ok(composition) => composition,
             Err(error) => {
@@ -413,7 +431,12 @@ impl Ingest {
         batches: &[Arrived],
     ) -> Result<Admitted<'a>, ApiError> {
         let mut messages = batches.iter().map(|arrived| &arrived.batch);
-        Writer::Publishes(self).admit(host, replica, Cost::Messages(&mut messages))
+        Writer::Publishes(self).admit_checked(
+            host,
+            replica,
+            Cost::Messages(&mut messages),
+            checking::proof(batches),
+        )
     }
 
     fn propose(self: &Arc<Self>, replica: &Replica, batches: Vec<Arrived>) {
@@ -473,13 +496,7 @@ impl Ingest {
                     Err(error) => self.done(asked, Err(Refused::With(error))),
                 }
             }
-            // Nothing of it goes to the log now.
-            None => {
-                self.release(&batches, Fate::Answered);
-                let mut queue = self.queue.lock();
-                queue.finish_proposal();
-                queue.mark_answered(batches.len());
-            }
+            None => self.finish_without_block(&batches),
         }
     }
 

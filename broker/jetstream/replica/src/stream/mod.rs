@@ -9,6 +9,7 @@ pub(crate) mod announce;
 mod announcements;
 mod cold_reads;
 mod compression;
+pub mod content;
 pub mod duty;
 mod early_acks;
 pub mod forward;

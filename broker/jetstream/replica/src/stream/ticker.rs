@@ -14,6 +14,7 @@ use levee_runtime::rng::Rng;
 use levee_storage::SpaceClass;
 use tokio::sync::Notify;
 
+use crate::stream::content::Checked;
 use crate::stream::write::{Cost, Writer};
 use crate::stream::{Replica, StreamHost};
 
@@ -144,7 +145,9 @@ async fn propose(
 ) -> Result<bool, ApiError> {
     // This task starts a moment before the leader serves.
     let Some(ingest) = replica.leader().map(|leader| Arc::clone(&leader.ingest)) else { return Ok(false) };
-    match Writer::Leader(&ingest).admit(host, replica, cost)?.write(block, route, rng).await {
+    let admitted =
+        Writer::Leader(&ingest).admit_checked(host, replica, cost, Some(Checked::NO_NEW_CONTENT))?;
+    match admitted.write(block, route, rng).await {
         Ok(replies) => Ok(replies.iter().any(|reply| *reply != PublishReply::Outdated)),
         // Leadership is ending.
         Err(None) => Ok(false),

@@ -9,6 +9,7 @@
 //! | refused before the log by | a standby | a standby or fence | a standby or fence | | |
 //! | refused while zero-loss mode has no standby | yes | yes | yes | | |
 //! | refused while a new partition waits for its consumers | yes | yes | yes | | |
+//! | refused unless it has passed the [rules of a bus](super::content) | yes | yes | yes | yes | |
 //! | valid only in the leader's term | | yes | | | |
 //! | a drain refuses or awaits its copies | in the composer | it has none in streams | yes | yes | |
 //! | republished | by the composer | yes | yes | yes | |
@@ -35,6 +36,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::spans::{self, TracedBlock};
+use crate::stream::content::{self, Checked};
 use crate::stream::ingest::Ingest;
 use crate::stream::ingest::compose::acked_seq;
 use crate::stream::ingest::republishing::{OwnWrite, republish_committed};
@@ -81,14 +83,32 @@ impl<'a> Writer<'a> {
         refusal.map_or_else(|| Ok(machine.composition().cloned()), Err)
     }
 
-    /// Checks that one block may be proposed, and charges it. This precedes building the block, which can change the
-    /// writer's state. After an error nothing is stored.
+    /// Like [`Self::admit_checked`], for a block that has passed no rules.
     pub fn admit(
         self,
         host: &'a StreamHost,
         replica: &'a Replica,
         cost: Cost<'_>,
     ) -> Result<Admitted<'a>, ApiError> {
+        self.admit_checked(host, replica, cost, None)
+    }
+
+    /// Checks that one block may be proposed, and charges it. This precedes building the block, which can change the
+    /// writer's state. After an error nothing is stored.
+    pub fn admit_checked(
+        self,
+        host: &'a StreamHost,
+        replica: &'a Replica,
+        cost: Cost<'_>,
+        checked: Option<Checked>,
+    ) -> Result<Admitted<'a>, ApiError> {
+        let needs_check = match self {
+            Self::Publishes(_) | Self::Runs(_) | Self::Internal(..) | Self::Leader(_) => checked.is_none(),
+            Self::Replay => false,
+        };
+        if needs_check && content::has_rules(host, replica) {
+            return Err(content::not_loaded());
+        }
         let stream = replica.assignment();
         match self {
             Self::Publishes(ingest) | Self::Runs(ingest) | Self::Internal(ingest, _) => {

@@ -14,7 +14,7 @@ use levee_protocol::ids::{Seq, StreamName};
 use levee_runtime::clock;
 use tokio::time::Instant;
 
-use super::{DeadLetter, Return, Skip, Unfinished, may_remove_unfinished, skip_after_return};
+use super::{DeadLetter, ID_PREFIX, Return, Skip, Unfinished, may_remove_unfinished, skip_after_return};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the configuration of an original stream is used. Its limits decide whether a dead letter may be deleted.
@@ -147,7 +147,7 @@ impl<A: Access> Sender<A> {
             return Ok(Redriven { awaited, ..outcome.into() });
         }
         // A stream that is created again uses the same sequences.
-        let id = format!("levee.redrive.{name}.{}.{}", stream.created.0, seq.0);
+        let id = format!("{ID_PREFIX}{name}.{}.{}", stream.created.0, seq.0);
         let outcome = self.publish(&letter, origin, &id, payload).await?;
         Ok(Redriven { is_on_bus: is_of_trigger && outcome == Outcome::Sent, ..outcome.into() })
     }

@@ -8,9 +8,12 @@
 //!
 //! MQTT 3.1.1 and NATS without headers have only structured mode, and no media type that would announce it.
 
+use std::collections::HashMap;
+
 use levee_protocol::topic::{PartitionName, event_key};
 use levee_protocol::wire::headers::HeaderBlock;
 use percent_encoding::percent_decode_str;
+use serde::de::IgnoredAny;
 
 use super::stored::{self, ANNOTATIONS, Message};
 use super::{STRUCTURED, media_type, structured};
@@ -56,6 +59,16 @@ impl Message<'_> {
         }
         let unannounced = || content_type.is_none().then(|| structured::decode(self.payload).ok()).flatten();
         stored::decode(self.header, self.payload).or_else(|| self.of_properties()).or_else(unannounced)
+    }
+
+    /// Whether it has the marks of an event in any mode, although it may not be a valid one.
+    #[must_use]
+    pub fn looks_like_event(&self) -> bool {
+        let is_version = |name: &[u8]| name.eq_ignore_ascii_case(b"ce-specversion") || name == b"specversion";
+        let members = || serde_json::from_slice::<HashMap<String, IgnoredAny>>(self.payload);
+        self.mode().1
+            || HeaderBlock(self.header).iter().any(|(name, _)| is_version(name))
+            || members().is_ok_and(|members| members.contains_key("specversion"))
     }
 
     /// The content type, and whether it announces a structured event.

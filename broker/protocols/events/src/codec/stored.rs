@@ -15,7 +15,7 @@ pub const ANNOTATIONS: [&str; 4] = ["knativeerrordest", "knativeerrorcode", "kna
 /// The attribute that counts how often an event and its causes were published by triggers.
 pub const HOPS: &str = "leveehops";
 /// The header that says how the JSON format had the data, and its values. They are stored.
-const DATA_FORM: &str = "Levee-Data-Form";
+pub const DATA_FORM: &str = "Levee-Data-Form";
 const DATA_FORMS: [(DataForm, &str); 3] =
     [(DataForm::Base64, "base64"), (DataForm::Text, "text"), (DataForm::Null, "null")];
 

@@ -182,6 +182,12 @@ impl Bus {
         })
     }
 
+    /// Whether it has a transform or checks schemas.
+    #[must_use]
+    pub fn has_rules(&self) -> bool {
+        self.transform.is_some() || self.spec.schema_mode != SchemaMode::Off
+    }
+
     /// The type and source of the events that wrap raw messages, if the bus sets them.
     #[must_use]
     pub fn wrap_as(&self) -> Option<(&str, &str)> {

@@ -16,21 +16,20 @@ use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use levee_auth::{ClientDetails, LoginRecord, RecordedUsers};
 use levee_meta::resources;
-use levee_protocol::api::code;
-use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 
 use super::{Client, unauthorized};
-use crate::catalog::{self, KEYS};
+use crate::catalog;
 use crate::gateway::Gateway;
+use crate::keys::{self, Key, random};
 use crate::problem::Problem;
 use crate::server::Connection;
 
 pub(crate) const COOKIE: &str = "levee_token";
+const KEY_NAME: &str = "tokens";
 const PARAMETER: &str = "access_token=";
 
 /// What a token is good for.
@@ -52,12 +51,6 @@ struct Claims {
     secret_digest: Option<[u8; 32]>,
     scope: Scope,
     expires: Timestamp,
-}
-
-/// The stored document of an account's key.
-#[derive(Deserialize, Serialize)]
-struct StoredKey {
-    key: [u8; 32],
 }
 
 #[derive(Deserialize)]
@@ -167,15 +160,8 @@ async fn check_scope(scope: &Scope, request: &mut Parts) -> Result<(), Problem> 
     Err(Problem::new(StatusCode::FORBIDDEN, detail))
 }
 
-fn key_path() -> Vec<String> {
-    vec![KEYS.to_owned(), "tokens".to_owned()]
-}
-
 fn key_of(gateway: &Gateway, account: &AccountName) -> Option<LessSafeKey> {
-    let read = |body: &str| serde_json::from_str::<StoredKey>(body).ok();
-    let stored =
-        gateway.jetstream.nodes.meta().read(|meta| read(&meta.resource(account, &key_path())?.body))?;
-    UnboundKey::new(&CHACHA20_POLY1305, &stored.key).ok().map(LessSafeKey::new)
+    keys::find(&gateway.jetstream.nodes, account, KEY_NAME).as_ref().map(cipher)
 }
 
 /// The account's key, which its first token creates.
@@ -184,22 +170,9 @@ async fn provide_key(gateway: &Arc<Gateway>, account: &AccountName) -> Result<Le
         return Ok(key);
     }
     catalog::current(gateway).await?;
-    let body = serde_json::to_string(&StoredKey { key: random()? }).expect("a key is plain data");
-    let change = ResourceChange { account: account.clone(), path: key_path(), revision: 0, body: Some(body) };
-    match resources::change(&gateway.jetstream.nodes, change).await {
-        // Another request has created it.
-        Err(error) if error.err_code == code::RESOURCE_CHANGED => {
-            resources::catch_up(&gateway.jetstream.nodes).await?;
-        }
-        created => created?,
-    }
-    key_of(gateway, account).ok_or_else(|| Problem::unavailable("the account's key for tokens was deleted"))
+    Ok(cipher(&keys::provide(&gateway.jetstream.nodes, account, KEY_NAME).await?))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], Problem> {
-    let mut bytes = [0; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| Problem::unavailable("the system has no random numbers"))?;
-    Ok(bytes)
+fn cipher(key: &Key) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key).expect("the key has the cipher's length"))
 }

@@ -1,5 +1,6 @@
 //! A bus's rules for entering events, in order: permissions, rate limits, schemas, the transform. Requests, hooks,
-//! replies and other buses' triggers all pass here.
+//! replies and other buses' triggers all pass here, so subscribers of the subject get only what the transform has made. Each event
+//! gets a [seal](super::seal), without which the stream's leader would apply the [rules](super::rules) again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,18 +14,20 @@ use levee_runtime::clock;
 use levee_stream_handle::Draft;
 
 use super::BATCH_BYTES_MAX;
+use super::seal::Sealer;
 use super::store::{self, Carried, Stored};
 use crate::access::Client;
 use crate::catalog::{BusNode, LiveBus};
+use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::shares::budget::Permit;
-use crate::shares::{Shares, counted_bytes};
+use crate::shares::counted_bytes;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stores events and returns one outcome for each. Errors in a batch have the event's index in their pointer.
 pub(crate) async fn publish(
-    shares: &Shares,
+    gateway: &Gateway,
     client: &Client,
     node: &Arc<BusNode>,
     events: Vec<Event>,
@@ -41,8 +44,11 @@ pub(crate) async fn publish(
     let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.data.len() as u64).sum());
     client.throttle.try_take(count, bytes)?;
     bus.buckets.try_take(count, bytes)?;
-    let mut transformed = shares.bodies.of(client.account()).nothing();
-    let drafts = drafts(node, events, carried, is_batch, client.max_payload, &mut transformed).await?;
+    let mut transformed = gateway.shares.bodies.of(client.account()).nothing();
+    let mut drafts = drafts(node, events, carried, is_batch, client.max_payload, &mut transformed).await?;
+    if let Some(sealer) = Sealer::of(&gateway.jetstream.nodes, client.account(), &node.bus).await? {
+        drafts.iter_mut().flatten().for_each(|draft| sealer.seal(&mut draft.header, &draft.payload));
+    }
     let is_kept: Vec<bool> = drafts.iter().map(Option::is_some).collect();
     let mut stored = store::all(client, drafts.into_iter().flatten().collect(), carried).await?.into_iter();
     bus.metrics.bytes.increment(bytes);

@@ -1,10 +1,11 @@
 //! The routes that store events and raw messages. They respond after the commit.
 
 pub(crate) mod admit;
-pub(crate) mod batches;
 pub(crate) mod handshake;
 pub(crate) mod hook;
 pub(crate) mod mqtt;
+pub(crate) mod rules;
+pub(crate) mod seal;
 pub(crate) mod store;
 
 use std::sync::Arc;
@@ -89,7 +90,7 @@ async fn receive(
         Decoded::One(event) => event,
         Decoded::Raw => wrap(bus, headers, &body.bytes)?,
         Decoded::Batch(events) => {
-            let events = admit::publish(&gateway.shares, client, bus, events, &carried, true).await?;
+            let events = admit::publish(gateway, client, bus, events, &carried, true).await?;
             return Ok(accepted(events.first().and_then(Stored::location), &StoredBatch { events }));
         }
     };
@@ -110,7 +111,7 @@ async fn publish_one(
     event: Event,
     carried: &Carried,
 ) -> Result<Response, Problem> {
-    let stored = admit::publish(&gateway.shares, client, bus, vec![event], carried, false).await?.pop();
+    let stored = admit::publish(gateway, client, bus, vec![event], carried, false).await?.pop();
     Ok(accepted(stored.as_ref().and_then(Stored::location), &stored))
 }
 

@@ -1,4 +1,4 @@
-//! Hot path: MQTT messages on their way into the stream of a bus. With `bindings` they get its duplicate check and its transform.
+//! Hot path: MQTT messages on their way into the stream of a bus. With `bindings` they get its duplicate check.
 //! Other messages cost one comparison.
 //!
 //! It stands before the stream's sink, so it also sees wills, and what has crossed an import or a link.
@@ -10,21 +10,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join_all};
-use http::StatusCode;
-use levee_events::Event;
 use levee_events::codec::stored;
+use levee_jetstream::SinkWrapper;
 use levee_protocol::api::{ApiError, PubAck};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
-use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBuilder;
+use levee_replica::stream::content::{Candidate, Rewrite, Verdict};
 use levee_reports::problemz::{self, Affected, Kind, kinds};
 use levee_router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink, SinkId};
-use levee_runtime::{clock, nuid, tasks};
+use levee_runtime::{clock, tasks};
 use serde_json::json;
 
-use super::batches::BusSchemas;
+use super::rules::BusRules;
 use super::store::MESSAGE_ID;
-use crate::catalog::{Entry, LiveBus, Snapshot};
-use crate::problem::Problem;
+use crate::catalog::{BusNode, Snapshot};
 
 /// The header block of an MQTT message starts with this, and its QoS.
 const HEADER_START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
@@ -37,16 +38,22 @@ const UNCONFIRMED: Kind = kinds::warning("mqtt_unconfirmed", "LeveeMqttUnconfirm
 /// How long a bus is listed after such a message.
 const UNCONFIRMED_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
-type Buses = [Arc<Entry<LiveBus>>];
+type Buses = [Arc<BusNode>];
 
 /// The sink of a stream that buses use.
 #[derive(Clone)]
-pub(super) struct Intake {
-    pub(super) rules: Arc<BusSchemas>,
-    pub(super) account: AccountName,
+struct Intake {
+    rules: Arc<BusRules>,
+    account: AccountName,
     /// Without a partition's suffix.
-    pub(super) stream: String,
-    pub(super) sink: Arc<dyn Sink>,
+    stream: String,
+    sink: Arc<dyn Sink>,
+}
+
+impl SinkWrapper for BusRules {
+    fn wrap(self: Arc<Self>, account: &AccountName, stream: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
+        Arc::new(Intake { rules: self, account: account.clone(), stream: stream.to_owned(), sink })
+    }
 }
 
 impl Sink for Intake {
@@ -69,7 +76,7 @@ impl Sink for Intake {
         }
         if self.rules.is_current() {
             let buses = self.buses();
-            if !buses.iter().any(|bus| bus.value.rules.spec.bindings) {
+            if !buses.iter().any(|node| node.bus.value.rules.spec.bindings) {
                 self.note_unconfirmed(&buses, from, &batch);
                 return self.sink.accept(from, batch);
             }
@@ -80,12 +87,8 @@ impl Sink for Intake {
 }
 
 impl Intake {
-    fn buses(&self) -> Vec<Arc<Entry<LiveBus>>> {
-        let catalog = self.rules.catalog.snapshot();
-        let all = catalog.0.get(&self.account).into_iter().flat_map(|resources| resources.buses.values());
-        all.filter(|node| node.bus.value.rules.stream == self.stream)
-            .map(|node| Arc::clone(&node.bus))
-            .collect()
+    fn buses(&self) -> Vec<Arc<BusNode>> {
+        self.rules.buses(&self.account, &self.stream)
     }
 
     /// Notes the buses for which a PUBACK or a PUBREC should have waited, and has not.
@@ -98,9 +101,9 @@ impl Intake {
             matches!(batch.header(item).strip_prefix(HEADER_START), Some([b'1' | b'2', ..]))
                 && !batch.reply(item).starts_with(CONFIRMATION_INBOX)
         };
-        for bus in buses.iter().map(|bus| &bus.value) {
+        for bus in buses.iter().map(|node| &node.bus.value) {
             let mut subjects = batch.items.iter().filter(is_unconfirmed).map(|item| batch.subject(item));
-            if let Some(subject) = subjects.find(|subject| bus.checks_subject(subject))
+            if let Some(subject) = subjects.find(|subject| bus.has_subject(subject))
                 && self.rules.server.directory().confirms(&self.account, subject).is_some()
             {
                 bus.unconfirmed_at.store(clock::ticks().max(1), Ordering::Relaxed);
@@ -145,79 +148,35 @@ impl Intake {
         buses: &Buses,
         batch: &Inbound,
         item: &InboundItem,
-    ) -> Result<Option<(Vec<u8>, Bytes)>, ApiError> {
-        let (subject, header, payload) =
-            (batch.subject(item), batch.header(item), batch.chunk.slice_ref(batch.payload(item)));
-        let is_bound =
-            |bus: &&Entry<LiveBus>| bus.value.rules.spec.bindings && bus.value.checks_subject(subject);
-        let bound: Vec<&Entry<LiveBus>> = buses.iter().map(Arc::as_ref).filter(is_bound).collect();
-        if bound.is_empty() || !header.starts_with(HEADER_START) {
-            return Ok(Some((header.to_vec(), payload)));
+    ) -> Result<Option<(Bytes, Bytes)>, ApiError> {
+        let mut sent = Candidate::of(batch, item, None);
+        let is_bound = buses
+            .iter()
+            .any(|node| node.bus.value.rules.spec.bindings && node.bus.value.has_subject(&sent.subject));
+        if !is_bound || !sent.header.starts_with(HEADER_START) {
+            return Ok(Some((sent.header, sent.payload)));
         }
-        let message = stored::Message {
-            stream: &self.stream,
-            seq: 0,
-            time: self.rules.server.clock().now(),
-            subject: str::from_utf8(subject).unwrap_or_default(),
-            header,
-            payload: &payload,
-        };
+        let (header, payload) = (&sent.header[..], &sent.payload);
+        let message =
+            stored::Message { stream: "", seq: 0, time: Timestamp::ZERO, subject: "", header, payload };
         // As over HTTP, the id is of the event as it was sent.
-        let own_id = message.decode_by_bindings().map(|event| stored::message_id(&event));
-        let mut transformed: Option<Event> = None;
-        for bus in bound.into_iter().filter(|bus| bus.program.is_some()) {
-            let input = transformed.clone().unwrap_or_else(|| {
-                let mut event = bus.value.event(&message, None);
-                // A wrapped message has its sequence as its id, and that is not known yet.
-                if own_id.is_none() {
-                    event.annotate("id", &nuid::generate(22));
-                }
-                event
-            });
-            let problem = match self.transform(bus, &input).await {
-                Ok(None) => return Ok(None),
-                Ok(output) => {
-                    transformed = output;
-                    continue;
-                }
-                Err(problem) => problem,
-            };
-            // Without a worker, the client has to send the message again.
-            let is_transient = problem.is(StatusCode::SERVICE_UNAVAILABLE);
-            // A transform is written for events, so a plain payload on which it fails is stored as it is.
-            if is_transient || own_id.is_some() {
-                bus.value.metrics.count_refusal(problem.status);
-                let error =
-                    if is_transient { ApiError::too_many_requests() } else { ApiError::bad_request() };
-                return Err(ApiError { description: problem.detail, ..error });
-            }
+        if let Some(event) = message.decode_by_bindings() {
+            let mut header = HeaderBuilder::from_block(header);
+            header.set(MESSAGE_ID, stored::message_id(&event));
+            sent.header = header.finish().into();
         }
-        let (mut new_header, payload) = match transformed {
-            Some(event) => (stored::headers(&event), event.data),
-            None => (HeaderBuilder::from_block(header), payload),
+        // A leader of 0.7.0 applies no rules, and relies on this server for the transform.
+        let may_have_old_leader = self.rules.server.nodes.meta().read(|meta| meta.level() < FeatureLevel::V8);
+        let verdict = if may_have_old_leader {
+            self.rules.verdict(&self.account, buses, &sent, Rewrite::Allowed).await
+        } else {
+            Verdict::Unchanged
         };
-        if let Some(id) = own_id.as_deref().or_else(|| HeaderBlock(header).get_str(MESSAGE_ID)) {
-            new_header.set(MESSAGE_ID, id);
-        }
-        Ok(Some((new_header.finish(), payload)))
-    }
-
-    async fn transform(&self, bus: &Entry<LiveBus>, event: &Event) -> Result<Option<Event>, Problem> {
-        let Some(program) = &bus.program else { return Ok(Some(event.clone())) };
-        let (bus, bytes_max) = (&bus.value, self.rules.catalog.max_payload.max(event.data.len()));
-        match program.apply(event).await {
-            Ok(Some(output)) if output.data.len() > bytes_max => Err(Problem::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                format_args!(
-                    "the transform of the bus {} made more than {bytes_max} bytes of data",
-                    bus.name
-                ),
-            )),
-            Ok(output) => {
-                bus.metrics.dropped.increment(u64::from(output.is_none()));
-                Ok(output)
-            }
-            Err(failure) => Err(failure.of_event(format_args!("the transform of the bus {}", bus.name))),
+        match verdict {
+            Verdict::Unchanged => Ok(Some((sent.header, sent.payload))),
+            Verdict::Changed { header, payload } => Ok(Some((header, payload))),
+            Verdict::Dropped => Ok(None),
+            Verdict::Refused(error) => Err(error),
         }
     }
 

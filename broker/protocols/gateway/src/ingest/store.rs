@@ -15,7 +15,7 @@ use crate::problem::Problem;
 
 pub(crate) const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The headers of W3C Trace Context.
-const TRACE: [&str; 2] = ["traceparent", "tracestate"];
+pub(super) const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 const TRACE_BYTES_MAX: usize = 512;
 const EXPECTATIONS: [&str; 2] = ["Nats-Expected-Last-Sequence", "Nats-Expected-Last-Subject-Sequence"];
 

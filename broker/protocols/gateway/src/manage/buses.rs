@@ -12,10 +12,11 @@ use serde_json::Value;
 use super::description::Description;
 use super::kept::KeptParts;
 use super::resource::{Named, Resource};
-use super::{Change, Request, check_transform};
+use super::{Change, Request, check_transform, shown};
 use crate::access::Client;
 use crate::catalog::{BUSES, BusNode, LiveBus};
 use crate::gateway::Gateway;
+use crate::ingest::seal;
 use crate::problem::Problem;
 use crate::trigger::consumer;
 use crate::{bus_streams, owned_streams, schedule, trace};
@@ -30,7 +31,7 @@ impl Resource for LiveBus {
         noun: "bus",
         list: "List the buses that the user may see, by name.",
         get: "Read a bus.",
-        put: "Create or replace a bus.",
+        put: "Create or replace a bus. An empty body leaves an existing one as it is.",
         delete: "Delete a bus with its triggers and event types, and the streams that it created for its events, dead letters and attempts.",
     };
     const DELETION: Endpoint = Endpoint::StreamDelete;
@@ -49,6 +50,8 @@ impl Resource for LiveBus {
         let (Request { gateway, client, catalog, .. }, name) = (request, request.name());
         let existing = catalog.find_bus(client.account(), name);
         let were_separate = existing.is_some_and(|node| node.bus.document.has_separate_attempts);
+        let only_creates = request.only_creates(&spec);
+        let kept = if only_creates { KeptParts::of_entry(&spec) } else { kept };
         if let Some(node) = existing {
             spec = kept.merge(&spec, &node.bus.document.spec, were_separate);
         }
@@ -72,6 +75,13 @@ impl Resource for LiveBus {
         let own = request.own_client();
         let config =
             own.streams.call_if_exists(&call::stream_info(&bus.stream)).await?.map(|info| info.config);
+        // An operator may have changed the stream's settings.
+        if only_creates
+            && config.is_some()
+            && let Some(node) = existing
+        {
+            return Ok(shown(&node.bus));
+        }
         match (&bus.spec.stream, config) {
             (Some(_), Some(config)) => bus_streams::check_existing(&bus, &config)?,
             (Some(_), None) => return Err(Invalid::at("stream", "there is no such stream").into()),
@@ -89,9 +99,15 @@ impl Resource for LiveBus {
         if let Some(limits) = &bus.spec.attempts {
             trace::provide_stream(gateway, &own, name, &bus.stream, limits).await?;
         }
-        Change { has_separate_attempts: kept.has_separate_attempts(were_separate), ..change }
-            .write(spec)
-            .await
+        let mut change =
+            Change { has_separate_attempts: kept.has_separate_attempts(were_separate), ..change };
+        if bus.has_rules() {
+            change.seal_key =
+                Some(seal::key(&gateway.jetstream.nodes, client.account(), change.seal_key).await?);
+        }
+        let response = change.write(spec).await?;
+        request.confirm_rules().await?;
+        Ok(response)
     }
 
     async fn delete(change: Change<'_, Self>) -> Result<Response, Problem> {

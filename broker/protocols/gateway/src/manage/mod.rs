@@ -2,6 +2,7 @@
 //! leader, and writes with the revision that it read.
 
 mod buses;
+pub(crate) mod confirm;
 mod description;
 mod hooks;
 pub(crate) mod kept;
@@ -29,6 +30,7 @@ use serde_json::{Map, Value};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode, Document, Entry, LiveBus, Snapshot};
 use crate::gateway::Gateway;
+use crate::keys::Key;
 use crate::problem::Problem;
 use crate::programs::Program;
 
@@ -81,6 +83,22 @@ impl Request {
         self.gateway.settings().access.own_client(self.client.account())
     }
 
+    /// Whether a `PUT` of this spec only asks for the resource to exist. With `If-Match`, it replaces what its sender has read.
+    fn only_creates(&self, spec: &Value) -> bool {
+        spec.as_object().is_some_and(Map::is_empty) && !self.headers.contains_key(header::IF_MATCH)
+    }
+
+    /// Returns when the bus in the path applies its current rules, if it has any.
+    async fn confirm_rules(&self) -> Result<(), Problem> {
+        let (catalog, account) = (self.gateway.catalog.snapshot(), self.client.account());
+        match catalog.find_bus(account, &self.path[1]).map(|node| &node.bus.value.rules) {
+            Some(bus) if bus.has_rules() => {
+                confirm::rules(&self.gateway.jetstream, account, &bus.stream).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
     async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
         Ok(resources::check_writable(&self.gateway.jetstream.resources, self.client.account(), stream)
@@ -98,6 +116,7 @@ struct Change<'a, T> {
     user: String,
     login: LoginRecord,
     has_separate_attempts: bool,
+    seal_key: Option<Key>,
 }
 
 impl<'a, T> Change<'a, T> {
@@ -125,6 +144,7 @@ impl<'a, T> Change<'a, T> {
             user: request.client.identity.user.clone(),
             login: LoginRecord::Unrecorded,
             has_separate_attempts: false,
+            seal_key: existing.and_then(|entry| entry.document.seal_key),
         })
     }
 
@@ -168,6 +188,7 @@ impl<'a, T> Change<'a, T> {
             login: self.login.clone(),
             marks_streams: self.existing.map_or(is_bus, |old| old.document.marks_streams),
             has_separate_attempts: self.has_separate_attempts,
+            seal_key: self.seal_key,
             copy: false,
         };
         let is_unchanged = |old: &&Entry<T>| {

@@ -34,7 +34,7 @@ impl Resource for TypeSpec {
         noun: "event type",
         list: "List the event types of a bus, by name.",
         get: "Read an event type.",
-        put: "Register or replace an event type.",
+        put: "Register or replace an event type. An empty body leaves an existing one as it is.",
         delete: "Delete an event type.",
     };
 
@@ -54,15 +54,21 @@ impl Resource for TypeSpec {
         Self::require(request, None, Endpoint::StreamUpdate)?;
         let existing = request.bus()?.types.get(request.name());
         let change = Change::begin(request, existing)?;
+        let spec = match existing {
+            Some(existing) if request.only_creates(&spec) => existing.document.spec.clone(),
+            _ => spec,
+        };
         if let Some(schema) = convert::<Self>(&spec)?.schema {
             let new = Program::schema(&request.gateway.catalog.workers, request.client.account(), &schema);
             new.check().await.map_err(|failure| failure.in_field("schema"))?;
             let old = existing.and_then(|existing| existing.value.schema.as_ref());
-            if let Some(old) = old.filter(|_| !options.force) {
+            if let Some(old) = old.filter(|old| !options.force && **old != schema) {
                 new.check_replaces(old).await.map_err(incompatible)?;
             }
         }
-        change.write(spec).await
+        let response = change.write(spec).await?;
+        request.confirm_rules().await?;
+        Ok(response)
     }
 }
 

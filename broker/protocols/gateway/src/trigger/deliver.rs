@@ -25,6 +25,7 @@ use super::status::Progress;
 use super::webhook::Webhook;
 use super::{REDRIVEN_TO, Route, consumer, returns, selection};
 use crate::gateway::Gateway;
+use crate::ingest::seal::Sealer;
 use crate::ingest::store::{self, Carried, Stored};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
@@ -508,7 +509,7 @@ impl<'a> Attempt<'a> {
             self.route.settings.access.on_behalf_of(&self.route.account, &self.route.trigger).await?;
         let publish = || async {
             let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
-            admit::publish(&self.gateway.shares, &client, &bus, vec![event.clone()], &carried, false).await
+            admit::publish(self.gateway, &client, &bus, vec![event.clone()], &carried, false).await
         };
         Ok(Outcome::of(across_switchover(publish).await?.first()))
     }
@@ -599,6 +600,10 @@ impl<'a> Attempt<'a> {
         // The letter of a returned event must not be a duplicate of the one before, which its redrive deletes.
         let id = if mark == 0 { id } else { format!("{id} {mark}") };
         let mut draft = store::draft(subject.clone(), event, &id);
+        // A redrive may publish the letter, which has passed the rules of the bus already.
+        if let Some(sealer) = Sealer::of(&self.gateway.jetstream.nodes, &route.account, &route.bus).await? {
+            sealer.seal(&mut draft.header, &draft.payload);
+        }
         draft.header.push(levee_stream_handle::redrive::RETURN, format!("{} {mark}", self.delivery.time));
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);

@@ -10,7 +10,6 @@ use kafka_protocol::messages::produce_request::PartitionProduceData;
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::messages::{InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
-use levee_jetstream::Verdict;
 use levee_kafka_groups::Enlist;
 use levee_kafka_wire::batch::{Batch, RECORD_BYTES_MAX, Record};
 use levee_kafka_wire::message::{self, write_header_block};
@@ -176,13 +175,12 @@ impl Producer {
             .map_err(|_| busy())?;
         *received += TrafficCount { msgs: count, bytes: bytes as u64 };
         let produced = user.account.metrics.produced.clone();
-        let verdict = user.server.jetstream.batch_check.check(&user.account.name, &stream, &messages);
         let run = Run { messages, producer, follows_first, is_published: true, ticket, is_free: false };
-        let appended = if verdict.is_none() && enlist.is_none() {
-            append(&log, run).left_future()
-        } else {
+        let appended = if let Some(enlist) = enlist {
             self.has_deferred = true;
-            append_after(Arc::clone(user), verdict, enlist, log, run).right_future()
+            append_after(Arc::clone(user), enlist, log, run).right_future()
+        } else {
+            append(&log, run).left_future()
         };
         let stored = async move {
             let outcome = appended.await;
@@ -248,35 +246,23 @@ fn append(log: &Log, run: Run) -> impl Future<Output = Result<Seq, Refusal>> + u
     log.append(run).map(|outcome| outcome.map_err(|error| Refusal::of_append(&error)))
 }
 
-/// Appends a run if it passes its check, and the coordinator names its transaction. A task does that, because the partitions of a
+/// Appends a run once the coordinator names its transaction. A task does that, because the partitions of a
 /// request are awaited one by one.
 fn append_after(
     user: Arc<User>,
-    verdict: Option<Verdict>,
-    enlist: Option<Enlist>,
+    request: Enlist,
     log: Log,
     mut run: Run,
 ) -> impl Future<Output = Result<Seq, Refusal>> {
     let task = tasks::spawn("deferred Kafka batch", async move {
-        if let Some(verdict) = verdict {
-            verdict.await.map_err(|error| {
-                let refusal = Refusal::of_append(&error);
-                if matches!(refusal.code, Code::InvalidRecord) {
-                    log.note_refused(&error.description);
-                }
-                refusal
-            })?;
-        }
-        if let Some(request) = enlist {
-            let (name, adds) = (request.name.clone(), request.adds);
-            let id = transactions::enlist(&user.server, &user.account.name, request).await;
-            run.ticket = Some(Ticket { id: id.map_err(Refusal::of_enlistment)?, name });
-            // Under KIP-890 each transaction has a new epoch, so even a producer that the stream does not know starts at 0.
-            if let Some(batch) = run.producer.filter(|batch| adds && batch.sequence > 0 && !run.follows_first)
-                && log.producers().iter().all(|known| known.id != batch.id)
-            {
-                return Err(Refusal::of_append(&ApiError::producer_out_of_order(batch.sequence)));
-            }
+        let (name, adds) = (request.name.clone(), request.adds);
+        let id = transactions::enlist(&user.server, &user.account.name, request).await;
+        run.ticket = Some(Ticket { id: id.map_err(Refusal::of_enlistment)?, name });
+        // Under KIP-890 each transaction has a new epoch, so even a producer that the stream does not know starts at 0.
+        if let Some(batch) = run.producer.filter(|batch| adds && batch.sequence > 0 && !run.follows_first)
+            && log.producers().iter().all(|known| known.id != batch.id)
+        {
+            return Err(Refusal::of_append(&ApiError::producer_out_of_order(batch.sequence)));
         }
         append(&log, run).await
     });

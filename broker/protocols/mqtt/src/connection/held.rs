@@ -228,7 +228,9 @@ impl Connection {
         };
         let Message { subject, header, payload, .. } = &publish.message;
         let qos = Flags::parse(header).qos;
-        if let Some(original) = self.original(qos, subject, || Bytes::copy_from_slice(payload)) {
+        if !refusal.is_unmasked
+            && let Some(original) = self.original(qos, subject, || Bytes::copy_from_slice(payload))
+        {
             self.stage_from(first, None, Then::Keep(original, refusal.cause.clone()));
         }
         if qos > 0 {

@@ -149,7 +149,7 @@ impl Connection {
         if qos > 0 && self.version != Version::V5 {
             let subject = shortened(&String::from_utf8_lossy(subject));
             let cause = format!("its user may not publish on {subject:?}, so it is not kept");
-            self.report(&Refusal { code: reason::NOT_AUTHORIZED, cause });
+            self.report(&Refusal { code: reason::NOT_AUTHORIZED, cause, is_unmasked: false });
         }
         reason::NOT_AUTHORIZED
     }

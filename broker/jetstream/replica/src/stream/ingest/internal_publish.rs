@@ -22,9 +22,10 @@ use levee_runtime::rng::Rng;
 
 pub use crate::consumer::host::Published;
 use crate::log::unless_replaced;
+use crate::stream::content::{Candidate, Checked, Rewrite, Rules, Verdict};
 use crate::stream::ingest::zero_loss::CONFIRM_TIMEOUT;
 use crate::stream::write::{Cost, Writer};
-use crate::stream::{LeaderHandle, StreamHost, forward};
+use crate::stream::{LeaderHandle, Replica, StreamHost, forward};
 
 /// How long to wait for the outcome. After that it is unknown whether the message is stored.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -142,8 +143,11 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
     // Otherwise a standby that is stuck would get the message again each time its id leaves the duplicate window.
     ingest.until_confirmed(&replica, last_seq.0, deadline).await.map_err(refused)?;
     let (writer, mut rng) = (Writer::Internal(ingest, deadline), Rng::new());
-    let admitted =
-        writer.admit(host, &replica, Cost::Messages(&mut std::iter::once(batch))).map_err(refused)?;
+    let (batch, checked) = apply_rules(host, &replica, batch, &item).await?;
+    let (batch, item) = (&batch, batch.items[0]);
+    let admitted = writer
+        .admit_checked(host, &replica, Cost::Messages(&mut std::iter::once(batch)), checked)
+        .map_err(refused)?;
     let composition = replica.read(|machine, _| writer.composition(machine)).map_err(refused)?;
     let now = replica.now(host.server.clock());
     let block = block(composition.as_deref(), batch, &item, &mut rng).finish(now);
@@ -161,6 +165,35 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
             Err(NotStored::because("the stream was reconfigured meanwhile"))
         }
     }
+}
+
+/// What the stream's rules make of the only message of a batch.
+async fn apply_rules(
+    host: &StreamHost,
+    replica: &Replica,
+    batch: &Inbound,
+    item: &InboundItem,
+) -> Result<(Inbound, Option<Checked>), NotStored> {
+    let Some(rules) = Rules::of(host, replica) else { return Ok((batch.clone(), None)) };
+    let composition = replica.read(|machine, _| machine.composition().cloned());
+    let candidate = Candidate::of(batch, item, composition.as_deref());
+    let (mut verdicts, checked) = rules.apply(vec![candidate], Rewrite::Allowed).await;
+    let kept = match verdicts.remove(0) {
+        Verdict::Unchanged => batch.clone(),
+        Verdict::Changed { header, payload } => Inbound::one(MessageRef {
+            subject: batch.subject(item),
+            reply: b"",
+            header: &header,
+            payload: &payload,
+        }),
+        // The sender would settle the original, of which no copy is left.
+        Verdict::Dropped => return Err(NotStored::because("the transform of its bus drops it")),
+        Verdict::Refused(error) => {
+            replica.note_refused(1, error.reportable());
+            return Err(NotStored::because(error.reportable()));
+        }
+    };
+    Ok((kept, Some(checked)))
 }
 
 /// Whether an interest stream would drop a message on this subject. It would still record the message id, and

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::spans;
 use crate::stream::forward::receipt::{Origin, Ticket};
+use crate::stream::ingest::checking::{Content, Judged};
 use crate::stream::ingest::in_flight::BLOCK_BYTES_MAX;
 
 /// Limit on a stream's proposals awaiting fsync and quorum; those in flight together are synced and sent
@@ -47,6 +48,8 @@ pub(crate) struct Queue {
     /// The connection of the last local publisher, and whether it also sent the chunk before.
     last_publisher: Option<u64>,
     is_same_publisher: bool,
+    /// The stream has rules, so a batch leaves the queue only with their verdicts.
+    pub(super) needs_check: bool,
     /// The leader is gone.
     closed: bool,
     /// Handovers in progress. During one, only what was put back is proposed.
@@ -68,6 +71,9 @@ pub(crate) struct Arrived {
     /// When it was queued, if tracing is on.
     pub(crate) at: Option<Timestamp>,
     arrival: Arrival,
+    /// Identifies it while it is being checked.
+    pub(super) number: u64,
+    pub(super) content: Content,
 }
 
 impl Queue {
@@ -123,6 +129,8 @@ impl Queue {
             origin,
             at: spans::now(),
             arrival,
+            number: self.received,
+            content: Content::Unchecked,
         });
     }
 
@@ -156,6 +164,8 @@ impl Queue {
             origin: Origin::PutBack,
             at: None,
             arrival: Arrival::Client,
+            number: self.received,
+            content: Content::Unchecked,
         });
     }
 
@@ -165,7 +175,7 @@ impl Queue {
         let mut taken = Vec::new();
         while messages < BLOCK_MESSAGES_MAX
             && bytes < block_bytes
-            && self.has_next()
+            && self.is_next_ready()
             && let Some(arrived) = self.waiting.pop_front()
         {
             messages += arrived.batch.items.len();
@@ -189,6 +199,33 @@ impl Queue {
     /// this leader finishes it before a handover.
     fn has_next(&self) -> bool {
         self.waiting.front().is_some_and(|next| self.pauses == 0 || next.origin == Origin::PutBack)
+    }
+
+    fn is_next_ready(&self) -> bool {
+        self.has_next() && !(self.needs_check && self.waiting.front().is_some_and(Arrived::is_unchecked))
+    }
+
+    /// The first batches, up to the size of a block, if they wait for the stream's rules. They stay in the queue meanwhile.
+    pub(super) fn to_check(&self) -> impl Iterator<Item = &Arrived> {
+        let (mut messages, mut bytes) = (0, 0);
+        self.waiting.iter().take_while(move |arrived| {
+            let has_room = messages < BLOCK_MESSAGES_MAX && bytes < BLOCK_BYTES_MAX;
+            messages += arrived.batch.items.len();
+            bytes += arrived.batch.chunk.len();
+            self.needs_check && has_room && arrived.is_unchecked()
+        })
+    }
+
+    /// Gives batches their verdicts, by their numbers. Those that were returned meanwhile are checked again when they come back.
+    pub(super) fn set_judged(&mut self, mut judged: BTreeMap<u64, Judged>) {
+        for arrived in &mut self.waiting {
+            if judged.is_empty() {
+                break;
+            }
+            if let Some(judged) = judged.remove(&arrived.number) {
+                arrived.content = Content::Judged(Box::new(judged));
+            }
+        }
     }
 
     /// Whether everything is answered, except the batches that a pause keeps out of the log.
@@ -268,7 +305,7 @@ impl Queue {
         } else {
             in_flight < IN_FLIGHT_MAX
         };
-        self.has_next() && !self.proposing && has_room
+        self.is_next_ready() && !self.proposing && has_room
     }
 }
 
