@@ -127,6 +127,41 @@ async def test_a_changed_trigger_keeps_its_author_and_lends_nobody_its_permissio
     assert (await node.get("/v1/buses/orders/triggers/t", ops))["status"]["author"] == "partner"
 
 
+async def test_a_put_keeps_the_author_unless_it_takes_over(start, sink):
+    intern = "{user: intern, password: pw, permissions: {subscribe: {deny: x}}}"
+    users = f"{{user: ops, password: pw}}, {{user: team, password: pw}}, {intern}"
+    node, ops = await start(top=f"authorization {{ users: [{users}] }}"), basic("ops")
+    trigger, hook = "/v1/buses/orders/triggers/t", {"bus": "orders", "dialect": "bearer"}
+    tick = {"schedule": "@daily", "source": "/cron"}
+    await node.create("/v1/buses/orders", headers=ops)
+
+    async def status(path):
+        return (await node.get(path, ops)).get("status", {})
+
+    async def is_paused():
+        return (await status(trigger))["state"] == "paused"
+
+    sink.respond = lambda _: 204 if sink.received[1:] else 410
+    await node.create(trigger, {"sink": sink.url}, basic("team"))
+    await node.send(event(1), headers=ops)
+    await until(is_paused)
+    await node.request("PUT", trigger, {"sink": sink.url}, ops, expect=200)
+    await sink.wait(2)
+
+    for path, spec in [
+        (trigger + "2", lambda n: {"sink": f"subject:out.{n}"}),
+        ("/v1/hooks/h", lambda n: hook | {"secrets": [f"secret{n}"]}),
+        ("/v1/buses/orders/schedules/s", lambda n: tick | {"type": f"tick{n}"}),
+    ]:
+        await node.create(path, spec(1), basic("team"))
+        await node.request("PUT", path, spec(2), ops, expect=200)
+        refusal = (await node.request("PUT", path, spec(3), basic("intern"), expect=403)).body["detail"]
+        assert '"team"' in refusal and "keep_author=false" in refusal
+
+        await node.request("PUT", path + "?keep_author=false", spec(3), basic("intern"), expect=200)
+        await node.request("PUT", path, spec(4), basic("intern"), expect=200)
+
+
 async def test_a_lost_consumer_is_restored_under_its_author_until_that_is_taken_over(start, sink):
     node = await start(top="authorization { users: [{user: ops, password: pw}, {user: team, password: pw}] }")
     streams = (await node.nats(user="ops", password="pw")).jetstream(timeout=TIMEOUT)

@@ -262,7 +262,7 @@ async def test_a_copied_trigger_waits_in_a_site_that_lacks_its_author(start_site
         return (await west.status("mail"))["state"] == "suspended"
 
     await until(is_suspended)
-    await west.request("PUT", TRIGGERS + "mail", {"sink": sink.url + "/new"}, expect=200)
+    await west.request("PUT", TRIGGERS + "mail?keep_author=false", {"sink": sink.url + "/new"}, expect=200)
     assert (await sink.wait(1, "/new"))[0].id == "1" and not sink.at("/")
     await west.request("DELETE", ORDERS, expect=204)
     assert not (await api(west, "$JS.API.STREAM.NAMES"))["streams"]

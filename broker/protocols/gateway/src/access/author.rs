@@ -1,4 +1,4 @@
-//! The author of a trigger, hook or schedule: the user that last wrote it, and in whose name it works.
+//! The author of a trigger, hook or schedule: the user that created it or took it over, and in whose name it works.
 
 use std::sync::Arc;
 
@@ -83,7 +83,11 @@ impl Access {
 /// Why a resource can not publish if [`Author::client`] is `None`.
 pub(crate) const UNKNOWN_RIGHTS: &str = "release 0.2 did not record the user's permissions and expiry";
 
+/// How the author is replaced.
+pub(crate) const TAKE_OVER: &str =
+    "a permitted user takes it over with `levee apply --take-over`, or a PUT with ?keep_author=false";
+
 /// Explains why a resource does not work, and what to do.
 pub(crate) fn suspension(resource: &Document, cause: &str) -> String {
-    format!("its author {:?} has no access: {cause}; a permitted user takes it over with PUT", resource.user)
+    format!("its author {:?} has no access: {cause}; {TAKE_OVER}", resource.user)
 }

@@ -26,7 +26,7 @@ impl Resource for HookSpec {
         noun: "hook",
         list: "List the hooks that the user may see, by name.",
         get: "Read a hook. Its secrets are redacted, and its `status` has the `state`, the `author`, and the `reason` of a suspension.",
-        put: "Create or replace a hook.",
+        put: "Create or replace a hook. One that exists keeps its author.",
         delete: "Delete a hook.",
     };
 

@@ -55,9 +55,8 @@ impl KeptParts {
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct KeptAuthor {
-    /// Keep the author if that is another user. Only a user without restrictions may then change anything.
-    #[serde(default)]
-    pub(super) keep_author: bool,
+    /// `false` makes you the author. By default another user stays it, and only a user without restrictions may change anything.
+    pub(super) keep_author: Option<bool>,
 }
 
 #[cfg(test)]

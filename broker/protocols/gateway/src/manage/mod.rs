@@ -27,6 +27,7 @@ use levee_meta::resources;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
+use crate::access::author::TAKE_OVER;
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode, Document, Entry, LiveBus, Snapshot};
 use crate::gateway::Gateway;
@@ -106,9 +107,6 @@ impl Request {
     }
 }
 
-/// The remedy for a change that cannot keep the author.
-const TAKE_OVER: &str = "`levee apply --take-over` makes you its author";
-
 /// A change of one resource.
 struct Change<'a, T> {
     request: &'a Request,
@@ -153,12 +151,12 @@ impl<'a, T> Change<'a, T> {
         Ok(Self { login: self.request.gateway.settings().access.record(&self.request.client)?, ..self })
     }
 
-    /// Leaves another user's resource with its author, if the caller asks for that. Returns the response if nothing changes.
+    /// Leaves another user's resource with its author, unless the caller takes it over. Returns the response if nothing changes.
     ///
     /// Only a caller without restrictions may change it, because any other could borrow the author's permissions.
-    fn keep_author(&mut self, is_asked: bool, spec: &Value) -> Result<Option<Response>, Problem> {
+    fn keep_author(&mut self, keeps: Option<bool>, spec: &Value) -> Result<Option<Response>, Problem> {
         let caller = &self.request.client.identity;
-        let Some(old) = self.existing.filter(|old| is_asked && old.document.user != caller.user) else {
+        let Some(old) = self.existing.filter(|old| keeps != Some(false) && old.document.user != caller.user) else {
             return Ok(None);
         };
         let is_same = old.document.spec == *spec;

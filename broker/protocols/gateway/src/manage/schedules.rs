@@ -26,7 +26,7 @@ impl Resource for Schedule {
         noun: "schedule",
         list: "List the schedules of a bus, by name.",
         get: "Read a schedule. While it is suspended, it has a `status` with the `state`, the `author` and the `reason`.",
-        put: "Create or replace a schedule, also one that an earlier release stored in the bus's stream. The user becomes its author.",
+        put: "Create or replace a schedule, also one that an earlier release stored in the bus's stream. One that exists keeps its author.",
         delete: "Delete a schedule.",
     };
 

@@ -36,9 +36,8 @@ pub(super) struct PutQuery {
     /// Do not resume a paused trigger.
     #[serde(default)]
     keep_paused: bool,
-    /// Keep the author if that is another user. Only a user without restrictions may then change anything.
-    #[serde(default)]
-    keep_author: bool,
+    /// `false` makes you the author. By default another user stays it, and only a user without restrictions may change anything.
+    keep_author: Option<bool>,
 }
 
 impl Resource for Trigger {
@@ -51,7 +50,7 @@ impl Resource for Trigger {
         noun: "trigger",
         list: "List the triggers of a bus that the user may manage, by name.",
         get: "Read a trigger, with its lag, deliveries in flight and last error.",
-        put: "Create or replace a trigger. The user becomes its author, and a paused or suspended one resumes.",
+        put: "Create or replace a trigger. One that exists keeps its author, and resumes if it is paused.",
         delete: "Delete a trigger and its position. Its dead letters stay.",
     };
 
@@ -83,16 +82,16 @@ impl Resource for Trigger {
             None => Ok(Arc::clone(client)),
         };
         if let Some((same, kept)) = same.zip(existing) {
-            if let Ok(author) = &author {
-                consumer::provide(gateway, &own, &node.bus.value, name, &kept.value, author).await?;
+            if let Ok(author) = &author
+                && consumer::provide(gateway, &own, &node.bus.value, name, &kept.value, author).await?
+                && !query.keep_paused
+            {
+                consumer::resume(&own, &node.bus.value, name).await?;
             }
             return Ok(same);
         }
         let author = author.map_err(|suspension| {
-            Problem::new(
-                http::StatusCode::FORBIDDEN,
-                format_args!("{}; {}", suspension.detail, super::TAKE_OVER),
-            )
+            Problem::new(http::StatusCode::FORBIDDEN, suspension.detail)
         })?;
         let trigger = parse(&spec)?;
         trigger.check_filter_size()?;

@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
 use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher};
-use crate::access::author::{UNKNOWN_RIGHTS, suspension};
+use crate::access::author::{TAKE_OVER, UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
 use crate::metrics::TriggerMetrics;
@@ -39,7 +39,7 @@ pub(crate) struct Status {
     /// `running`; `paused` after a 410 or `nats consumer pause`; `suspended` while its author has no access; `standby` while
     /// its stream is one; `failed` if it exceeds a limit; or `waiting` while no server dispatches it.
     state: String,
-    /// The user that last wrote it, and in whose name it works. Empty for a client without credentials.
+    /// The user in whose name it works. Empty for a client without credentials.
     author: String,
     /// Why it is suspended or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -394,7 +394,7 @@ async fn describe_author(
     let (settings, bus) = (gateway.settings(), &node.bus.value);
     let consumer = consumer::name(bus, name);
     let warning = match author::check(gateway, &settings.access, account, bus, &consumer, trigger).await {
-        Ok(author) => author.client.is_none().then(|| format!("{UNKNOWN_RIGHTS}; PUT the trigger again")),
+        Ok(author) => author.client.is_none().then(|| format!("{UNKNOWN_RIGHTS}; {TAKE_OVER}")),
         Err(cause) => Some(suspension(&trigger.document, &cause.to_string())),
     };
     (trigger.document.user.clone(), warning)

@@ -110,7 +110,7 @@ export function EditTriggerForm({ trigger }: { trigger: Trigger }) {
       name={trigger.name}
       initial={trigger.spec}
       fields={FIELDS}
-      note={`${NOTE} Saving resumes a paused one, and another sink needs its secrets again.`}
+      note="The trigger keeps its author. Saving resumes a paused one, and another sink needs its secrets again."
       save={update}
     />
   );
