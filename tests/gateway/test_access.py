@@ -112,21 +112,29 @@ async def test_only_listed_origins_are_served(start):
     assert preflight.headers["access-control-allow-origin"] == "https://app.example"
 
 
-async def test_loopback_sinks_need_the_list_and_own_ports_are_never_dialed(start, sink):
+async def test_a_private_sink_needs_the_line_that_its_refusal_names(start, sink):
     node = await start(gateway="")
     await node.create("/v1/buses/orders")
     path, by_name = "/v1/buses/orders/triggers/t", f"http://localhost:{sink.port}"
+    spec = {"sink": by_name, "delivery": {"onOutage": "deadLetter", "retry": 0}}
 
-    assert "loopback" in (await node.request("PUT", path, {"sink": sink.url}, expect=400)).body["detail"]
-    await node.create(path, {"sink": by_name, "delivery": {"retry": 1000, "backoffPolicy": "linear"}})
+    for refused in ({"sink": sink.url}, {"sink": "subject:a", "delivery": {"deadLetterSink": by_name}}, spec):
+        refusal = (await node.request("PUT", path, refused, expect=400)).body["detail"]
+    line = refusal.split("`")[1]
+    assert line.startswith('allow_sinks: ["public", ')
+    await node.reload(gateway=line)
+    await node.create(path, spec)
+
+    async def reason():
+        return (await node.status("t")).get("reason")
+
+    await node.reload(gateway="")
+    assert f"its sink {by_name} is forbidden" in await until(reason)
     await node.send(event(1))
-
-    async def last_error():
-        return (await node.status("t")).get("last_error")
-
-    assert "loopback" in (await until(last_error))["error"] and not sink.received
-    await node.reload(gateway="allow_sinks: ['127.0.0.1']")
+    assert line in await reason() and not sink.received
+    await node.reload(gateway=line)
     await sink.wait(1)
+    assert await node.messages("DEAD_orders") == []
     own = await node.request("PUT", path, {"sink": f"http://127.0.0.1:{node.monitoring}"}, expect=400)
     assert "listener of this server" in own.body["detail"]
 

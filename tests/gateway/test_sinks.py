@@ -197,8 +197,7 @@ async def test_a_token_endpoint_has_the_guards_of_a_sink(node, sink):
 
     await fails_with(node, "307")
     by_name = with_oauth2(sink, token_url=f"http://localhost:{node.gateway}")
-    await node.request("PUT", TRIGGER, by_name, expect=200)
-    await fails_with(node, "is not allowed")
+    assert await refused_at(node, by_name) == "/auth/oauth2/token_url"
     assert {delivery.path for delivery in sink.received} == {"/token"}
 
 

@@ -57,56 +57,109 @@ impl fmt::Display for Sink {
 /// The addresses that a server dials for webhooks.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct AddressPolicy {
-    /// `allow_sinks`, if it is set.
-    pub allowed: Option<Vec<IpNet>>,
+    /// `allow_sinks`, if it is set. Otherwise the public addresses are allowed.
+    pub allowed: Option<Vec<Network>>,
     /// The server's listeners. An unspecified address stands for all of the machine's.
     pub listeners: Vec<SocketAddr>,
 }
 
-/// Why an address is not dialed.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Forbidden {
-    /// Link-local, unspecified, multicast or broadcast, or a cloud's metadata service.
-    #[error("it is a link-local, unspecified, multicast or metadata address")]
+/// An entry of `allow_sinks`.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Network {
+    /// The addresses that the internet routes, except the machine's own.
+    Public,
+    /// All addresses in this network.
+    Listed(IpNet),
+}
+
+impl Network {
+    /// Parses `public`, a network or an address.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        if text == "public" {
+            return Some(Self::Public);
+        }
+        text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from)).map(Self::Listed)
+    }
+}
+
+/// Why no address of a sink is dialed, and how the operator allows it.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct Forbidden(String);
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Refusal {
     Special,
-    /// One of the server's own ports.
-    #[error("it is a listener of this server")]
     OwnListener,
-    /// Loopback, without `allow_sinks`.
-    #[error("it is a loopback address, which allow_sinks has to list")]
-    Loopback,
-    /// Outside `allow_sinks`.
-    #[error("allow_sinks does not list it")]
     NotListed,
 }
 
-/// The metadata services that are not link-local: Amazon's for IPv6, and Alibaba's.
-const METADATA: [IpAddr; 2] = [
+/// The metadata services that are not link-local: Amazon's for IPv6, Alibaba's, and Azure's platform address.
+const METADATA: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
 ];
 
 impl AddressPolicy {
-    /// Checks a resolved address. `is_local` says whether it is one of the machine's own.
-    pub fn check(&self, address: SocketAddr, is_local: bool) -> Result<(), Forbidden> {
-        let ip = address.ip().to_canonical();
-        if is_special(ip) {
-            return Err(Forbidden::Special);
+    /// Those of a host's addresses that may be dialed. Fails if it has some, and all are forbidden. `is_local` says whether an
+    /// address is one of the machine's own.
+    pub fn select(
+        &self,
+        addresses: &[SocketAddr],
+        is_local: impl Fn(IpAddr) -> bool,
+    ) -> Result<Vec<SocketAddr>, Forbidden> {
+        let (mut allowed, mut unlisted, mut never) = (Vec::new(), Vec::new(), None);
+        for &address in addresses {
+            let ip = address.ip().to_canonical();
+            match self.check(ip, address.port(), &is_local) {
+                Ok(()) => allowed.push(address),
+                Err(Refusal::NotListed) => unlisted.push(ip),
+                Err(Refusal::OwnListener) => never = Some((ip, "it is a listener of this server")),
+                Err(Refusal::Special) => {
+                    never = Some((ip, "it is a link-local, unspecified, multicast or metadata address"));
+                }
+            }
         }
-        let is_local = is_local || ip.is_loopback();
+        match (never, unlisted.first()) {
+            _ if !allowed.is_empty() => Ok(allowed),
+            (Some((ip, reason)), _) => Err(Forbidden(format!("{ip} is not allowed: {reason}"))),
+            (None, Some(ip)) => Err(Forbidden(format!("{ip} is not allowed: {}", self.remedy(&unlisted)))),
+            (None, None) => Ok(allowed),
+        }
+    }
+
+    fn check(&self, ip: IpAddr, port: u16, is_local: impl Fn(IpAddr) -> bool) -> Result<(), Refusal> {
+        if is_special(ip) {
+            return Err(Refusal::Special);
+        }
+        let is_local = ip.is_loopback() || is_local(ip);
         let is_own = |listener: &SocketAddr| {
-            listener.port() == address.port()
+            listener.port() == port
                 && (listener.ip().to_canonical() == ip || listener.ip().is_unspecified() && is_local)
         };
         if self.listeners.iter().any(is_own) {
-            return Err(Forbidden::OwnListener);
+            return Err(Refusal::OwnListener);
         }
-        match &self.allowed {
-            Some(allowed) if !allowed.iter().any(|network| network.contains(&ip)) => {
-                Err(Forbidden::NotListed)
-            }
-            None if ip.is_loopback() => Err(Forbidden::Loopback),
-            _ => Ok(()),
+        let contains = |network: &Network| match network {
+            // A connection to the machine itself passes no firewall.
+            Network::Public => is_public(ip) && !is_local,
+            Network::Listed(network) => network.contains(&ip),
+        };
+        let allowed = self.allowed.as_deref().unwrap_or(&[Network::Public]);
+        if allowed.iter().any(contains) { Ok(()) } else { Err(Refusal::NotListed) }
+    }
+
+    /// The change that allows these addresses, and leaves all others as they are. It does not show the operator's list to a tenant.
+    fn remedy(&self, addresses: &[IpAddr]) -> String {
+        let entries = addresses.iter().map(|ip| format!("\"{ip}\"")).collect::<Vec<_>>().join(", ");
+        match self.allowed {
+            Some(_) => format!("add {entries} to allow_sinks in levee.event_gateway, and reload each server"),
+            None => format!(
+                "it is a private or loopback address; add `allow_sinks: [\"public\", {entries}]` to \
+                 levee.event_gateway, and reload each server"
+            ),
         }
     }
 }
@@ -116,26 +169,51 @@ fn is_special(ip: IpAddr) -> bool {
         || METADATA.contains(&ip)
         || match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
-            IpAddr::V6(ip) => match ip.segments() {
-                // NAT64 reaches the IPv4 address in the last 32 bits.
-                [0x64, 0xff9b, 0, 0, 0, 0, high, low] => {
-                    is_special(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into())
-                }
-                _ => ip.is_unspecified() || ip.is_unicast_link_local(),
-            },
+            IpAddr::V6(ip) => embedded(ip).map_or(ip.is_unspecified() || ip.is_unicast_link_local(), is_special),
         }
+}
+
+/// Whether the internet routes an address that is not special, by IANA's registries of special-purpose addresses.
+fn is_public(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => {
+            // Carrier-grade NAT, which clouds and VPNs use too; protocol assignments; benchmarks; the reserved rest.
+            let is_reserved =
+                matches!(ip.octets(), [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [240..=255, ..]);
+            !(ip.is_private() || ip.is_loopback() || ip.is_documentation() || is_reserved)
+        }
+        IpAddr::V6(ip) => {
+            let [first, second, ..] = ip.segments();
+            // Protocol assignments such as Teredo, and documentation.
+            let is_reserved = matches!((first, second), (0x2001, 0..=0x1ff | 0xdb8) | (0x3fff, 0..=0xfff));
+            embedded(ip).map_or((0x2000..0x4000).contains(&first) && !is_reserved, is_public)
+        }
+    }
+}
+
+/// The IPv4 address that NAT64 or 6to4 reaches.
+fn embedded(ip: Ipv6Addr) -> Option<IpAddr> {
+    match ip.segments() {
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
+            Some(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into())
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(allowed: Option<&[&str]>, address: &str) -> Result<(), Forbidden> {
+    /// Judges addresses, without any connection. The machine has 192.0.2.7 and 11.0.0.7.
+    fn select(allowed: Option<&[&str]>, addresses: &[&str]) -> Result<usize, String> {
         let policy = AddressPolicy {
-            allowed: allowed.map(|list| list.iter().map(|network| network.parse().unwrap()).collect()),
+            allowed: allowed.map(|list| list.iter().map(|entry| Network::parse(entry).unwrap()).collect()),
             listeners: vec!["0.0.0.0:4222".parse().unwrap(), "127.0.0.1:8222".parse().unwrap()],
         };
-        policy.check(address.parse().unwrap(), address.starts_with("192.0.2.7:"))
+        let addresses: Vec<SocketAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
+        let is_local = |ip: IpAddr| ["192.0.2.7", "11.0.0.7"].contains(&ip.to_string().as_str());
+        policy.select(&addresses, is_local).map(|allowed| allowed.len()).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -145,26 +223,47 @@ mod tests {
             "169.254.0.1:80",
             "[::ffff:169.254.0.1]:80",
             "[64:ff9b::a9fe:1]:80",
+            "[2002:a9fe:1::1]:80",
             "[fe80::1]:80",
             "0.0.0.0:80",
             "[::]:80",
             "224.0.0.1:80",
         ] {
-            assert_eq!(check(all, address), Err(Forbidden::Special), "{address}");
+            assert!(select(all, &[address]).unwrap_err().contains("link-local"), "{address}");
         }
         for address in ["127.0.0.2:4222", "192.0.2.7:4222", "127.0.0.1:8222", "[::ffff:127.0.0.1]:8222"] {
-            assert_eq!(check(all, address), Err(Forbidden::OwnListener), "{address}");
+            assert!(select(all, &[address]).unwrap_err().contains("listener"), "{address}");
         }
-        assert_eq!(check(all, "192.0.2.8:4222"), Ok(()));
+        assert_eq!(select(all, &["192.0.2.8:4222", "10.0.0.1:80", "[::1]:80"]), Ok(3));
     }
 
     #[test]
-    fn loopback_needs_the_list_and_the_list_is_exclusive() {
-        assert_eq!(check(None, "192.0.2.9:443"), Ok(()));
-        assert_eq!(check(None, "[::1]:9000"), Err(Forbidden::Loopback));
-        assert_eq!(check(None, "[::ffff:127.0.0.1]:9000"), Err(Forbidden::Loopback));
-        assert_eq!(check(Some(&["127.0.0.0/8"]), "127.0.0.1:9000"), Ok(()));
-        assert_eq!(check(Some(&["127.0.0.0/8"]), "192.0.2.9:443"), Err(Forbidden::NotListed));
+    fn only_public_addresses_are_allowed_by_default() {
+        let private = "10.0.0.1 172.31.0.1 192.168.0.1 127.0.0.2 100.64.0.1 198.19.0.1 192.0.0.8 203.0.113.1 240.0.0.1 \
+            11.0.0.7 [::1] [fd00::1] [fec0::1] [::ffff:10.0.0.1] [::10.0.0.1] [64:ff9b::a00:1] [64:ff9b:1::1] \
+            [2002:a00:1::1] [2001::1] [2001:db8::1]";
+        let public = "11.0.0.1 172.32.0.1 100.128.0.1 [2600::1] [::ffff:11.0.0.1] [64:ff9b::b00:1]";
+
+        for allowed in [None, Some(&["public"][..])] {
+            for host in private.split(' ') {
+                assert!(select(allowed, &[&format!("{host}:80")]).is_err(), "{host}");
+            }
+            for host in public.split(' ') {
+                assert_eq!(select(allowed, &[&format!("{host}:80"), "10.0.0.1:80"]), Ok(1), "{host}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_remedy_keeps_public_addresses_as_they_are() {
+        let (localhost, public) = (["[::1]:80", "127.0.0.1:80"], ["11.0.0.1:80"]);
+        let (added, exclusive) = (Some(&["public", "::1", "127.0.0.1"][..]), Some(&["10.0.0.0/8"][..]));
+
+        let refusal = select(None, &localhost).unwrap_err();
+
+        assert!(refusal.contains(r#"`allow_sinks: ["public", "::1", "127.0.0.1"]`"#), "{refusal}");
+        assert_eq!((select(added, &localhost), select(added, &public)), (Ok(2), Ok(1)));
+        assert!(select(exclusive, &public).unwrap_err().contains(r#"add "11.0.0.1" to allow_sinks"#));
     }
 
     #[test]

@@ -3,14 +3,13 @@
 mod aws_credentials;
 
 use std::fmt::Debug;
-use std::net::IpAddr;
 
-use ipnet::IpNet;
 use levee_config::frontends::{FrontendBlock, require_same_text};
 use levee_config::grammar::{Entry, Problem};
 use levee_config::options::{Read, all_or_problems, block_of, each, listen, other, positive, texts};
 use levee_config::tls::{self, Tls};
 use levee_config::{Config, ConfigError, Listen, Origin};
+use levee_events::sink::Network;
 
 pub(crate) use self::aws_credentials::AwsCredentials;
 
@@ -28,8 +27,8 @@ pub struct GatewayBlock {
     pub(crate) allowed_origins: Vec<Origin>,
     /// The names under which it serves requests without credentials, besides those that public DNS can not have. Default: none.
     pub(crate) allowed_hosts: Vec<String>,
-    /// The only networks that webhooks may be in. Default: any but loopback.
-    pub(crate) allow_sinks: Option<Vec<IpNet>>,
+    /// The only networks that webhooks may be in. Default: `public`.
+    pub(crate) allow_sinks: Option<Vec<Network>>,
     /// The limit on HTTP connections. Default: 8192.
     pub(crate) max_connections: usize,
     /// The limit on open event streams and WebSockets. Default: 4096.
@@ -109,7 +108,7 @@ pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 .map(|origins| gateway.allowed_origins = origins),
             "allowed_hosts" => list(entry, "a host name without a port, or *", host)
                 .map(|hosts| gateway.allowed_hosts = hosts),
-            "allow_sinks" => list(entry, "an address or a network such as 10.0.0.0/8", network)
+            "allow_sinks" => list(entry, "public, an address or a network such as 10.0.0.0/8", Network::parse)
                 .map(|networks| gateway.allow_sinks = Some(networks)),
             "aws_credentials" => {
                 return aws_credentials::read(config, entry, AWS_CREDENTIALS)
@@ -136,10 +135,6 @@ fn list<T>(entry: &Entry, wanted: &str, parse: fn(&str) -> Option<T>) -> Read<Ve
 fn host(text: &str) -> Option<String> {
     let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
     (text == "*" || (is_name && !text.is_empty())).then(|| text.to_owned())
-}
-
-fn network(text: &str) -> Option<IpNet> {
-    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 #[cfg(test)]

@@ -147,7 +147,7 @@ impl Bridge {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
         if method == Method::GET.as_str() && path == CHECK_SINKS {
             let trigger = triggers::parse(&body)?;
-            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).err();
+            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).await.err();
             return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
         }
         if method == Method::GET.as_str() && path == CHECK_LETTER {

@@ -96,7 +96,7 @@ impl Resource for Trigger {
         let trigger = parse(&spec)?;
         trigger.check_filter_size()?;
         check_transform(gateway, client, trigger.spec.transform.as_deref()).await?;
-        check_sinks(gateway, &author, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
+        check_sinks(gateway, &author, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some()).await?;
         if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
             return Err(Invalid::at(
                 "sink",
@@ -144,25 +144,23 @@ pub(super) fn parse(document: &Value) -> Result<Trigger, Problem> {
 }
 
 /// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.
-pub(super) fn check_sinks(
+pub(super) async fn check_sinks(
     gateway: &Gateway,
     client: &Client,
     trigger: &Trigger,
-    bus_exists: &dyn Fn(&str) -> bool,
+    bus_exists: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<(), Invalid> {
-    let settings = gateway.settings();
-    let check = |sink: &Sink| match sink {
-        Sink::Url(url) => webhook::check_url(url, &settings.sinks),
-        Sink::Bus(bus) if bus_exists(bus) => Ok(()),
-        Sink::Bus(_) => Err(Invalid::new("there is no such bus")),
-        Sink::Subject(subject) if client.may_publish(subject) => Ok(()),
-        Sink::Subject(_) => Err(Invalid::new("the user may not publish to this subject")),
-    };
-    check(&trigger.sink).map_err(|error| error.within("sink"))?;
-    trigger
-        .dead_letter_sink
-        .iter()
-        .try_for_each(check)
-        .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
-    webhook::check_auth(&trigger.spec, &settings, client.account()).map_err(|error| error.within("auth"))
+    let sinks = [("/sink", Some(&trigger.sink)), ("/delivery/deadLetterSink", trigger.dead_letter_sink.as_ref())];
+    for (pointer, sink) in sinks {
+        let checked = match sink {
+            None => Ok(()),
+            Some(Sink::Url(url)) => webhook::check_url(gateway, client.account(), url).await,
+            Some(Sink::Bus(bus)) if bus_exists(bus) => Ok(()),
+            Some(Sink::Bus(_)) => Err(Invalid::new("there is no such bus")),
+            Some(Sink::Subject(subject)) if client.may_publish(subject) => Ok(()),
+            Some(Sink::Subject(_)) => Err(Invalid::new("the user may not publish to this subject")),
+        };
+        checked.map_err(|error| Invalid { pointer: pointer.to_owned(), ..error })?;
+    }
+    webhook::check_auth(gateway, client.account(), &trigger.spec).await.map_err(|error| error.within("auth"))
 }

@@ -1,9 +1,9 @@
-//! A trigger works only while its author could create it again.
+//! A trigger works only while its author could create it again, which also needs a sink whose address is allowed.
 //!
 //! [`watch_author`] checks that whenever it may have changed. Meanwhile a suspended dispatcher neither pulls nor delivers, and
 //! keeps the events that it holds. Handing them back would count as an attempt.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_events::resource::Trigger;
@@ -13,7 +13,7 @@ use levee_protocol::subject::{Filter, collides, is_subset};
 use tokio::sync::watch;
 
 use super::status::Progress;
-use super::{Route, consumer};
+use super::{Route, consumer, webhook};
 use crate::access::author::{Author, UNKNOWN_RIGHTS, suspension};
 use crate::access::{Access, Client};
 use crate::catalog::{Entry, LiveBus};
@@ -81,11 +81,20 @@ pub(super) async fn watch_author(
     progress: Arc<Progress>,
 ) {
     let mut accounts = gateway.settings().access.users.changes();
+    // Its name is not looked up again for every change of an account.
+    let mut with_allowed_sink = Weak::<Route>::new();
     loop {
         let route = Arc::clone(&routes.borrow_and_update());
         let (access, account) = (&route.settings.access, &route.account);
-        let outcome = match &route.trigger.excess {
-            Some(excess) => Err(excess.to_string()),
+        let mut obstacle = route.trigger.excess.as_ref().map(ToString::to_string);
+        if obstacle.is_none() && !with_allowed_sink.ptr_eq(&Arc::downgrade(&route)) {
+            obstacle = webhook::forbidden(&gateway, account, &route.trigger.value).await;
+            if obstacle.is_none() {
+                with_allowed_sink = Arc::downgrade(&route);
+            }
+        }
+        let outcome = match obstacle {
+            Some(obstacle) => Err(obstacle),
             None => check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger)
                 .await
                 .map_err(|cause| suspension(&route.trigger.document, &cause.to_string())),

@@ -1,5 +1,6 @@
 //! Dials sinks. It resolves the name itself and checks each address, so DNS can not lead it anywhere forbidden.
 
+use std::error::Error;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use crate::shares::budget::Share;
 
 /// The time for one address, when the name has more.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long [`check`] waits for a name's addresses.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct Connector {
@@ -36,11 +39,12 @@ impl tower_service::Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let Self { policy, lookups } = self.clone();
         Box::pin(async move {
-            let mut addresses = resolve(&lookups, &uri).await?.into_iter().peekable();
+            let allowed = policy.select(&resolve(&lookups, &uri).await?, tcp::is_local);
+            let mut addresses = allowed.map_err(io::Error::other)?.into_iter().peekable();
             let mut failure = io::Error::other("the name has no address");
             while let Some(address) = addresses.next() {
                 let timeout = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { Duration::MAX };
-                match tokio::time::timeout(timeout, connect(&policy, address)).await {
+                match tokio::time::timeout(timeout, connect(address)).await {
                     Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
                     Ok(Err(error)) => failure = error,
                     Err(elapsed) => failure = elapsed.into(),
@@ -65,17 +69,24 @@ async fn resolve(lookups: &Share, uri: &Uri) -> io::Result<Vec<SocketAddr>> {
     tasks::offload(lookup).await?
 }
 
-async fn connect(policy: &AddressPolicy, address: SocketAddr) -> io::Result<TcpStream> {
-    check(policy, address)
-        .map_err(|reason| io::Error::other(format!("{address} is not allowed: {reason}")))?;
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-pub(super) fn check(policy: &AddressPolicy, address: SocketAddr) -> Result<(), Forbidden> {
-    policy.check(address, false)?;
-    policy.check(address, tcp::is_local(address.ip().to_canonical()))
+/// Fails if a connection would be refused now. A name that does not resolve passes, because each connection checks it again.
+pub(super) async fn check(policy: &AddressPolicy, lookups: &Share, uri: &Uri) -> Result<(), Forbidden> {
+    let Ok(Ok(addresses)) = tokio::time::timeout(CHECK_TIMEOUT, resolve(lookups, uri)).await else {
+        return Ok(());
+    };
+    policy.select(&addresses, tcp::is_local).map(drop)
+}
+
+/// Whether a connection has failed because its address is not allowed.
+pub(super) fn is_forbidden(error: &(dyn Error + 'static)) -> bool {
+    let cause = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    cause.is_some_and(|cause| cause.is::<Forbidden>())
 }
 
 pub(super) fn host_and_port(uri: &Uri) -> (&str, u16) {

@@ -115,14 +115,14 @@ pub(super) struct Failure {
     pub(super) reason: String,
     /// The start of the response.
     pub(super) body: Bytes,
-    /// The sink is a stream that accepts writes in another site.
-    pub(super) is_elsewhere: bool,
+    /// It uses up no attempt, because the sink is a stream that accepts writes in another site, or its address is forbidden.
+    pub(super) is_free: bool,
 }
 
 impl Failure {
     pub(super) fn without_response(reason: String) -> Self {
         let cause = Cause::Unavailable;
-        Self { status: None, cause, retry_after: None, reason, body: Bytes::new(), is_elsewhere: false }
+        Self { status: None, cause, retry_after: None, reason, body: Bytes::new(), is_free: false }
     }
 
     pub(super) fn refusal(&self, policy: &Policy) -> Refusal {
@@ -137,7 +137,7 @@ impl Failure {
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Self {
         Self {
-            is_elsewhere: problem.is_elsewhere(),
+            is_free: problem.is_elsewhere(),
             status: Some(problem.status),
             // A 503 of the gateway's own is not about the pace.
             cause: if problem.is_elsewhere() || problem.is(StatusCode::SERVICE_UNAVAILABLE) {
@@ -353,7 +353,7 @@ impl<'a> Attempt<'a> {
         let pause = trigger.policy.pause(failure.status, failure.retry_after);
         let Some(wait) = pause.filter(|_| is_webhook || failure.status == Some(429)) else {
             self.report(format!("attempt {attempt} failed: {}", failure.reason));
-            return !failure.is_elsewhere;
+            return !failure.is_free;
         };
         // The other requests that were in flight fail for the same reason. A bus's rate limit says nothing about any event.
         let counts = is_webhook && self.journal.sink.requests() == pauses;

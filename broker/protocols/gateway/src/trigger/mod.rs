@@ -6,7 +6,7 @@
 //! |---|---|
 //! | this one | starts and stops dispatchers as triggers and leaders change |
 //! | [`consumer`] | the consumer and the dead-letter stream |
-//! | [`author`] | suspends a trigger while its author has no access |
+//! | [`author`] | suspends a trigger while its author has no access, or its sink is forbidden |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
 //! | [`expiry`] | the events that the stream's limits remove before their delivery, or are about to |

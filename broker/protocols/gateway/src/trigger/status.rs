@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher};
+use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher, webhook};
 use crate::access::author::{TAKE_OVER, UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
@@ -36,7 +36,7 @@ const REMOVAL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// `running`; `paused` after a 410 or `nats consumer pause`; `suspended` while its author has no access; `standby` while
+    /// `running`; `paused` after a 410 or `nats consumer pause`; `suspended` while its author has no access or its sink is forbidden; `standby` while
     /// its stream is one; `failed` if it exceeds a limit; or `waiting` while no server dispatches it.
     state: String,
     /// The user in whose name it works. Empty for a client without credentials.
@@ -339,6 +339,11 @@ pub(crate) async fn wait_for_revision(
 pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode, name: &str) -> Status {
     let (author, warning) = describe_author(gateway, account, node, name).await;
     if node.standby_of.is_some() {
+        // Each site has its own `allow_sinks`.
+        let warning = match (warning, node.triggers.get(name)) {
+            (None, Some(trigger)) => webhook::forbidden(gateway, account, &trigger.value).await,
+            (warning, _) => warning,
+        };
         return Status {
             state: "standby".to_owned(),
             author,

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -20,7 +19,7 @@ use levee_events::dispatch::Cause;
 use levee_events::event::CONTENT_TYPE;
 use levee_events::mask::Secrets;
 use levee_events::resource::{Auth, Format, OAuth2, Trigger, TriggerSpec};
-use levee_events::sink::{AddressPolicy, Sink};
+use levee_events::sink::Sink;
 use levee_events::{Event, Invalid, delivery, signature};
 use levee_frontend::nats::Sessions;
 use levee_protocol::ids::AccountName;
@@ -54,6 +53,8 @@ const AWS_RESPONSE_BYTES_MAX: usize = 256 << 10;
 const KEPT_BYTES_MAX: usize = 768;
 /// Enough for the one host of a pool. The default would allocate a table of 32 hosts for each trigger.
 const TLS_SESSIONS_MAX: usize = 16;
+/// An attempt at a forbidden address has no backoff, so it ends only after this time.
+const FORBIDDEN_DELAY: Duration = Duration::from_secs(1);
 /// Headers that frame the request or carry the event, which `auth.headers` can not set.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
@@ -83,27 +84,36 @@ pub(super) struct Owner<'a> {
     pub(super) is_recorded: bool,
 }
 
-/// Checks a sink's URL, and its address if it is given as one.
-pub(crate) fn check_url(url: &str, policy: &AddressPolicy) -> Result<(), Invalid> {
-    let uri = parse_url(url)?;
-    let (host, port) = connector::host_and_port(&uri);
-    let Ok(ip) = host.parse::<IpAddr>() else { return Ok(()) };
-    connector::check(policy, (ip, port).into())
-        .map_err(|reason| Invalid::new(format_args!("{ip} is not allowed: {reason}")))
+/// Checks a sink's URL, and the addresses that it has now.
+pub(crate) async fn check_url(gateway: &Gateway, account: &AccountName, url: &str) -> Result<(), Invalid> {
+    let (uri, settings) = (parse_url(url)?, gateway.settings());
+    let lookups = gateway.shares.lookups.of_trigger(account);
+    connector::check(&settings.sinks, &lookups, &uri).await.map_err(Invalid::new)
 }
 
-pub(crate) fn check_auth(
-    spec: &TriggerSpec,
-    settings: &Settings,
+/// Why a stored trigger may not call its sink or its token endpoint, if that is so.
+pub(super) async fn forbidden(gateway: &Gateway, account: &AccountName, trigger: &Trigger) -> Option<String> {
+    let Sink::Url(url) = &trigger.sink else { return None };
+    if let Err(error) = check_url(gateway, account, url).await {
+        return Some(format!("its sink {} is forbidden: {}", trigger.sink, error.detail));
+    }
+    let oauth2 = trigger.spec.auth.as_ref()?.oauth2.as_ref()?;
+    let error = check_url(gateway, account, &oauth2.token_url).await.err()?;
+    Some(format!("its token endpoint is forbidden: {}", error.detail))
+}
+
+pub(crate) async fn check_auth(
+    gateway: &Gateway,
     account: &AccountName,
+    spec: &TriggerSpec,
 ) -> Result<(), Invalid> {
     let Some(auth) = &spec.auth else { return Ok(()) };
     if let Some(aws) = &auth.aws {
-        Signer::new(aws, &parse_url(&spec.sink)?, settings, account).map_err(|error| error.within("aws"))?;
+        Signer::new(aws, &parse_url(&spec.sink)?, &gateway.settings(), account).map_err(|error| error.within("aws"))?;
     }
     if let Some(oauth2) = &auth.oauth2 {
         let checked = match Sink::parse(&oauth2.token_url) {
-            Ok(Sink::Url(url)) => check_url(&url, &settings.sinks),
+            Ok(Sink::Url(url)) => check_url(gateway, account, &url).await,
             _ => Err(Invalid::new("expected an http:// or https:// URL")),
         };
         checked.map_err(|error| error.within("token_url").within("oauth2"))?;
@@ -279,7 +289,10 @@ impl Webhook {
             let exchange = async {
                 match lease.send(request).await {
                     Ok(response) => Some(read(response?, now, target, reply_bytes_max).await),
-                    Err(error) => Some(Err(Failure::without_response(root_cause(&*error)))),
+                    Err(error) => Some(Err(Failure {
+                        is_free: connector::is_forbidden(&*error),
+                        ..Failure::without_response(root_cause(&*error))
+                    })),
                 }
             };
             let Ok(outcome) = tokio::time::timeout(timeout, exchange).await else {
@@ -293,6 +306,9 @@ impl Webhook {
             };
             let Some(mut outcome) = outcome else { continue };
             lease.finish().await;
+            if outcome.as_ref().is_err_and(|failure| failure.is_free) {
+                tokio::time::sleep(FORBIDDEN_DELAY).await;
+            }
             // A token can be revoked before it expires, and some gateways respond to that with 403.
             if let (Some(tokens), Some(refused)) = (&target.tokens, &token)
                 && matches!(outcome, Err(Failure { status: Some(401 | 403), .. }))
@@ -426,7 +442,7 @@ async fn read(
         _ => (status, Cause::of_status(status), format!("the sink responded with {}", head.status)),
     };
     let retry_after = retry_after(&head.headers, now);
-    Err(Failure { status: Some(status), cause, retry_after, reason, body, is_elsewhere: false })
+    Err(Failure { status: Some(status), cause, retry_after, reason, body, is_free: false })
 }
 
 pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
