@@ -234,18 +234,24 @@ async def test_a_purged_account_has_no_resources_tokens_or_metrics(start, sink):
 
 
 @pytest.mark.usefixtures("without_hold")
-async def test_the_query_of_a_sink_is_in_no_dead_letter_error_or_log(node, sink):
-    sink.respond = lambda _: web.Response(status=400, text="Cannot POST /in?a=1&amp;key=s3cret-key")
-    await node.create(TRIGGER, {"sink": sink.url + "/in?a=1&key=s3cret-key"})
+async def test_the_path_and_query_of_a_sink_are_shown_nowhere_and_an_export_keeps_them(node, sink, tmp_path):
+    sink.respond = lambda _: web.Response(status=400, text="Cannot POST /in/s3cret?a=1&amp;key=s3cret-key")
+    await node.create(TRIGGER, {"sink": sink.url + "/in/s3cret?a=1&key=s3cret-key"})
+    exported, file = await node.levee("export"), tmp_path / "export.yaml"
+    file.write_text(exported)
+    assert "trigger orders/t: unchanged" in await node.levee("apply", "-f", file)
     await node.send(event(1))
 
     headers = (await node.messages("DEAD_orders", 1))[0]["headers"]
 
-    assert headers["ce-knativeerrordest"] == sink.url + "/in"
-    assert (
-        base64.b64decode(headers["ce-knativeerrordata"]) == b"Cannot POST /in?[redacted]&amp;key=[redacted]"
-    )
-    assert "s3cret" not in json.dumps(await node.status("t")) + node.log.read_text()
+    assert sink.at("/in/s3cret") and headers["ce-knativeerrordest"] == sink.url
+    data = base64.b64decode(headers["ce-knativeerrordata"])
+    assert data == b"Cannot POST [redacted]?[redacted]&amp;key=[redacted]"
+    read = json.dumps([await node.get(TRIGGER), await node.get(BUS + "/trace?id=1")])
+    assert "s3cret" not in exported + read + node.log.read_text()
+
+    await node.request("DELETE", TRIGGER, expect=204)
+    assert "{env: NAME}" in await node.levee("apply", "-f", file, expect=1)
 
 
 async def test_a_user_who_may_not_update_a_stream_may_not_change_its_role(start):

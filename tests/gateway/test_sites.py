@@ -206,7 +206,7 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
     east, west = await start_sites()
     hook = {"dialect": "github", "secrets": [SECRET]}
     await east.create(ORDERS)
-    await east.create(TRIGGERS + "mail", {"sink": sink.url + "/first"})
+    first = (await east.create(TRIGGERS + "mail", {"sink": sink.url + "/first"})).body
     await east.create("/v1/hooks/github", {"bus": "orders", **hook})
     await west.create("/v1/buses/own")
     await west.create("/v1/hooks/github", {"bus": "own", **hook})
@@ -219,7 +219,8 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
     await site(west, "protect", "east")
 
     west.kill()
-    await east.request("PUT", TRIGGERS + "mail", {"sink": sink.url + "/unreplicated"}, expect=200)
+    changed = {"sink": sink.url + "/unreplicated"}
+    unreplicated = (await east.request("PUT", TRIGGERS + "mail", changed, expect=200)).body
     east.kill()
     west.start()
     await west.ready()
@@ -235,13 +236,13 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
     refusal = (await east.request("PUT", ORDERS + "/types/new", {}, expect=409)).body
     assert refusal["err_code"] == IS_FENCED and "site west" in refusal["detail"]
     assert "triggers/mail (conflict)" in await site(east, "rejoin", "west", expect=1)
-    assert (await east.get(TRIGGERS + "mail"))["sink"].endswith("/unreplicated")
+    assert (await east.get(TRIGGERS + "mail"))["sink"] == unreplicated["sink"] != first["sink"]
     assert await has(east, "/v1/hooks/github", 404)
 
     await east.request("DELETE", TRIGGERS + "mail", expect=204)
 
     assert (await states(east, "west"))["buses/orders/triggers/mail"] == "current"
-    assert (await east.get(TRIGGERS + "mail"))["sink"].endswith("/first")
+    assert (await east.get(TRIGGERS + "mail"))["sink"] == first["sink"]
 
 
 async def test_a_copied_trigger_waits_in_a_site_that_lacks_its_author(start_sites, sink):

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use levee_events::Invalid;
+use levee_events::resource::secrets::SINKS;
 use serde_json::Value;
 
 use super::file::read_text;
@@ -29,7 +30,7 @@ const HEADERS: &str = "/auth/headers";
 
 /// Replaces the references in a trigger or hook with their values.
 pub(super) fn resolve(spec: &mut Value) -> Result<(), Invalid> {
-    let mut pointers = SINGLE.map(str::to_owned).to_vec();
+    let mut pointers: Vec<String> = SINGLE.into_iter().chain(SINKS).map(str::to_owned).collect();
     for list in LISTS {
         let count = spec.pointer(list).and_then(Value::as_array).map_or(0, Vec::len);
         pointers.extend((0..count).map(|at| format!("{list}/{at}")));

@@ -6,9 +6,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::resource::secrets::{self, PLACEHOLDER};
+use crate::sink::split_url;
 
 /// Shorter values would be found in any text.
 const SECRET_BYTES_MIN: usize = 4;
+/// A shorter segment of a path is masked only with the whole path, because it is usually a word.
+const SEGMENT_BYTES_MIN: usize = 16;
 /// How often a text is unescaped.
 const ESCAPES_MAX: usize = 3;
 /// The most characters between `&` and `;` in an HTML character reference.
@@ -18,7 +21,7 @@ const REFERENCE_BYTES_MAX: usize = 10;
 pub struct Secrets(Vec<Vec<u8>>);
 
 impl Secrets {
-    /// The secrets in a trigger's document, and the parameters in the URL of its sink.
+    /// The secrets in a trigger's document, and the path and the parameters in the URL of its sink.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
         let mut all = Vec::new();
@@ -27,7 +30,10 @@ impl Secrets {
         if let Some((user, password)) = basic["username"].as_str().zip(basic["password"].as_str()) {
             all.push(STANDARD.encode(format!("{user}:{password}")));
         }
-        let (_, query) = spec["sink"].as_str().and_then(|sink| sink.split_once('?')).unwrap_or_default();
+        let (_, rest) = spec["sink"].as_str().and_then(split_url).unwrap_or_default();
+        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let segments = path.split('/').filter(|segment| segment.len() >= SEGMENT_BYTES_MIN);
+        all.extend(segments.chain([path]).map(str::to_owned));
         let mut short = Vec::new();
         for pair in query.split(['&', '#']) {
             match pair.split_once('=') {
@@ -209,6 +215,15 @@ mod tests {
         let text = masked(&spec, "Basic c2hvcDpwdw== in-header in/query pin=12 t0ken/= 12 shop");
 
         assert_eq!(text, "Basic [redacted] [redacted] [redacted] [redacted] [redacted] 12 shop");
+    }
+
+    #[test]
+    fn a_path_and_its_long_segments_are_masked() {
+        let spec = json!({"sink": "https://example.com/hooks/0123456789abcdef"});
+
+        let text = masked(&spec, "POST /hooks/0123456789abcdef: no hooks with 0123456789abcdef");
+
+        assert_eq!(text, "POST [redacted]: no hooks with [redacted]");
     }
 
     #[test]

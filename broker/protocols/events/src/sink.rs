@@ -43,11 +43,18 @@ impl Sink {
     }
 }
 
-/// Leaves out the query of a URL, which often holds a secret.
+/// Splits a URL into its origin and the rest. A secret can be anywhere in the rest, and nothing says where. `None` for another sink.
+#[must_use]
+pub fn split_url(sink: &str) -> Option<(&str, &str)> {
+    let rest = sink.strip_prefix("http://").or_else(|| sink.strip_prefix("https://"))?;
+    Some(sink.split_at(sink.len() - rest.len() + rest.find(['/', '?', '#']).unwrap_or(rest.len())))
+}
+
+/// Shows only the origin of a URL.
 impl fmt::Display for Sink {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Url(url) => out.write_str(url.split(['?', '#']).next().unwrap_or_default()),
+            Self::Url(url) => out.write_str(split_url(url).unwrap_or_default().0),
             Self::Bus(name) => write!(out, "bus:{name}"),
             Self::Subject(subject) => write!(out, "subject:{subject}"),
         }
@@ -268,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_sink_has_three_forms() {
-        for text in ["https://example.com/in", "bus:audit", "subject:orders.new"] {
+        for text in ["https://example.com:8443", "bus:audit", "subject:orders.new"] {
             assert_eq!(Sink::parse(text).unwrap().to_string(), text);
         }
         for text in ["file:///x", "bus:a.b", "subject:a.*", "subject:$JS.API.STREAM.DELETE.S", "example.com"]

@@ -30,6 +30,8 @@ impl Plan<'_> {
             return Ok((Some(kept.clone()), kept));
         }
         let mut before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
+        // A server of 0.7.0 shows whole URLs.
+        before = before.as_ref().map(secrets::redacted);
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
         if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
             self.existing_trigger(bus, name, before, spec, status);
@@ -166,6 +168,13 @@ impl Plan<'_> {
                 !matches!(key.as_str(), "auth" | "signing")
                     || !value.to_string().contains(secrets::PLACEHOLDER)
             });
+        }
+        for pointer in secrets::SINKS {
+            if let Some(sink) = checked.pointer_mut(pointer)
+                && let Some(origin) = secrets::origin_if_masked(sink).map(str::to_owned)
+            {
+                *sink = origin.into();
+            }
         }
         let trigger = Trigger::deferred(TriggerSpec::parse(&checked)?)?;
         if before.map(TriggerSpec::parse).transpose()?.is_some_and(|old| old.order != trigger.spec.order) {

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::Invalid;
+use crate::sink::split_url;
 
 /// What a client reads in place of a secret.
 pub const PLACEHOLDER: &str = "[redacted]";
@@ -18,6 +19,31 @@ const SECRETS: [&str; 9] = [
     "/signing/secrets",
     "/secrets",
 ];
+
+/// The sinks of a trigger. If one is a URL, all after its origin is a secret.
+pub const SINKS: [&str; 2] = ["/sink", "/delivery/deadLetterSink"];
+/// How the placeholder in a URL begins. Its space makes the URL invalid, so a server that does not know it stores no such sink.
+const URL_PLACEHOLDER: &str = "/[redacted ";
+
+/// A URL as clients may read it, if that differs. The placeholder has 16 bits of a hash of the path, so that `levee apply` can
+/// show a change of it.
+fn masked_url(sink: &Value) -> Option<Value> {
+    let (origin, rest) = split_url(sink.as_str()?)?;
+    if matches!(rest, "" | "/") || rest.starts_with(URL_PLACEHOLDER) {
+        return None;
+    }
+    let path = rest.split(['?', '#']).next().unwrap_or_default();
+    // FNV-1a. Exports have it, so it must not change.
+    let hash = path.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    Some(format!("{origin}{URL_PLACEHOLDER}{:04x}]", (hash >> 16) ^ (hash & 0xffff)).into())
+}
+
+/// The origin of a URL that has a placeholder.
+#[must_use]
+pub fn origin_if_masked(sink: &Value) -> Option<&str> {
+    let (origin, rest) = split_url(sink.as_str()?)?;
+    rest.starts_with(URL_PLACEHOLDER).then_some(origin)
+}
 
 /// The pointers of all secrets in a resource.
 fn pointers(spec: &Value) -> Vec<String> {
@@ -41,15 +67,35 @@ pub fn redacted(spec: &Value) -> Value {
             *secret = PLACEHOLDER.into();
         }
     }
+    for pointer in SINKS {
+        if let Some(sink) = redacted.pointer_mut(pointer)
+            && let Some(masked) = masked_url(sink)
+        {
+            *sink = masked;
+        }
+    }
     redacted
 }
 
 /// Replaces placeholders with the stored secrets. The sink and the token endpoint must be unchanged, or a client could have them
-/// sent to itself.
+/// sent to itself. To predict the result, `stored` may be redacted.
 pub fn restore(spec: &mut Value, stored: Option<&Value>) -> Result<(), Invalid> {
+    // Whether the first is the second, or what clients read of it.
+    let stands_for = |shown: &Value, sink: &Value| shown == sink || masked_url(sink).as_ref() == Some(shown);
+    for pointer in SINKS {
+        let Some(sink) = spec.pointer_mut(pointer).filter(|sink| origin_if_masked(sink).is_some()) else {
+            continue;
+        };
+        let kept = stored.and_then(|stored| stored.pointer(pointer)).filter(|kept| stands_for(sink, kept));
+        let Some(kept) = kept else {
+            let detail = "its placeholder keeps the path and query of a stored URL, and there is no such URL";
+            return Err(Invalid { pointer: pointer.to_owned(), detail: detail.to_owned() });
+        };
+        sink.clone_from(kept);
+    }
     let token_url = |spec: &Value| spec.pointer("/auth/oauth2/token_url").cloned();
     let stored = stored.filter(|stored| {
-        stored["sink"] == spec["sink"]
+        stands_for(&stored["sink"], &spec["sink"])
             && token_url(stored).zip(token_url(spec)).is_none_or(|(old, new)| old == new)
     });
     for pointer in SECRETS {
@@ -95,5 +141,27 @@ mod tests {
 
         assert_eq!((restore(&mut read, Some(&stored)), read), (Ok(()), stored.clone()));
         assert_eq!(restore(&mut moved, Some(&stored)).unwrap_err().pointer, "/auth/basic/password");
+    }
+
+    #[test]
+    fn a_url_is_read_as_its_origin_and_is_kept_only_there() {
+        let stored = json!({
+            "sink": "https://a.example/hooks/hush?code=hush", "auth": {"bearer": "hush"},
+            "delivery": {"deadLetterSink": "http://b.example?hush"},
+        });
+        let read = redacted(&stored);
+        let written = |sink: String| {
+            let mut spec = read.clone();
+            spec["sink"] = sink.into();
+            restore(&mut spec, Some(&stored)).map(|()| spec).map_err(|error| error.pointer)
+        };
+        let shown = read["sink"].as_str().unwrap();
+
+        assert!(!read.to_string().contains("hush") && shown.starts_with("https://a.example/[redacted "));
+        assert_eq!(redacted(&read), read);
+        assert_ne!(redacted(&json!({"sink": "https://a.example/other"}))["sink"], shown);
+        assert_eq!(written(shown.to_owned()), Ok(stored.clone()));
+        assert_eq!(written(shown.replace("a.example", "c.example")), Err("/sink".to_owned()));
+        assert_eq!(written("https://a.example/hooks/hush?code=new".to_owned()), Err("/auth/bearer".to_owned()));
     }
 }

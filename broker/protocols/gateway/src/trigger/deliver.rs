@@ -465,7 +465,7 @@ impl<'a> Attempt<'a> {
                     )
                     .await
             }
-            (Sink::Url(url), None) => Err(Failure::without_response(format!("{url} has no client"))),
+            (Sink::Url(_), None) => Err(Failure::without_response(format!("{sink} has no client"))),
         }
     }
 
