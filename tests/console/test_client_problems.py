@@ -124,28 +124,19 @@ async def test_triggers_and_kafka_groups_are_named_if_they_are_behind(start, nat
     await node.api.jetstream("STREAM.PURGE.purged")
     await publish(client, "capped", 6)
 
-    sink.respond = lambda delivery: 410
     await node.create("/v1/buses/orders")
-    await node.create("/v1/buses/orders/triggers/gone", {"sink": sink.url})
-    unmatched = [{"exact": {"type": "other"}}]
-    await node.create("/v1/buses/orders/triggers/idle", {"sink": sink.url, "filters": unmatched})
+    await node.create("/v1/buses/orders/triggers/overrun", {"sink": sink.url})
     stream = (await node.send(event(0)))["stream"]
 
-    async def is_paused():
-        return (await node.api.jetstream(f"CONSUMER.INFO.{stream}.trigger:orders:gone")).get("paused")
-
-    await until(is_paused)
+    await sink.wait(1)
     await update(node, stream, max_msgs=5)
-    for number in range(1, 9):
-        await node.send(event(number))
+    await node.send([event(number) for number in range(1, 9)])
 
-    await expect_counts(node, "consumer_unread_removed", {"trigger:orders:gone": 3})
+    await expect_counts(node, "consumer_unread_removed", {"trigger:orders:overrun": 3})
     await expect_counts(node, "kafka_group_unread_removed", {"capped": 4})
-    # The trigger itself reports the event that it had read before it paused.
     expected = {
         ("capped", "its limits have removed unread messages: 4 for Kafka group late"),
-        (stream, "its limits have removed unread messages: 3 for trigger gone of bus orders"),
-        (stream, "its stream's limits have removed 1 of its events before their delivery"),
+        (stream, "its limits have removed unread messages: 3 for trigger overrun of bus orders"),
     }
 
     async def are_listed():

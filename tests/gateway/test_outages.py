@@ -301,28 +301,95 @@ async def problems(node):
         }
 
 
+async def limit_bus(node, **limits):
+    streams = (await node.nats()).jetstream(timeout=60)
+    await streams.update_stream((await streams.stream_info("BUS_orders")).config.evolve(**limits))
+
+
+async def removed(node):
+    found = re.search(r"removed (\d+) of its events", (await node.status("t")).get("warning", ""))
+    return int(found[1]) if found else 0
+
+
 @pytest.mark.parametrize(
     ("delivery", "limit"),
     [(HOLD, {"max_age": 0.1, "duplicate_window": 0.1}), (LONG_BACKOFF, {"max_msgs": 1})],
     ids=["held", "in a backoff"],
 )
-async def test_events_that_a_limit_removes_at_once_are_counted(node, sink, delivery, limit):
+async def test_events_that_a_limit_removes_at_once_are_saved_or_counted(node, sink, delivery, limit):
     sink.respond = lambda _: 500
-    streams = (await node.nats()).jetstream(timeout=60)
-    config = (await streams.stream_info("BUS_orders")).config
     await node.create(TRIGGER, {"sink": sink.url, "delivery": delivery})
     await node.send([event(n) for n in range(200)])
-
-    async def warns(kind, text):
-        in_status = text in (await node.status("t")).get("warning", "")
-        return in_status and text in (await problems(node)).get(kind, "")
-
     await consumer_has(node, lambda info, _: info["num_ack_pending"] == 200)
-    await streams.update_stream(config.evolve(**limit))
 
-    count = 200 - limit.get("max_msgs", 0)
-    await until(lambda: warns("unread_messages_removed", f"removed {count} of its events"))
-    assert re.search(rf'levee_trigger_events_total{{.*result="removed".*}} {count}\n', await node.metrics())
+    await limit_bus(node, **limit)
+
+    async def add_up():
+        return len(await node.messages("DEAD_orders")) + await removed(node) == 200
+
+    await until(add_up)
+    if count := await removed(node):
+        assert f"removed {count} of its events" in (await problems(node))["unread_messages_removed"]
+        metrics = await node.metrics()
+        assert re.search(rf'levee_trigger_events_total{{.*result="removed".*}} {count}\n', metrics)
+
+
+async def test_a_limit_per_subject_counts_an_unread_event_and_saves_a_held_one(node, sink):
+    sink.respond = lambda delivery: 204 if delivery.id == "0" else 401
+    await limit_bus(node, max_msgs_per_subject=1)
+    await node.create(TRIGGER, {"sink": sink.url})
+    await node.send(event(0))
+    await finish(node)
+
+    await node.send([event(1), event(2)])
+    await until(lambda: is_holding(node))
+    await node.send(event(3))
+
+    await until(lambda: removed(node))
+    assert [letter["headers"]["ce-id"] for letter in await node.messages("DEAD_orders", 1)] == ["2"]
+    assert await removed(node) == 1
+
+
+@pytest.mark.parametrize("state", ["paused", "suspended"])
+async def test_a_trigger_that_delivers_nothing_saves_its_events_from_a_limit(node, sink, state):
+    async def is_stopped():
+        return (await node.status("t"))["state"] == state
+
+    await limit_bus(node, max_msgs=20)
+    await node.create(TRIGGER, {"sink": sink.url})
+    if state == "paused":
+        pause = b'{"pause_until": "2100-01-01T00:00:00Z"}'
+        await (await node.nats()).request("$JS.API.CONSUMER.PAUSE.BUS_orders.trigger:orders:t", pause, 60)
+    else:
+        await node.reload(gateway="")
+    await until(is_stopped)
+
+    await node.send([event(n) for n in range(20)])
+
+    letters = await node.messages("DEAD_orders", 10)
+    assert sorted(int(letter["headers"]["ce-id"]) for letter in letters) == list(range(10))
+    assert not sink.received
+    await node.reload()
+    await node.request("PUT", TRIGGER, {"sink": sink.url}, expect=200)
+    assert ids(await sink.wait(10)) == set(range(10, 20))
+
+
+async def test_a_slow_trigger_saves_the_events_that_it_cannot_deliver_in_time(node, sink):
+    released = asyncio.Event()
+
+    async def respond(_):
+        await released.wait()
+        return 204
+
+    sink.respond = respond
+    await limit_bus(node, max_age=6, duplicate_window=1)
+    await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 1, "delivery": {"timeout": "10m"}})
+
+    await node.send([event(n) for n in range(5)])
+
+    letters = await node.messages("DEAD_orders", 4)
+    released.set()
+    assert sorted(letter["headers"]["ce-id"] for letter in letters) == ["1", "2", "3", "4"]
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,8 @@ pub struct PullRequest {
     pub id: String,
     /// Prioritized: 0 to 9, lower goes first.
     pub priority: i64,
+    /// Internal: a paused trigger asks for the events that it must save from a limit. Other consumers ignore it.
+    pub levee_despite_pause: bool,
     /// The body was empty or a number. That form cannot name a priority group and is not required to.
     #[serde(skip)]
     pub is_plain: bool,
@@ -47,6 +49,7 @@ impl Default for PullRequest {
             min_ack_pending: 0,
             id: String::new(),
             priority: 0,
+            levee_despite_pause: false,
             is_plain: false,
         }
     }

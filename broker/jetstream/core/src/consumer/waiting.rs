@@ -31,6 +31,7 @@ pub(crate) struct Waiter {
     left: u64,
     served: u64,
     no_wait: bool,
+    despite_pause: bool,
     assigned_at: Timestamp,
     expires_at: Option<Timestamp>,
     bytes_left: Option<u64>,
@@ -73,6 +74,7 @@ impl Waiter {
             left: u64::try_from(request.batch).unwrap_or(1).max(1),
             served: 0,
             no_wait: request.no_wait,
+            despite_pause: request.levee_despite_pause,
             assigned_at: now,
             expires_at: (!request.expires.is_zero()).then(|| now.plus(request.expires)),
             bytes_left: u64::try_from(request.max_bytes).ok().filter(|bytes| *bytes > 0),
@@ -240,6 +242,11 @@ impl Waiting {
         waiter.bytes_left = waiter.bytes_left.map(|left| left.saturating_add(size));
         self.wanted = self.wanted.saturating_add(1);
         true
+    }
+
+    /// Whether there are requests, and all ask to be served during a pause.
+    pub(crate) fn ignores_pause(&self) -> bool {
+        !self.queue.is_empty() && self.queue.iter().all(|waiter| waiter.despite_pause)
     }
 
     /// The total number of messages that the requests still want.

@@ -4,6 +4,7 @@
 
 mod copies;
 mod evictions;
+mod triggers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -14,6 +15,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use self::copies::Copies;
 pub(crate) use self::evictions::Evictions;
+use self::triggers::Dispatchers;
 use super::{Event, StreamMachine};
 use crate::consumer::Consumers;
 
@@ -21,6 +23,8 @@ use crate::consumer::Consumers;
 const CONFIRMATION_DELAY: Nanos = Nanos::from_secs(3);
 /// The removals of this long are confirmed together.
 const BATCH_SPAN: Nanos = Nanos::from_secs(1);
+/// Up to this many batches hold only consecutive sequences, so that the delivery of a message between them cancels no loss.
+const EXACT_BATCHES_MAX: usize = 64;
 /// How long a loss is a problem.
 const RECENT: Nanos = Nanos::from_secs(15 * 60);
 
@@ -31,7 +35,8 @@ pub struct Loss {
     pub reader: String,
     /// Which of the two it is.
     pub is_consumer: bool,
-    /// A lower bound for the messages that `max_msgs`, `max_bytes` or `max_age` removed before they were sent to it.
+    /// A lower bound for the messages that `max_msgs`, `max_bytes` or `max_age` removed before they were sent to it. For a
+    /// trigger, `max_msgs_per_subject` and TTLs count too.
     pub unread: LossCount,
     /// The messages that became dead letters.
     pub dead_letters: LossCount,
@@ -66,6 +71,7 @@ pub(super) struct Losses {
     /// Only those that may have lost something.
     consumers: BTreeMap<ConsumerName, ConsumerLosses>,
     copies: Copies,
+    dispatchers: Dispatchers,
     /// See [`StreamMachine::last_evicted`].
     last_evicted: Range<u64>,
     /// How many more times a reader may be compared with an evicted message.
@@ -76,7 +82,7 @@ pub(super) struct Losses {
 #[derive(Debug, Default)]
 struct ConsumerLosses {
     unread: LossCount,
-    /// Oldest first, and one for each [`BATCH_SPAN`] of the [`CONFIRMATION_DELAY`] at most.
+    /// Oldest first. Beyond [`EXACT_BATCHES_MAX`], there is one for each [`BATCH_SPAN`] of the [`CONFIRMATION_DELAY`].
     unconfirmed: VecDeque<Batch>,
     dead_letters: LossCount,
 }
@@ -98,7 +104,11 @@ impl Batch {
 
 impl ConsumerLosses {
     fn note_possible_loss(&mut self, seqs: Range<u64>, count: u64, now: Timestamp) {
-        if let Some(last) = self.unconfirmed.back_mut().filter(|last| now.since(last.began) < BATCH_SPAN) {
+        let is_full = self.unconfirmed.len() >= EXACT_BATCHES_MAX;
+        if let Some(last) = self.unconfirmed.back_mut()
+            && now.since(last.began) < BATCH_SPAN
+            && (is_full || last.seqs.end == seqs.start)
+        {
             last.seqs = last.seqs.start.min(seqs.start)..last.seqs.end.max(seqs.end);
             last.count += count;
             return;
@@ -145,6 +155,7 @@ impl Losses {
         for event in events {
             if let Event::ConsumerDeleted { name, .. } = event {
                 self.consumers.remove(name);
+                self.dispatchers.remove(name);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! A trigger works only while its author could create it again, which also needs a sink whose address is allowed.
 //!
-//! [`watch_author`] checks that whenever it may have changed. Meanwhile a suspended dispatcher neither pulls nor delivers, and
-//! keeps the events that it holds. Handing them back would count as an attempt.
+//! [`watch_author`] checks that whenever it may have changed. Meanwhile a suspended dispatcher delivers nothing, and keeps
+//! the events that it holds. Handing them back would count as an attempt. It pulls only to save events from a limit.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,14 +23,20 @@ use crate::problem::Problem;
 /// How often a trigger is checked that is suspended or will expire. Time windows open, and the clock may jump.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The route whose author has passed the check.
-type Approval = Option<(Arc<Route>, Arc<Author>)>;
+/// A route by which the trigger may read events.
+#[derive(Clone)]
+struct Approval {
+    route: Arc<Route>,
+    /// `None` if it is no longer a user.
+    author: Option<Arc<Author>>,
+    is_suspended: bool,
+}
 
 /// The dispatcher's side of [`watch_author`].
 pub(super) struct Mandate {
     gateway: Arc<Gateway>,
-    approvals: watch::Receiver<Approval>,
-    approval: Approval,
+    approvals: watch::Receiver<Option<Approval>>,
+    approval: Option<Approval>,
 }
 
 impl Mandate {
@@ -43,16 +49,22 @@ impl Mandate {
     /// Whether the trigger may pull and deliver by this route. It is false from the moment of a reload or a revocation,
     /// without waiting for the next check.
     pub(super) fn covers(&self, route: &Arc<Route>) -> bool {
-        self.approval.as_ref().is_some_and(|(approved, author)| {
-            Arc::ptr_eq(approved, route)
+        self.approval.as_ref().is_some_and(|approval| {
+            !approval.is_suspended
+                && Arc::ptr_eq(&approval.route, route)
                 && Arc::ptr_eq(&route.settings, &self.gateway.settings())
-                && route.settings.access.users.holds(&author.standing)
+                && approval.author.as_ref().is_some_and(|author| route.settings.access.users.holds(&author.standing))
         })
+    }
+
+    /// Whether the trigger is suspended, and may still save its events in the bus's dead-letter stream.
+    pub(super) fn may_only_save(&self, route: &Arc<Route>) -> bool {
+        self.approval.as_ref().is_some_and(|approval| approval.is_suspended && Arc::ptr_eq(&approval.route, route))
     }
 
     /// Whether the author's subscribe permissions deny a subject.
     pub(super) fn withholds(&self, subject: &str) -> bool {
-        let client = self.approval.as_ref().and_then(|(_, author)| author.client.as_ref());
+        let client = self.approval.as_ref().and_then(|approval| approval.author.as_ref()?.client.as_ref());
         client.is_some_and(|client| client.is_denied(subject.as_bytes()))
     }
 
@@ -66,7 +78,7 @@ impl Mandate {
 }
 
 /// Carries the outcomes of [`watch_author`] to the [`Mandate`].
-pub(super) struct Approvals(watch::Sender<Approval>);
+pub(super) struct Approvals(watch::Sender<Option<Approval>>);
 
 impl Default for Approvals {
     fn default() -> Self {
@@ -107,7 +119,16 @@ pub(super) async fn watch_author(
             Err(_) => RECHECK_INTERVAL,
         };
         let is_suspended = outcome.is_err();
-        progress.approval.0.send_replace(outcome.ok().map(|author| (Arc::clone(&route), author)));
+        let author = match outcome {
+            Ok(author) => Some(author),
+            Err(_) => access.author(account, &route.trigger).await.ok(),
+        };
+        // Dead letters must not bring the events to an author who may no longer read the bus.
+        let client = author.as_ref().and_then(|author| author.client.as_ref()).filter(|_| is_suspended);
+        let is_reader = route.trigger.excess.is_none()
+            && client.is_none_or(|client| may_read(client, &route.bus.value, &route.consumer).is_ok());
+        let approval = Approval { route: Arc::clone(&route), author, is_suspended };
+        progress.approval.0.send_replace(is_reader.then_some(approval));
         let pause = async {
             if is_suspended
                 && let Ok(info) =

@@ -155,6 +155,15 @@ pub(super) fn delayed(gateway: &Gateway, route: &super::Route) -> Option<Vec<Seq
     replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.ack_state().delayed(now)))
 }
 
+/// Reads this server's replica.
+pub(super) fn is_paused(gateway: &Gateway, route: &super::Route) -> Option<bool> {
+    let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
+    let (replica, name) =
+        (gateway.jetstream.host.replica(group)?, ConsumerName::parse(&route.consumer).ok()?);
+    let until = replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.config().pause_until))?;
+    Some(until.is_some_and(|until| until > gateway.sessions.now()))
+}
+
 /// Pauses a consumer until a user resumes it.
 pub(super) async fn pause(client: &Client, stream: &str, consumer: &str) -> Result<(), Problem> {
     client.streams.call(&call::consumer_pause(stream, consumer, Some(PAUSED_UNTIL))).await?;

@@ -193,10 +193,11 @@ impl Delivery {
         is_match
     }
 
-    /// Makes the event a dead letter without an attempt, because a limit of its stream will remove it. The error is when it should
-    /// come again.
+    /// Makes the event a dead letter without an attempt, because a limit of its stream removes it. It goes to the bus's
+    /// dead-letter stream unless `sink` takes it. The error is when it should come again.
     pub(super) async fn save(
         mut self,
+        sink: Option<&Sink>,
         gateway: &Arc<Gateway>,
         route: &Arc<Route>,
         progress: &Progress,
@@ -205,11 +206,13 @@ impl Delivery {
         if self.select(gateway, route, progress).await == Ok(false) {
             return Ok(());
         }
-        let reason = "the sink was failing, and the event was past half of a limit of its stream";
+        let reason = "the event was not delivered in time for a limit of its stream";
         let failure = Failure::without_response(reason.to_owned());
         let attempt = Attempt::new(gateway, route, progress, journal, &self);
         let record = Record::begin(gateway, route);
-        attempt.dead_letter(&failure).await.map_err(|second| attempt.keep(&failure, &second))?;
+        if sink.is_none() || attempt.dead_letter_to(sink, &failure).await.is_err() {
+            attempt.dead_letter_to(None, &failure).await.map_err(|second| attempt.keep(&failure, &second))?;
+        }
         record.add(&self, record.end(Err(&failure)), Ending::Dead);
         Ok(())
     }
@@ -546,8 +549,12 @@ impl<'a> Attempt<'a> {
         Ok(across_switchover(publish).await?)
     }
 
-    /// Sends the event as it was stored, with Knative's error attributes.
     async fn dead_letter(&self, failure: &Failure) -> Result<(), Failure> {
+        self.dead_letter_to(self.route.trigger.value.dead_letter_sink.as_ref(), failure).await
+    }
+
+    /// Sends the event as it was stored, with Knative's error attributes.
+    async fn dead_letter_to(&self, sink: Option<&Sink>, failure: &Failure) -> Result<(), Failure> {
         let (trigger, mut event) = (&self.route.trigger.value, self.delivery.event.clone());
         let data = if failure.body.is_empty() { failure.reason.as_bytes() } else { &failure.body };
         event.annotate("knativeerrordest", &trigger.sink.to_string());
@@ -555,7 +562,7 @@ impl<'a> Attempt<'a> {
         event.annotate("knativeerrordata", &STANDARD.encode(&data[..data.len().min(ERROR_DATA_BYTES_MAX)]));
         // Past twice the limit, dead letters are in a loop themselves.
         let is_looping = self.hop(&mut event.clone(), 2 * HOPS_MAX).is_err();
-        let is_taken = match &trigger.dead_letter_sink {
+        let is_taken = match sink {
             // On its own bus, every trigger would take the event again.
             Some(Sink::Bus(bus)) if *bus == self.route.bus.value.name => false,
             Some(sink) if !is_looping => {

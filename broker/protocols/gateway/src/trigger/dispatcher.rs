@@ -6,6 +6,8 @@
 //!
 //! When its stream gets another leader or its server stops, it *drains*: it finishes the running attempts, and returns the other events.
 
+mod limits;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,11 +37,11 @@ use tokio::sync::watch;
 use super::attempts::{Attempts, Slot};
 use super::author::Mandate;
 use super::deliver::{Delivery, Failure, Verdict};
-use super::expiry::Horizon;
+use super::expiry::Expiry;
 use super::pulls::{self, Pulls};
 use super::status::Progress;
 use super::untried::{self, Untried};
-use super::{REDRIVEN_TO, Route, consumer, expiry, returns, scanner, selection};
+use super::{REDRIVEN_TO, Route, consumer, returns, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
@@ -55,8 +57,6 @@ pub(super) const PARKED_MAX: Duration = Duration::from_secs(30);
 const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
 /// The `max_bytes` of pulls keeps the inbox far below this.
 const INBOX_BYTES_MAX: usize = 1 << 30;
-/// How many events near a limit become dead letters at a time, besides `max_in_flight`.
-const SAVING_MAX: usize = 64;
 
 pub(super) async fn run(
     gateway: Arc<Gateway>,
@@ -91,7 +91,9 @@ pub(super) async fn run(
         wake_at: None,
         in_flight,
         inherited: BTreeSet::new(),
-        horizon: None,
+        expiry: Expiry::default(),
+        is_near_limit: false,
+        is_paused: false,
         attempts,
         is_movable: true,
         ack_floor: 0,
@@ -129,8 +131,11 @@ struct Dispatcher {
     in_flight: FuturesUnordered<BoxFuture<'static, Ended>>,
     /// The events that the last dispatcher left in a backoff, until they come again.
     inherited: BTreeSet<u64>,
-    /// As of the last check. `None` while no event can be near a limit.
-    horizon: Option<Horizon>,
+    expiry: Expiry,
+    /// Whether the events that it has not read yet may be in danger, as of the last check.
+    is_near_limit: bool,
+    /// Whether the consumer was paused at the last check, and has not resumed.
+    is_paused: bool,
     attempts: Attempts,
     /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
     /// acknowledges each event that it skips.
@@ -211,8 +216,8 @@ impl Dispatcher {
                 () = wake(self.wake_at) => {}
                 () = self.mandate.changed() => {}
                 // A reservation that has begun is finished and returned, or it would hold the account's memory.
-                reserved = self.pulls.due(), if !self.pulls.is_paused() || self.mandate.covers(&self.route) => {
-                    if !self.mandate.covers(&self.route) {
+                reserved = self.pulls.due(), if !self.pulls.is_paused() || self.may_pull() => {
+                    if !self.may_pull() {
                         continue;
                     }
                     if clock::monotonic() >= round_ends && self.attempts.pause().is_none() {
@@ -302,11 +307,15 @@ impl Dispatcher {
         self.client.listen(self.inbox.as_bytes());
     }
 
+    fn may_pull(&self) -> bool {
+        self.mandate.covers(&self.route) || (self.expiry.has_limits && self.mandate.may_only_save(&self.route))
+    }
+
     fn pull(&mut self, reserved: Permit) {
-        if let Some(wait) = self.attempts.pause().filter(|_| self.horizon.is_none()) {
+        if let Some(wait) = self.attempts.pause().filter(|_| !self.is_near_limit) {
             return self.pulls.pause(wait.min(RETRY_INTERVAL));
         }
-        let payload = self.pulls.open(reserved);
+        let payload = self.pulls.open(reserved, self.is_paused && self.expiry.has_limits);
         let subject = Endpoint::ConsumerNext.target(&[self.route.stream(), &self.route.consumer]).subject();
         let request = MessageRef {
             subject: subject.as_bytes(),
@@ -389,8 +398,9 @@ impl Dispatcher {
         while let Some(seq) = self.waiting.recall() {
             self.recall(seq);
         }
+        self.is_paused = self.is_paused && consumer::is_paused(&self.gateway, &self.route) != Some(false);
         let may_deliver =
-            !self.waiting.is_empty() && self.attempts.pause().is_none() && self.mandate.covers(&self.route);
+            !self.waiting.is_empty() && !self.is_paused && self.attempts.pause().is_none() && self.mandate.covers(&self.route);
         while may_deliver && let Some((turn, delivery)) = self.waiting.start(now) {
             if self.mandate.withholds(&delivery.subject) {
                 self.progress.metrics.withheld.increment(1);
@@ -425,50 +435,6 @@ impl Dispatcher {
         self.progress.set_in_flight(self.in_flight.len());
     }
 
-    /// Makes dead letters of the events near a limit that the sink keeps waiting. Those that only wait for their turn are delivered.
-    fn save_expiring(&mut self) {
-        let Some(horizon) = self.horizon else { return };
-        let stuck = self.waiting.stuck();
-        let is_outage =
-            self.waiting.is_holding() || self.progress.keeps_failing() || self.attempts.is_paused_for_long();
-        if !(is_outage || stuck.is_some()) || !self.mandate.covers(&self.route) {
-            return;
-        }
-        let is_due =
-            |one: &Delivery| (is_outage || stuck == Some(one.seq)) && horizon.covers(one.seq, one.time);
-        while !self.is_busy_saving()
-            && let Some(delivery) = self.waiting.pop_if(is_due)
-        {
-            let seq = delivery.seq;
-            if self.mandate.withholds(&delivery.subject) {
-                self.progress.metrics.withheld.increment(1);
-                self.finish(seq);
-                continue;
-            }
-            let (gateway, route, progress) =
-                (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
-            let journal = Arc::clone(&self.attempts.journal);
-            let saving =
-                async move { Ended::Saving(seq, delivery.save(&gateway, &route, &progress, &journal).await) };
-            self.in_flight.push(saving.boxed());
-        }
-    }
-
-    /// Whether events may wait for their turn to be saved, and so must stay in memory.
-    fn is_busy_saving(&self) -> bool {
-        self.in_flight.len() >= self.route.trigger.value.max_in_flight as usize + SAVING_MAX
-    }
-
-    /// Ends the delays of the events near a limit, which could outlast them.
-    fn recall_expiring(&mut self) {
-        let Some(horizon) = self.horizon else { return };
-        let expiring = self.attempts.returned_with_times().filter(|(seq, time)| horizon.covers(*seq, *time));
-        let seqs: Vec<u64> = expiring.map(|(seq, _)| seq).collect();
-        for seq in seqs {
-            self.recall(seq);
-        }
-    }
-
     fn settle(&mut self, ended: Ended) {
         match ended {
             Ended::Attempt(turn, (verdict, response)) => self.settle_attempt(turn, verdict, response),
@@ -495,6 +461,7 @@ impl Dispatcher {
         }
         match verdict {
             Verdict::Done => self.finish(seq),
+            Verdict::Refused(delivery, _) if self.expiry.is_last_chance(seq, delivery.time) => self.save(*delivery),
             Verdict::Refused(delivery, failure) => {
                 let (attempt, slot) = (delivery.attempt, slot_after(&failure));
                 let refusal = failure.refusal(&self.route.trigger.value.policy);
@@ -543,31 +510,6 @@ impl Dispatcher {
     fn forget(&mut self, seq: u64) {
         self.attempts.forget(seq);
         self.waiting.forget(seq);
-    }
-
-    /// Forgets and reports the events that the stream has removed, and finds out which it will remove soon. One in memory is still sent,
-    /// except in a hold, which has no time limit.
-    fn check_limits(&mut self) {
-        let returned = self.attempts.returned().chain(self.inherited.iter().copied());
-        let mut events: BTreeSet<u64> = returned.filter(|seq| !self.held.contains_key(seq)).collect();
-        if self.waiting.is_holding() {
-            events.extend(self.waiting.seqs());
-        }
-        let in_memory = self.held.iter().min_by_key(|(seq, _)| **seq);
-        let in_memory = in_memory.and_then(|(seq, reply)| Some((*seq, AckReply::parse(reply)?.timestamp)));
-        let oldest = in_memory.into_iter().chain(self.attempts.returned_with_times().next()).min();
-        let Some(survey) = expiry::survey(&self.gateway, &self.route, events) else { return };
-        self.progress.count_removed(survey.evicted);
-        // Without any event, only a pull can show how old the next one is, also during a pause.
-        let is_near = |horizon: &Horizon| oldest.is_none_or(|(seq, time)| horizon.covers(seq, time));
-        // A trigger that does not hold gives each event all its retries, with their delays.
-        self.horizon = survey.horizon.filter(is_near).filter(|_| self.route.holds);
-        self.waiting.remove(&survey.gone);
-        for seq in survey.gone {
-            self.held.remove(&seq);
-            self.inherited.remove(&seq);
-            self.attempts.forget(seq);
-        }
     }
 
     /// Keeps the consumer from redelivering what is held.

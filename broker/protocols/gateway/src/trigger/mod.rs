@@ -7,7 +7,7 @@
 //! | this one | starts and stops dispatchers as triggers and leaders change |
 //! | [`consumer`] | the consumer and the dead-letter stream |
 //! | [`author`] | suspends a trigger while its author has no access, or its sink is forbidden |
-//! | [`dispatcher`] | pulls, filters and acknowledges |
+//! | [`dispatcher`] | pulls, filters and acknowledges, and saves events from the limits |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
 //! | [`expiry`] | the events that the stream's limits remove before their delivery, or are about to |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
@@ -51,7 +51,7 @@ pub(crate) mod webhook;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_events::dispatch::Rules;
@@ -159,6 +159,8 @@ struct Route {
     consumer: String,
     /// Notified while the consumer has returned events.
     returned: tokio::sync::Notify,
+    /// The scanner has found no match before this sequence. The stream counts what its limits remove from there on.
+    scanned: Arc<AtomicU64>,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
@@ -192,6 +194,7 @@ impl Route {
             holds: rules.spec.delivery.on_outage != Some(OnOutage::DeadLetter),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
+            scanned: Arc::default(),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),

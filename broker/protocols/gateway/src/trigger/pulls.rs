@@ -97,7 +97,7 @@ impl Pulls {
     }
 
     /// Returns the request of a pull that fits into a reservation.
-    pub(super) fn open(&mut self, reserved: Permit) -> String {
+    pub(super) fn open(&mut self, reserved: Permit, despite_pause: bool) -> String {
         let mut window = self.window;
         while window > WINDOW_MIN && cost(window) > reserved.amount() {
             window /= 2;
@@ -105,7 +105,8 @@ impl Pulls {
         self.permit.merge(reserved);
         self.state = State::Open { window, bytes_left: window, messages_left: batch(window) };
         self.timer.as_mut().reset(clock::monotonic() + TIMEOUT);
-        format!(r#"{{"batch":{},"max_bytes":{window},"expires":{}}}"#, batch(window), EXPIRES.as_nanos())
+        let pause = if despite_pause { r#","levee_despite_pause":true"# } else { "" };
+        format!(r#"{{"batch":{},"max_bytes":{window},"expires":{}{pause}}}"#, batch(window), EXPIRES.as_nanos())
     }
 
     /// Takes what the inbox got. Returns it if it is a message, which counts until all its parts are dropped.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use levee_events::budget::{Budget, Exhausted};
@@ -95,6 +96,7 @@ pub(super) async fn wait(
     timeout: Duration,
 ) -> Found {
     let (wake, woken) = oneshot::channel();
+    route.scanned.store(if applies_filter { next } else { 0 }, Ordering::Relaxed);
     {
         let Scanners(streams) = &gateway.triggers.scanners;
         let mut locked = streams.lock();
@@ -241,7 +243,12 @@ impl Evaluation for Pass {
             Ok(false)
         };
         while let Some(trigger) = self.waiting.last_mut() {
-            if advance(trigger)? {
+            let has_match = advance(trigger)?;
+            // Otherwise its consumer gets every message.
+            if trigger.applies_filter {
+                trigger.route.scanned.store(trigger.next, Ordering::Relaxed);
+            }
+            if has_match {
                 self.has_woken |= self.waiting.pop().is_some_and(Parked::wake);
             } else {
                 self.done.extend(self.waiting.pop());

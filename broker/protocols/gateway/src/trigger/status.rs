@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher, webhook};
+use super::{CHECK_INTERVAL, Key, Route, consumer, dispatcher, expiry, webhook};
 use crate::access::author::{TAKE_OVER, UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
@@ -261,14 +261,17 @@ pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
 }
 
 async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
-    let running = gateway.triggers.running.lock();
-    let dispatchers = running.iter().filter(|((of, _), _)| *of == key);
-    dispatchers.map(|(_, dispatcher)| Report::of(dispatcher)).reduce(Report::merge).map(Json)
+    // Copied, so that no stream is read under the lock of the dispatchers.
+    let dispatchers: Vec<_> = {
+        let running = gateway.triggers.running.lock();
+        let own = running.iter().filter(|((of, _), _)| *of == key);
+        own.map(|(_, one)| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
+    };
+    dispatchers.iter().map(|(route, progress)| Report::of(&gateway, route, progress)).reduce(Report::merge).map(Json)
 }
 
 impl Report {
-    fn of(Running { route, progress, .. }: &Running) -> Self {
-        let route = Arc::clone(&route.borrow());
+    fn of(gateway: &Gateway, route: &Route, progress: &Progress) -> Self {
         let last_error = progress.last_error.lock().clone();
         let (in_flight, is_parked) =
             (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
@@ -278,8 +281,8 @@ impl Report {
             is_parked,
             last_error,
             suspension: progress.suspension(),
-            failing: progress.failing(&route),
-            removed: progress.removed(),
+            failing: progress.failing(route),
+            removed: progress.removed() + expiry::unread(gateway, route).unwrap_or(0),
         }
     }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use levee_protocol::api::AckPolicy;
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -41,7 +42,9 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Next, ReadFailed> {
-        if let Some(until) = self.paused_until(now) {
+        if let Some(until) = self.paused_until(now)
+            && !(self.waiting.ignores_pause() && self.config.durable_name.starts_with(TRIGGER_PREFIX))
+        {
             self.end_one_shots();
             return Ok(Next::Nothing { retry_at: Some(until) });
         }

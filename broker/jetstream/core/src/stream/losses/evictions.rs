@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
-use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 
+use super::triggers::{Dispatchers, is_trigger};
 use super::{ConsumerLosses, Losses};
 use crate::consumer::{Consumers, Ledger};
-use crate::stream::messages::{Messages, Removals};
+use crate::stream::messages::{Appended, Messages, Removals};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::{ReadFailed, StreamMachine};
@@ -44,13 +44,68 @@ impl StreamMachine {
     ) -> Result<(), ReadFailed> {
         self.reclaim(settings, |messages| settings.limits.are_outgrown(messages), reads, removals)?;
         let (losses, now) = (&mut self.losses, self.clock);
-        if now >= losses.refilled_at.plus(Nanos::from_secs(1)) {
-            (losses.checks_left, losses.refilled_at) = (CHECKS_PER_SECOND, now);
-        }
+        losses.refill(now);
         let mut evictions = Evictions { losses, consumers: &self.consumers, now, run: 0..0, runs_end: None };
         settings.limits.enforce(&mut self.messages, now, reads, removals, &mut evictions)?;
         evictions.count_run();
         Ok(())
+    }
+
+    /// Enforces `max_msgs_per_subject` after a message was stored.
+    #[inline]
+    pub(in crate::stream) fn evict_of_subject(
+        &mut self,
+        settings: &Settings,
+        (appended, subject): (&Appended, &[u8]),
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let before = removals.count;
+        settings.limits.enforce_subject(&mut self.messages, appended, reads, removals)?;
+        if removals.count > before
+            && !self.losses.dispatchers.is_empty()
+            && let Some(&(_, seq)) = removals.runs.last()
+            && !self.messages.is_purged(seq, subject)
+        {
+            self.losses.note_single(&self.consumers, seq, subject, self.clock);
+        }
+        Ok(())
+    }
+}
+
+impl Losses {
+    /// Takes a message that its TTL or `max_msgs_per_subject` has removed. Other readers expect that, so only triggers lose it.
+    pub(in crate::stream) fn note_single(&mut self, consumers: &Consumers, seq: u64, subject: &[u8], now: Timestamp) {
+        if self.dispatchers.is_empty() {
+            return;
+        }
+        self.refill(now);
+        self.checks_left += CHECKS_PER_MESSAGE;
+        if self.checks_left > 0 {
+            self.check_consumers(consumers, is_trigger, seq, subject, now);
+        }
+    }
+
+    fn refill(&mut self, now: Timestamp) {
+        if now >= self.refilled_at.plus(Nanos::from_secs(1)) {
+            (self.checks_left, self.refilled_at) = (CHECKS_PER_SECOND, now);
+        }
+    }
+
+    fn check_consumers(
+        &mut self,
+        consumers: &Consumers,
+        is_concerned: impl Fn(&Ledger) -> bool,
+        seq: u64,
+        subject: &[u8],
+        now: Timestamp,
+    ) {
+        consumers.for_each_candidate(subject, |ledger| {
+            self.checks_left -= 1;
+            if is_concerned(ledger) && has_lost(&mut self.dispatchers, ledger, Seq(seq), subject, now) {
+                note_possible_loss(&mut self.consumers, &ledger.name, seq..seq + 1, now);
+            }
+        });
     }
 }
 
@@ -77,8 +132,10 @@ impl Evictions<'_> {
         if run.is_empty() {
             return;
         }
-        for ledger in self.consumers.values().filter(|ledger| is_watched(ledger, self.now)) {
-            let from = ledger.needs_all_from().map_or(run.end, |from| from.0.max(run.start));
+        for ledger in self.consumers.values() {
+            let Some(needed) = ledger.needs_all_from().filter(|from| from.0 < run.end) else { continue };
+            let watched = watched_from(&mut self.losses.dispatchers, ledger, self.now);
+            let from = watched.map_or(run.end, |from| from.max(needed.0).max(run.start));
             if from < run.end {
                 note_possible_loss(&mut self.losses.consumers, &ledger.name, from..run.end, self.now);
             }
@@ -94,26 +151,21 @@ impl Evictions<'_> {
             return;
         }
         losses.checks_left -= losses.copies.note_evicted(seq, subject) as i64;
-        self.consumers.for_each_candidate(subject, |ledger| {
-            losses.checks_left -= 1;
-            let state = &ledger.ack_state;
-            let is_unsent = Seq(seq) > state.delivered.stream || state.deferred.contains(&Seq(seq));
-            if is_unsent && is_watched(ledger, now) && ledger.needs(Seq(seq), subject) {
-                note_possible_loss(&mut losses.consumers, &ledger.name, seq..seq + 1, now);
-            }
-        });
+        losses.check_consumers(self.consumers, |_| true, seq, subject, now);
     }
 
     /// Takes all messages but the newest, before a lowered limit drops them without reading them.
     pub(crate) fn note_all_but_newest(&mut self, messages: &Messages, keep: u64, reads: &Reads<'_>) {
         let (end, now) = (messages.start_of_newest(keep, messages.last), self.now);
         let consumers = self.consumers;
-        let behind =
-            || consumers.values().filter(|ledger| is_watched(ledger, now) && ledger.first_needed().0 < end);
+        let is_selective = consumers.values().any(|ledger| {
+            let watched = watched_from(&mut self.losses.dispatchers, ledger, now);
+            watched.is_some_and(|from| from.max(ledger.first_needed().0) < end) && ledger.needs_all_from().is_none()
+        });
         let has_gaps = messages.live_within(messages.first, end - 1) < end - messages.first;
         let needs_sample = has_gaps
             || self.losses.copies.has_filtered()
-            || behind().any(|ledger| ledger.needs_all_from().is_none());
+            || is_selective;
         let sampled = if needs_sample { messages.start_of_newest(SAMPLE_MAX, end - 1) } else { end };
         if !has_gaps {
             self.count_run();
@@ -148,16 +200,21 @@ fn runs_end(losses: &mut Losses, consumers: &Consumers) -> u64 {
     consumers.values().filter(is_selective).map(|ledger| ledger.first_needed().0).min().unwrap_or(u64::MAX)
 }
 
-/// Whether the consumer is meant to get every message, and its ledger shows how far it has come.
-fn is_watched(ledger: &Ledger, now: Timestamp) -> bool {
+fn has_lost(dispatchers: &mut Dispatchers, ledger: &Ledger, seq: Seq, subject: &[u8], now: Timestamp) -> bool {
+    let state = &ledger.ack_state;
+    if seq > state.delivered.stream || state.deferred.contains(&seq) {
+        return watched_from(dispatchers, ledger, now).is_some_and(|from| seq.0 >= from) && ledger.needs(seq, subject);
+    }
+    is_trigger(ledger) && dispatchers.has_left(ledger, seq, now)
+}
+
+/// The sequence from which the consumer is meant to get every message that its ledger needs, if that is known.
+fn watched_from(dispatchers: &mut Dispatchers, ledger: &Ledger, now: Timestamp) -> Option<u64> {
     let config = &ledger.config;
-    // An idle trigger reads ahead without its consumer. One that is behind holds messages, or is paused.
-    let is_idle_trigger = || {
-        ledger.name.as_str().starts_with(TRIGGER_PREFIX)
-            && ledger.ack_state.unacked.is_empty()
-            && ledger.paused_until(now).is_none()
-    };
-    !(config.durable_name.is_empty() || config.direct || config.sourcing || is_idle_trigger())
+    if is_trigger(ledger) {
+        return dispatchers.unread_from(ledger, now);
+    }
+    (!(config.durable_name.is_empty() || config.direct || config.sourcing)).then_some(0)
 }
 
 fn note_possible_loss(

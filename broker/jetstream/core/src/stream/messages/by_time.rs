@@ -88,10 +88,11 @@ impl Messages {
     }
 
     /// Removes the live messages in `due`, which is ascending, up to one chunk. Returns the number of entries
-    /// processed.
+    /// processed. `observe` gets the sequence and subject of each message that is not purged.
     pub(crate) fn expire(
         &mut self,
         due: &[u64],
+        mut observe: impl FnMut(u64, &[u8]),
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<usize, ReadFailed> {
@@ -104,6 +105,9 @@ impl Messages {
                     Some(wanted) if seq < wanted => return ControlFlow::Continue(()),
                     Some(wanted) if seq == wanted => {}
                     _ => return ControlFlow::Break(()),
+                }
+                if !self.is_purged(seq, record.subject) {
+                    observe(seq, record.subject);
                 }
                 self.expire_record(seq, &record, removals);
                 done = self.skip_removed(due, done + 1);
