@@ -32,7 +32,9 @@ pub(crate) async fn create_buses(client: &mut Raw) -> Result<()> {
 
 /// Makes the client the author of a trigger from `b` to `out`.
 pub(crate) async fn write_trigger(client: &mut Raw) -> Result<()> {
-    gateway(client, "PUT", &format!("{TRIGGER}?keep_author=false"), json!({ "sink": "bus:out" })).await.map(drop)
+    gateway(client, "PUT", &format!("{TRIGGER}?keep_author=false"), json!({ "sink": "bus:out" }))
+        .await
+        .map(drop)
 }
 
 /// Waits until the trigger is suspended for this reason, and returns its author.

@@ -176,7 +176,9 @@ fn is_special(ip: IpAddr) -> bool {
         || METADATA.contains(&ip)
         || match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
-            IpAddr::V6(ip) => embedded(ip).map_or(ip.is_unspecified() || ip.is_unicast_link_local(), is_special),
+            IpAddr::V6(ip) => {
+                embedded(ip).map_or(ip.is_unspecified() || ip.is_unicast_link_local(), is_special)
+            }
         }
 }
 
@@ -185,8 +187,10 @@ fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             // Carrier-grade NAT, which clouds and VPNs use too; protocol assignments; benchmarks; the reserved rest.
-            let is_reserved =
-                matches!(ip.octets(), [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [240..=255, ..]);
+            let is_reserved = matches!(
+                ip.octets(),
+                [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [240..=255, ..]
+            );
             !(ip.is_private() || ip.is_loopback() || ip.is_documentation() || is_reserved)
         }
         IpAddr::V6(ip) => {

@@ -108,8 +108,10 @@ pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 .map(|origins| gateway.allowed_origins = origins),
             "allowed_hosts" => list(entry, "a host name without a port, or *", host)
                 .map(|hosts| gateway.allowed_hosts = hosts),
-            "allow_sinks" => list(entry, "public, an address or a network such as 10.0.0.0/8", Network::parse)
-                .map(|networks| gateway.allow_sinks = Some(networks)),
+            "allow_sinks" => {
+                list(entry, "public, an address or a network such as 10.0.0.0/8", Network::parse)
+                    .map(|networks| gateway.allow_sinks = Some(networks))
+            }
             "aws_credentials" => {
                 return aws_credentials::read(config, entry, AWS_CREDENTIALS)
                     .map(|all| gateway.aws_credentials = all);

@@ -34,7 +34,8 @@ fn masked_url(sink: &Value) -> Option<Value> {
     }
     let path = rest.split(['?', '#']).next().unwrap_or_default();
     // FNV-1a. Exports have it, so it must not change.
-    let hash = path.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash =
+        path.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     Some(format!("{origin}{URL_PLACEHOLDER}{:04x}]", (hash >> 16) ^ (hash & 0xffff)).into())
 }
 
@@ -162,6 +163,9 @@ mod tests {
         assert_ne!(redacted(&json!({"sink": "https://a.example/other"}))["sink"], shown);
         assert_eq!(written(shown.to_owned()), Ok(stored.clone()));
         assert_eq!(written(shown.replace("a.example", "c.example")), Err("/sink".to_owned()));
-        assert_eq!(written("https://a.example/hooks/hush?code=new".to_owned()), Err("/auth/bearer".to_owned()));
+        assert_eq!(
+            written("https://a.example/hooks/hush?code=new".to_owned()),
+            Err("/auth/bearer".to_owned())
+        );
     }
 }

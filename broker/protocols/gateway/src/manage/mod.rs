@@ -156,7 +156,8 @@ impl<'a, T> Change<'a, T> {
     /// Only a caller without restrictions may change it, because any other could borrow the author's permissions.
     fn keep_author(&mut self, keeps: Option<bool>, spec: &Value) -> Result<Option<Response>, Problem> {
         let caller = &self.request.client.identity;
-        let Some(old) = self.existing.filter(|old| keeps != Some(false) && old.document.user != caller.user) else {
+        let Some(old) = self.existing.filter(|old| keeps != Some(false) && old.document.user != caller.user)
+        else {
             return Ok(None);
         };
         let is_same = old.document.spec == *spec;

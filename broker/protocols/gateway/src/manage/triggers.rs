@@ -90,13 +90,13 @@ impl Resource for Trigger {
             }
             return Ok(same);
         }
-        let author = author.map_err(|suspension| {
-            Problem::new(http::StatusCode::FORBIDDEN, suspension.detail)
-        })?;
+        let author =
+            author.map_err(|suspension| Problem::new(http::StatusCode::FORBIDDEN, suspension.detail))?;
         let trigger = parse(&spec)?;
         trigger.check_filter_size()?;
         check_transform(gateway, client, trigger.spec.transform.as_deref()).await?;
-        check_sinks(gateway, &author, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some()).await?;
+        check_sinks(gateway, &author, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())
+            .await?;
         if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
             return Err(Invalid::at(
                 "sink",
@@ -150,7 +150,8 @@ pub(super) async fn check_sinks(
     trigger: &Trigger,
     bus_exists: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<(), Invalid> {
-    let sinks = [("/sink", Some(&trigger.sink)), ("/delivery/deadLetterSink", trigger.dead_letter_sink.as_ref())];
+    let sinks =
+        [("/sink", Some(&trigger.sink)), ("/delivery/deadLetterSink", trigger.dead_letter_sink.as_ref())];
     for (pointer, sink) in sinks {
         let checked = match sink {
             None => Ok(()),

@@ -53,13 +53,18 @@ impl Mandate {
             !approval.is_suspended
                 && Arc::ptr_eq(&approval.route, route)
                 && Arc::ptr_eq(&route.settings, &self.gateway.settings())
-                && approval.author.as_ref().is_some_and(|author| route.settings.access.users.holds(&author.standing))
+                && approval
+                    .author
+                    .as_ref()
+                    .is_some_and(|author| route.settings.access.users.holds(&author.standing))
         })
     }
 
     /// Whether the trigger is suspended, and may still save its events in the bus's dead-letter stream.
     pub(super) fn may_only_save(&self, route: &Arc<Route>) -> bool {
-        self.approval.as_ref().is_some_and(|approval| approval.is_suspended && Arc::ptr_eq(&approval.route, route))
+        self.approval
+            .as_ref()
+            .is_some_and(|approval| approval.is_suspended && Arc::ptr_eq(&approval.route, route))
     }
 
     /// Whether the author's subscribe permissions deny a subject.

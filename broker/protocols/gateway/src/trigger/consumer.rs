@@ -160,7 +160,8 @@ pub(super) fn is_paused(gateway: &Gateway, route: &super::Route) -> Option<bool>
     let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
     let (replica, name) =
         (gateway.jetstream.host.replica(group)?, ConsumerName::parse(&route.consumer).ok()?);
-    let until = replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.config().pause_until))?;
+    let until =
+        replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.config().pause_until))?;
     Some(until.is_some_and(|until| until > gateway.sessions.now()))
 }
 

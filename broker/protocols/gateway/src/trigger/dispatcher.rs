@@ -308,7 +308,8 @@ impl Dispatcher {
     }
 
     fn may_pull(&self) -> bool {
-        self.mandate.covers(&self.route) || (self.expiry.has_limits && self.mandate.may_only_save(&self.route))
+        self.mandate.covers(&self.route)
+            || (self.expiry.has_limits && self.mandate.may_only_save(&self.route))
     }
 
     fn pull(&mut self, reserved: Permit) {
@@ -399,8 +400,10 @@ impl Dispatcher {
             self.recall(seq);
         }
         self.is_paused = self.is_paused && consumer::is_paused(&self.gateway, &self.route) != Some(false);
-        let may_deliver =
-            !self.waiting.is_empty() && !self.is_paused && self.attempts.pause().is_none() && self.mandate.covers(&self.route);
+        let may_deliver = !self.waiting.is_empty()
+            && !self.is_paused
+            && self.attempts.pause().is_none()
+            && self.mandate.covers(&self.route);
         while may_deliver && let Some((turn, delivery)) = self.waiting.start(now) {
             if self.mandate.withholds(&delivery.subject) {
                 self.progress.metrics.withheld.increment(1);
@@ -461,7 +464,9 @@ impl Dispatcher {
         }
         match verdict {
             Verdict::Done => self.finish(seq),
-            Verdict::Refused(delivery, _) if self.expiry.is_last_chance(seq, delivery.time) => self.save(*delivery),
+            Verdict::Refused(delivery, _) if self.expiry.is_last_chance(seq, delivery.time) => {
+                self.save(*delivery)
+            }
             Verdict::Refused(delivery, failure) => {
                 let (attempt, slot) = (delivery.attempt, slot_after(&failure));
                 let refusal = failure.refusal(&self.route.trigger.value.policy);

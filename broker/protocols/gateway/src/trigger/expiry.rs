@@ -44,7 +44,12 @@ impl Horizon {
 
 impl Expiry {
     /// Returns those of the events that the stream no longer has. `None` if this server no longer leads it.
-    pub(super) fn survey(&mut self, gateway: &Gateway, route: &Route, mut events: BTreeSet<u64>) -> Option<BTreeSet<u64>> {
+    pub(super) fn survey(
+        &mut self,
+        gateway: &Gateway,
+        route: &Route,
+        mut events: BTreeSet<u64>,
+    ) -> Option<BTreeSet<u64>> {
         let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
         let (led, now) = (gateway.jetstream.host.local_leader(group)?, gateway.sessions.now());
         let consumer = ConsumerName::parse(&route.consumer).ok()?;

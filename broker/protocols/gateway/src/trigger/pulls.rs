@@ -106,7 +106,11 @@ impl Pulls {
         self.state = State::Open { window, bytes_left: window, messages_left: batch(window) };
         self.timer.as_mut().reset(clock::monotonic() + TIMEOUT);
         let pause = if despite_pause { r#","levee_despite_pause":true"# } else { "" };
-        format!(r#"{{"batch":{},"max_bytes":{window},"expires":{}{pause}}}"#, batch(window), EXPIRES.as_nanos())
+        format!(
+            r#"{{"batch":{},"max_bytes":{window},"expires":{}{pause}}}"#,
+            batch(window),
+            EXPIRES.as_nanos()
+        )
     }
 
     /// Takes what the inbox got. Returns it if it is a message, which counts until all its parts are dropped.

@@ -267,7 +267,11 @@ async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Repo
         let own = running.iter().filter(|((of, _), _)| *of == key);
         own.map(|(_, one)| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
     };
-    dispatchers.iter().map(|(route, progress)| Report::of(&gateway, route, progress)).reduce(Report::merge).map(Json)
+    dispatchers
+        .iter()
+        .map(|(route, progress)| Report::of(&gateway, route, progress))
+        .reduce(Report::merge)
+        .map(Json)
 }
 
 impl Report {

@@ -109,7 +109,8 @@ pub(crate) async fn check_auth(
 ) -> Result<(), Invalid> {
     let Some(auth) = &spec.auth else { return Ok(()) };
     if let Some(aws) = &auth.aws {
-        Signer::new(aws, &parse_url(&spec.sink)?, &gateway.settings(), account).map_err(|error| error.within("aws"))?;
+        Signer::new(aws, &parse_url(&spec.sink)?, &gateway.settings(), account)
+            .map_err(|error| error.within("aws"))?;
     }
     if let Some(oauth2) = &auth.oauth2 {
         let checked = match Sink::parse(&oauth2.token_url) {

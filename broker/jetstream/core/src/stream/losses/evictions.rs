@@ -75,7 +75,13 @@ impl StreamMachine {
 
 impl Losses {
     /// Takes a message that its TTL or `max_msgs_per_subject` has removed. Other readers expect that, so only triggers lose it.
-    pub(in crate::stream) fn note_single(&mut self, consumers: &Consumers, seq: u64, subject: &[u8], now: Timestamp) {
+    pub(in crate::stream) fn note_single(
+        &mut self,
+        consumers: &Consumers,
+        seq: u64,
+        subject: &[u8],
+        now: Timestamp,
+    ) {
         if self.dispatchers.is_empty() {
             return;
         }
@@ -160,12 +166,11 @@ impl Evictions<'_> {
         let consumers = self.consumers;
         let is_selective = consumers.values().any(|ledger| {
             let watched = watched_from(&mut self.losses.dispatchers, ledger, now);
-            watched.is_some_and(|from| from.max(ledger.first_needed().0) < end) && ledger.needs_all_from().is_none()
+            watched.is_some_and(|from| from.max(ledger.first_needed().0) < end)
+                && ledger.needs_all_from().is_none()
         });
         let has_gaps = messages.live_within(messages.first, end - 1) < end - messages.first;
-        let needs_sample = has_gaps
-            || self.losses.copies.has_filtered()
-            || is_selective;
+        let needs_sample = has_gaps || self.losses.copies.has_filtered() || is_selective;
         let sampled = if needs_sample { messages.start_of_newest(SAMPLE_MAX, end - 1) } else { end };
         if !has_gaps {
             self.count_run();
@@ -200,10 +205,17 @@ fn runs_end(losses: &mut Losses, consumers: &Consumers) -> u64 {
     consumers.values().filter(is_selective).map(|ledger| ledger.first_needed().0).min().unwrap_or(u64::MAX)
 }
 
-fn has_lost(dispatchers: &mut Dispatchers, ledger: &Ledger, seq: Seq, subject: &[u8], now: Timestamp) -> bool {
+fn has_lost(
+    dispatchers: &mut Dispatchers,
+    ledger: &Ledger,
+    seq: Seq,
+    subject: &[u8],
+    now: Timestamp,
+) -> bool {
     let state = &ledger.ack_state;
     if seq > state.delivered.stream || state.deferred.contains(&seq) {
-        return watched_from(dispatchers, ledger, now).is_some_and(|from| seq.0 >= from) && ledger.needs(seq, subject);
+        return watched_from(dispatchers, ledger, now).is_some_and(|from| seq.0 >= from)
+            && ledger.needs(seq, subject);
     }
     is_trigger(ledger) && dispatchers.has_left(ledger, seq, now)
 }

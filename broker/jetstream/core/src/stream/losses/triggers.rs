@@ -36,7 +36,8 @@ impl Dispatchers {
     /// Whether a trigger has read an event, and neither works on it nor has a dispatcher here that would count its removal.
     pub(super) fn has_left(&mut self, ledger: &Ledger, seq: Seq, now: Timestamp) -> bool {
         let Some(unacked) = ledger.ack_state.unacked.get(&seq) else { return false };
-        (unacked.at > now || now.since(unacked.at) > ledger.config.ack_wait) && self.position(ledger).is_none()
+        (unacked.at > now || now.since(unacked.at) > ledger.config.ack_wait)
+            && self.position(ledger).is_none()
     }
 
     fn position(&mut self, ledger: &Ledger) -> Option<u64> {

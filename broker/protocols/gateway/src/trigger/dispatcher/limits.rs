@@ -55,7 +55,8 @@ impl Dispatcher {
     pub(super) fn recall_expiring(&mut self) {
         let (is_stopped, stuck) = (self.is_stopped(), self.waiting.stuck());
         let expiring = self.attempts.returned_with_times().filter(|(seq, time)| {
-            let horizon = if is_stopped || stuck == Some(*seq) { self.expiry.half } else { self.expiry.imminent };
+            let horizon =
+                if is_stopped || stuck == Some(*seq) { self.expiry.half } else { self.expiry.imminent };
             horizon.covers(*seq, *time)
         });
         let seqs: Vec<u64> = expiring.map(|(seq, _)| seq).collect();

@@ -27,7 +27,8 @@ impl StreamMachine {
             && !removals.is_chunk_full()
             && let Some(due) = self.expiries.removable(&self.messages.transactions, self.clock)
         {
-            let observe = |seq, subject: &[u8]| self.losses.note_single(&self.consumers, seq, subject, self.clock);
+            let observe =
+                |seq, subject: &[u8]| self.losses.note_single(&self.consumers, seq, subject, self.clock);
             let processed = self.messages.expire(&due, observe, reads, removals)?;
             self.expiries.mark_expired(processed);
         }
