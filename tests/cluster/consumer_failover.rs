@@ -1,4 +1,4 @@
-//! Leader failures during dead-lettering and while keyed messages are in flight. Levee only.
+//! Leader failures during dead-lettering, while keyed messages are in flight, and behind a flood. Levee only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -241,5 +241,50 @@ async fn work(consumer: PullConsumer, board: Arc<Mutex<Board>>, total: usize) ->
             while !matches!(tokio::time::timeout(ACK_WITHIN, message.double_ack()).await, Ok(Ok(()))) {}
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_behind_a_flood_is_among_the_next_two_after_a_leader_change() -> Result<()> {
+    const FLOOD: u64 = 100_000;
+    let Some(cluster) = cluster("a_job_behind_a_flood").await? else { return Ok(()) };
+    stream(&cluster, "JOBS", RetentionPolicy::WorkQueue).await?;
+    let client = cluster.client(0).await?;
+    let js = jetstream::new(client.clone());
+    for number in 1..=FLOOD {
+        if number.is_multiple_of(1000) {
+            js.publish("JOBS.big", "".into()).await?.await?;
+        } else {
+            client.publish("JOBS.big", "".into()).await?;
+        }
+    }
+    let config = pull::Config {
+        durable_name: Some("worker".into()),
+        metadata: [("levee.fair".to_owned(), "token:2".to_owned())].into(),
+        ..Default::default()
+    };
+    let consumer: PullConsumer = js.create_consumer_on_stream(config, "JOBS").await?;
+
+    for (small, has_new_leader) in [("JOBS.first", false), ("JOBS.second", true)] {
+        js.publish(small, "".into()).await?.await?;
+        if has_new_leader {
+            let leading = cluster.index_of(&leader(&client, "JOBS").await?)?;
+            lead(&client, "JOBS", cluster.node((leading + 1) % 3).name()).await?;
+        }
+        let mut batch = consumer.batch().max_messages(2).expires(PATIENCE).messages().await?;
+        let mut subjects = Vec::new();
+        while let Some(message) = batch.next().await {
+            let message = message.map_err(anyhow::Error::from_boxed)?;
+            subjects.push(message.subject.to_string());
+            message.double_ack().await.map_err(anyhow::Error::from_boxed)?;
+        }
+        assert_eq!(subjects, ["JOBS.big", small]);
+    }
+
+    let response = client.request("$JS.API.LEVEE.LANES.JOBS.worker", "".into()).await?;
+    let report: serde_json::Value = serde_json::from_slice(&response.payload)?;
+    assert_eq!(report["lanes"][0]["key"], "big", "{report}");
+    assert_eq!(report["lanes"][0]["backlog"], FLOOD - 2, "{report}");
+    assert_eq!(report["waits_for"], "workers", "{report}");
     Ok(())
 }

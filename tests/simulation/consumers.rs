@@ -19,7 +19,7 @@ pub(crate) const ABSENT: &str = "absent";
 
 /// Draws the consumers of a run.
 pub(crate) fn draw(rng: &mut Rng) -> Vec<ConsumerConfig> {
-    let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything, absent];
+    let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything, absent, fair, prioritized];
     // A few at a time, so that each gets its share of a run.
     let first = rng.below(kinds.len() as u64);
     let step = rng.pick(&[1, 2, 4, 5]);
@@ -36,7 +36,7 @@ pub(crate) fn creation(stream: &str, config: &ConsumerConfig) -> Call<ConsumerIn
     request(stream, config.clone(), ConsumerCreateAction::Create)
 }
 
-/// The request that changes a consumer's ack wait and `max_ack_pending`.
+/// The request that changes a consumer's ack wait, its `max_ack_pending` and its lanes.
 pub(crate) fn update(config: &ConsumerConfig, (wait_ms, places): (i64, i64)) -> Call<ConsumerInfo> {
     let mut config = config.clone();
     if config.ack_policy != AckPolicy::None {
@@ -44,6 +44,12 @@ pub(crate) fn update(config: &ConsumerConfig, (wait_ms, places): (i64, i64)) -> 
         if config.backoff.is_empty() {
             config.ack_wait = Nanos::from_millis(wait_ms);
         }
+    }
+    if config.metadata.contains_key("levee.priority") {
+        let fair = if (places + wait_ms / 100) % 2 == 0 { "token:2" } else { "none" };
+        let priority = if places % 3 == 0 { "sim.3" } else { "none" };
+        config.metadata.insert("levee.fair".to_owned(), fair.to_owned());
+        config.metadata.insert("levee.priority".to_owned(), priority.to_owned());
     }
     request(StreamKind::Origin.name(), config, ConsumerCreateAction::Update)
 }
@@ -155,6 +161,16 @@ fn dying(rng: &mut Rng) -> ConsumerConfig {
 fn keyed(rng: &mut Rng) -> ConsumerConfig {
     let config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("keyed", rng) };
     with(config, &[("levee.key", "token:2")])
+}
+
+fn fair(rng: &mut Rng) -> ConsumerConfig {
+    let config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("fair", rng) };
+    with(config, &[("levee.fair", "token:2")])
+}
+
+fn prioritized(rng: &mut Rng) -> ConsumerConfig {
+    let config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("prioritized", rng) };
+    with(config, &[("levee.fair", rng.pick(&["token:2", "none"])), ("levee.priority", "sim.2,sim.1")])
 }
 
 fn freeing(rng: &mut Rng) -> ConsumerConfig {

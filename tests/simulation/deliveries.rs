@@ -13,6 +13,8 @@
 //! | no delivery while paused, or from before a reset | on every delivery by a leader that has seen the change |
 //! | no pull request waits while a message is deliverable | whenever a driver goes to sleep |
 //! | messages of one key are delivered one at a time, in order | on every delivery |
+//! | a lane's first deliveries keep the stream's order, also while the options change | on every delivery |
+//! | the ack floor stays below the messages that wait in lanes, and retention keeps them | on every entry |
 //! | a delete or reset clears that consumer's state only, and it starts as requested | on every entry |
 //! | a dead letter is stored once, before its message is settled | on every entry, and at the end |
 //! | flow-control replies ack exactly the messages that the copy has stored | on every entry, and at the end |
@@ -172,6 +174,11 @@ impl IncarnationRecord {
         self.has_option("levee.key")
     }
 
+    /// Whether keys or levels take turns, or did when it was created.
+    fn takes_turns(&self) -> bool {
+        self.has_option("levee.fair") || self.has_option("levee.priority")
+    }
+
     /// Whether the log may have a delivery before it is sent.
     fn may_commit_first(&self) -> bool {
         self.is_keyed() || self.max_deliver().is_some()
@@ -291,6 +298,19 @@ impl Deliveries {
                 if unexpired > max {
                     return wrong(format!("{unexpired} are in clients' hands, {max} may be"));
                 }
+            }
+        }
+        if book.takes_turns() && attempt == 1 {
+            let is_overtaken = |(earlier, message): &(&u64, &Message)| {
+                let earlier = Seq(**earlier);
+                message.subject == delivery.record.subject
+                    && !self.expiry.covers(message)
+                    && !book.sent.contains(&earlier)
+                    && !book.log.attempts.contains_key(&earlier)
+            };
+            if let Some((earlier, _)) = model.live().range(book.start.0.min(seq.0)..seq.0).find(is_overtaken)
+            {
+                return wrong(format!("{earlier} of the same lane was never sent"));
             }
         }
         if book.is_keyed() {
@@ -586,6 +606,8 @@ impl IncarnationRecord {
                         said.terminated.contains(&seq) || expiry.deliverable(model, seq).is_none()
                     }
                     Settlement::Exhausted => max == log.attempts.get(&seq).copied(),
+                    // No filters change.
+                    Settlement::Unwanted => false,
                 };
                 if !is_so {
                     return Err(format!("{seq} is settled as {:?} without a reason", run.how));
@@ -603,7 +625,7 @@ impl IncarnationRecord {
                         log.settled_upto = log.settled_upto.max(seq);
                         log.unacked = log.unacked.split_off(&seq.next());
                     }
-                    Settlement::Acked | Settlement::Terminated => {
+                    Settlement::Acked | Settlement::Terminated | Settlement::Unwanted => {
                         log.settled.insert(seq);
                         log.unacked.remove(&seq);
                     }
@@ -634,8 +656,9 @@ impl IncarnationRecord {
             let wanted = expiry.deliverable(model, *seq).is_some_and(|message| self.wants(&message.subject));
             let is_logged = self.log.attempts.contains_key(seq) || self.log.passed.contains(seq);
             // A leader accepts the ack of a delivery that its predecessor sent and never logged.
-            let known =
-                (self.may_commit_first() && is_logged) || (!self.is_keyed() && self.sent.contains(seq));
+            let known = (self.may_commit_first() && is_logged)
+                || (self.takes_turns() && self.log.passed.contains(seq))
+                || (!self.is_keyed() && self.sent.contains(seq));
             wanted && !known
         });
         if let Some(seq) = skipped {
@@ -647,6 +670,14 @@ impl IncarnationRecord {
                 marks.num_unacked(),
                 self.log.unacked
             ));
+        }
+        for seq in self.log.passed.iter().filter(|seq| !self.log.is_settled(**seq)) {
+            let is_needed = |message: &Message| *seq > floor.1 && ledger.needs(*seq, &message.subject);
+            if !expiry.deliverable(model, *seq).is_none_or(is_needed) {
+                return Err(format!(
+                    "{seq} waits in a lane, and the ledger has lost it; the ack floor is {floor:?}"
+                ));
+            }
         }
         if let Some(open) = self.log.unacked.first().filter(|open| **open <= floor.1) {
             return Err(format!("the ack floor is {floor:?}, and {open} is unacked"));

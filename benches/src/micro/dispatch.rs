@@ -49,7 +49,7 @@ fn fetch(ack_policy: AckPolicy) -> Call {
 
 fn serve(machine: &StreamMachine, name: &ConsumerName, view: &Stored, ack_policy: AckPolicy) {
     let ledger = machine.consumer(name).expect("it was created");
-    let mut dispatch = Dispatch::new(ledger, machine, view, NOW).expect("memory does not fail");
+    let mut dispatch = Dispatch::taking_over(ledger, machine, NOW);
     let request =
         PullRequest { batch: BATCH as i64, expires: Nanos::from_millis(1000), ..PullRequest::default() };
     assert!(dispatch.on_pull(black_box(&request), Bytes::from_static(b"inbox"), NOW).is_empty());

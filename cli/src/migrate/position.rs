@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerInfo, DeliverPolicy, SequenceInfo, StreamInfo};
 use levee_protocol::archive::consumer::{Chosen, ConsumerState, Pending, SequencePair};
 use levee_protocol::ids::Seq;
@@ -67,7 +68,7 @@ impl<'a> Locator<'a> {
     /// A state that skips no pending message, even if the consumer is in use.
     pub(super) async fn rewound(&self) -> anyhow::Result<ConsumerState> {
         let ConsumerInfo { delivered, ack_floor, num_ack_pending, num_pending, .. } = self.consumer;
-        let mut position = pair(if *num_ack_pending > 0 { ack_floor } else { delivered });
+        let mut position = pair(if *num_ack_pending > 0 || self.has_lanes() { ack_floor } else { delivered });
         // Before the first ack, the floor can be 0 although the consumer started later. In a cluster of nats-server 2.10, so can
         // the last delivery before there is one.
         if position.stream_seq.0 == 0 {
@@ -80,9 +81,21 @@ impl<'a> Locator<'a> {
         Ok(ConsumerState { delivered: position, ack_floor: position, ..ConsumerState::default() })
     }
 
+    /// Whether pending messages may be below the last delivery, as in a Levee consumer with lanes.
+    fn has_lanes(&self) -> bool {
+        let options = self.config.in_effect(ConsumerDefaults::of(&self.stream.config).as_ref()).extensions();
+        self.consumer.num_pending > 0
+            && options.is_ok_and(|it| it.key.is_some() || it.fair.is_some() || !it.priority.is_empty())
+    }
+
     /// The best state for a consumer that is idle.
     pub(super) async fn resumption(&mut self) -> anyhow::Result<Resumption> {
         let (mut state, pending) = (self.rewound().await?, self.consumer.num_ack_pending);
+        if self.has_lanes() {
+            let deliveries =
+                self.consumer.delivered.consumer_seq.saturating_sub(state.ack_floor.consumer_seq);
+            return Ok(Resumption { state, repeats: deliveries.saturating_sub(pending), may_skip: false });
+        }
         if pending == 0 {
             return Ok(Resumption::exact(state));
         }

@@ -8,21 +8,27 @@ use crate::api::duration_text::parse_duration;
 use crate::api::error::ApiError;
 use crate::api::options::{KEEP_KEY, PREFIX, Scope, Values};
 use crate::api::stream_config::StreamConfig;
-use crate::subject;
+use crate::subject::{self, Filter};
 use crate::time::Nanos;
 
 pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
 pub(super) const DISCONNECT_GRACE: &str = "levee.disconnect_grace";
+pub(super) const FAIR: &str = "levee.fair";
 pub(super) const KEY: &str = "levee.key";
 pub(super) const MAX_DELIVER: &str = "levee.max_deliver";
 pub(super) const NAK_DELAYS: &str = "levee.nak_delays";
 pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 pub(super) const NAK_USES_BACKOFF: &str = "levee.nak_uses_backoff";
+pub(super) const PRIORITY: &str = "levee.priority";
+/// As the value of [`FAIR`] or [`PRIORITY`], it overrides the stream's default.
+const NONE: &str = "none";
 
 /// The highest token position that a key may use.
 const TOKEN_MAX: usize = 255;
 /// The most delays in a list.
 const NAK_DELAYS_MAX: usize = 64;
+/// The most filters of [`PRIORITY`].
+const LEVELS_MAX: usize = 16;
 
 /// The extensions that a consumer uses.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -31,6 +37,10 @@ pub struct Extensions {
     pub dead_letter: Option<String>,
     /// The source of the key that groups messages.
     pub key: Option<KeySource>,
+    /// The source of the key by which messages take turns.
+    pub fair: Option<KeySource>,
+    /// Messages that match an earlier filter go first, and all others last.
+    pub priority: Vec<Filter>,
     /// Whether a message does not count against `max_ack_pending` while the delay of its nak lasts.
     pub nak_delay_frees_slot: bool,
 }
@@ -58,6 +68,22 @@ impl ConsumerConfig {
                 DISCONNECT_GRACE => {
                     return refuse(key, value, "it has to be a duration that is not negative, such as 10s");
                 }
+                FAIR | PRIORITY if value == NONE => {}
+                FAIR => match KeySource::parse(value) {
+                    Some(source) => extensions.fair = Some(source),
+                    None => {
+                        return refuse(key, value, "it has to be token:N, N from 1, header:Name, or none");
+                    }
+                },
+                PRIORITY => match parse_levels(value) {
+                    Some(levels) => extensions.priority = levels,
+                    None => {
+                        let why = format!(
+                            "it has to be 1 to {LEVELS_MAX} subject filters, such as jobs.*.urgent,jobs.*.high, or none"
+                        );
+                        return refuse(key, value, &why);
+                    }
+                },
                 KEY => match KeySource::parse(value) {
                     Some(source) => extensions.key = Some(source),
                     None => return refuse(key, value, "it has to be token:N, N from 1, or header:Name"),
@@ -118,6 +144,7 @@ impl ConsumerConfig {
     /// Validates the extensions against the rest of the configuration and the stream's.
     pub(super) fn check_extensions(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let extensions = self.extensions()?;
+        let reordering = [(FAIR, extensions.fair.is_some()), (PRIORITY, !extensions.priority.is_empty())];
         let used = [
             (DEAD_LETTER, extensions.dead_letter.is_some()),
             (KEY, extensions.key.is_some()),
@@ -127,10 +154,19 @@ impl ConsumerConfig {
             (NAK_USES_BACKOFF, self.nak_uses_backoff()),
             (DISCONNECT_GRACE, self.disconnect_grace().is_some()),
         ];
-        if let Some((key, _)) = used.iter().find(|(_, used)| *used)
+        if let Some((key, _)) = used.iter().chain(&reordering).find(|(_, used)| *used)
             && self.ack_policy != AckPolicy::Explicit
         {
             return refuse(key, &self.metadata[*key], "the consumer's ack policy has to be explicit");
+        }
+        if let Some((key, _)) = reordering.iter().find(|(_, used)| *used) {
+            if extensions.key.is_some() {
+                let why = "it cannot be combined with levee.key, whose keys already take turns and keep their order";
+                return refuse(key, &self.metadata[*key], why);
+            }
+            if self.direct || self.sourcing {
+                return refuse(key, &self.metadata[*key], "a mirror or source needs the stream's order");
+            }
         }
         if self.nak_uses_backoff() && self.backoff.is_empty() {
             return refuse(NAK_USES_BACKOFF, "true", "the consumer has to have a backoff");
@@ -166,6 +202,11 @@ impl KeySource {
         let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
         is_name.then(|| Self::Header(name.to_owned()))
     }
+}
+
+fn parse_levels(text: &str) -> Option<Vec<Filter>> {
+    let levels = text.split(',').take(LEVELS_MAX + 1).map(|filter| Filter::parse(filter.trim()).ok());
+    levels.collect::<Option<Vec<_>>>().filter(|levels| levels.len() <= LEVELS_MAX)
 }
 
 fn refuse<T>(key: &str, value: &str, why: &str) -> Result<T, ApiError> {
@@ -216,6 +257,9 @@ mod tests {
             ("levee.key", "header:", "header:Name"),
             ("levee.key", "header:a b", "header:Name"),
             ("levee.key", "subject", "token:N"),
+            ("levee.fair", "2", "token:N"),
+            ("levee.priority", "a,,b", "subject filters"),
+            ("levee.priority", "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q", "1 to 16"),
             ("levee.nak_delay_frees_slot", "yes", "true or false"),
         ] {
             let error = config(&[(key, value)]).extensions().unwrap_err();
@@ -229,9 +273,13 @@ mod tests {
     #[test]
     fn extensions_need_explicit_acks() {
         let stream = StreamConfig::default();
-        for (key, value) in
-            [("levee.dead_letter", "d"), ("levee.key", "token:1"), ("levee.nak_delay_frees_slot", "true")]
-        {
+        for (key, value) in [
+            ("levee.dead_letter", "d"),
+            ("levee.key", "token:1"),
+            ("levee.nak_delay_frees_slot", "true"),
+            ("levee.fair", "token:1"),
+            ("levee.priority", "a"),
+        ] {
             let mut config = config(&[(key, value)]);
             assert_eq!(config.check_extensions(&stream), Ok(()));
             for policy in [AckPolicy::None, AckPolicy::All, AckPolicy::FlowControl] {

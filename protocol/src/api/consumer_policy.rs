@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::api::consumer_extension::{self, DISCONNECT_GRACE, NAK_DELAYS};
+use crate::api::consumer_extension::{self, DISCONNECT_GRACE, FAIR, KEY, NAK_DELAYS, PRIORITY};
 use crate::api::kept_options::{Metadata, options_of};
 use crate::api::options::{PREFIX, Scope};
 use crate::api::site::resources::MQTT_PREFIX;
@@ -15,6 +15,8 @@ use crate::api::{AckPolicy, ApiError, ConsumerConfig, StreamConfig};
 pub const DEAD_LETTER: &str = consumer_extension::DEAD_LETTER;
 /// The key of a stream's default for it.
 pub const DEFAULT_DEAD_LETTER: &str = "levee.consumer.dead_letter";
+/// The keys of the defaults that need feature level 8.
+pub const LANE_DEFAULTS: [&str; 2] = ["levee.consumer.fair", "levee.consumer.priority"];
 /// The key of a consumer's delivery limit.
 pub(crate) const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
 /// The start of the name of a trigger's consumer.
@@ -82,6 +84,7 @@ impl ConsumerConfig {
         match key {
             _ if self.metadata.contains_key(key) => false,
             DISCONNECT_GRACE => !self.is_push(),
+            FAIR | PRIORITY => !self.metadata.contains_key(KEY),
             // A default must not repeat a job that its application runs at most once.
             MAX_DELIVER => self.max_deliver <= 0,
             NAK_DELAYS => !self.nak_uses_backoff(),

@@ -1,7 +1,10 @@
-//! Finds a `levee.key` that names a token which no subject can have. Such a key orders nothing.
+//! Finds a `levee.key` or a `levee.fair` that names a token which no subject can have, and a filter of `levee.priority` that matches no
+//! subject. Such an option orders nothing.
 //!
-//! Releases accepted it, so only a request that sets the key is refused, and apply does not check it.
+//! Releases accepted such a key, and a stream's subjects can change. So only a request that sets the option is refused, and apply does
+//! not check it.
 
+use crate::api::consumer_extension::{FAIR, PRIORITY};
 use crate::api::{ConsumerConfig, StreamConfig};
 use crate::subject::{self, Transform};
 use crate::topic::KEY_RULE_KEY;
@@ -10,23 +13,48 @@ use crate::topic::KEY_RULE_KEY;
 #[must_use]
 pub fn of_stream(stream: &StreamConfig) -> Option<String> {
     let token = token(stream.metadata.get(KEY_RULE_KEY))?;
-    beyond(token, longest_in(stream))
+    beyond(KEY_RULE_KEY, token, longest_in(stream))
 }
 
 /// Why a consumer's key never matches, if so.
 #[must_use]
 pub fn of_consumer(consumer: &ConsumerConfig, stream: &StreamConfig) -> Option<String> {
     let token = token(consumer.metadata.get(KEY_RULE_KEY))?;
-    beyond(token, longest_in(stream).min(longest(consumer.filters())))
+    beyond(KEY_RULE_KEY, token, longest_in(stream).min(longest(consumer.filters())))
+}
+
+/// Why a `levee.fair` or `levee.priority` that differs from the one in `old` never matches, if so.
+#[must_use]
+pub fn of_lanes(
+    consumer: &ConsumerConfig,
+    old: Option<&ConsumerConfig>,
+    stream: &StreamConfig,
+) -> Option<String> {
+    let new = |key: &str| {
+        consumer.metadata.get(key).filter(|value| old.and_then(|old| old.metadata.get(key)) != Some(*value))
+    };
+    let length = longest_in(stream).min(longest(consumer.filters()));
+    token(new(FAIR)).and_then(|token| beyond(FAIR, token, length)).or_else(|| {
+        let value = new(PRIORITY)
+            .filter(|_| stream.origins().next().is_none() && stream.subject_transform.is_none())?;
+        let levels = consumer.extensions().ok()?.priority;
+        let stray = levels.iter().find(|level| {
+            !stream.subjects.iter().any(|captured| subject::collides(captured.as_bytes(), level.as_bytes()))
+        })?;
+        Some(format!(
+            "metadata {PRIORITY} is {value:?}, but no subject of the stream matches {}",
+            stray.as_str()
+        ))
+    })
 }
 
 fn token(key: Option<&String>) -> Option<usize> {
     key?.strip_prefix("token:")?.parse().ok()
 }
 
-fn beyond(token: usize, longest: usize) -> Option<String> {
+fn beyond(key: &str, token: usize, longest: usize) -> Option<String> {
     (token > longest).then(|| {
-        format!("metadata {KEY_RULE_KEY} is token:{token}, but its subjects end at token {longest}, counted from 1")
+        format!("metadata {key} is token:{token}, but its subjects end at token {longest}, counted from 1")
     })
 }
 

@@ -32,6 +32,7 @@
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
 //! | [`backup`], `removal_log` | what `levee backup` reads and restores; the purges and deletes that it repeats |
+//! | [`lanes`] | the largest lanes of a consumer, and why it waits |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
@@ -69,6 +70,7 @@ pub mod fsync;
 mod json_syntax;
 pub mod kept_options;
 pub mod key_token;
+pub mod lanes;
 pub mod leader_tags;
 pub mod level;
 pub mod message;

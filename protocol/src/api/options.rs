@@ -22,6 +22,8 @@ pub const CLEANUP_POLICY_KEY: &str = "levee.kafka.cleanup.policy";
 pub const INTERNAL: [&str; 4] = [DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY, SUSPENDED_SYNC_SITE_KEY];
 
 const KEY_RULE: Values = Values::Text("token:N or header:Name");
+const FAIR_RULE: Values = Values::Text("token:N, header:Name or none");
+const LEVELS: Values = Values::Text("subject filters, such as jobs.*.urgent,jobs.*.high, or none");
 const DELIVERIES: Values = Values::Text("a number, or -1 for no limit");
 const DELAYS: Values = Values::Text("durations, such as 1s,30s,5m");
 const KEEP: Definition = Definition {
@@ -62,6 +64,13 @@ const OF_STREAMS: &[Definition] = &[
         protects_data: false,
     },
     Definition {
+        key: "levee.consumer.fair",
+        label: "Default fair key",
+        values: FAIR_RULE,
+        meaning: "The default fair of its durable consumers.",
+        protects_data: false,
+    },
+    Definition {
         key: "levee.consumer.max_deliver",
         label: "Default delivery limit",
         values: DELIVERIES,
@@ -80,6 +89,13 @@ const OF_STREAMS: &[Definition] = &[
         label: "Default delays after a nak",
         values: DELAYS,
         meaning: "The default nak_delays of its durable consumers.",
+        protects_data: false,
+    },
+    Definition {
+        key: "levee.consumer.priority",
+        label: "Default priorities",
+        values: LEVELS,
+        meaning: "The default priority of its durable consumers.",
         protects_data: false,
     },
     Definition {
@@ -177,6 +193,13 @@ const OF_CONSUMERS: &[Definition] = &[
         meaning: "A worker's messages are redelivered this long after its connection closes.",
         protects_data: false,
     },
+    Definition {
+        key: consumer_extension::FAIR,
+        label: "Fair key",
+        values: FAIR_RULE,
+        meaning: "Keys take turns, and the one with the fewest messages in flight goes first.",
+        protects_data: false,
+    },
     KEEP,
     Definition {
         key: consumer_extension::KEY,
@@ -211,6 +234,13 @@ const OF_CONSUMERS: &[Definition] = &[
         label: "Nak follows the backoff",
         values: Values::FLAG,
         meaning: "A nak without a delay waits for the consumer's backoff.",
+        protects_data: false,
+    },
+    Definition {
+        key: consumer_extension::PRIORITY,
+        label: "Priorities",
+        values: LEVELS,
+        meaning: "Messages that match an earlier filter go first, and all others last.",
         protects_data: false,
     },
 ];

@@ -4,7 +4,7 @@
 
 use crate::api::consumer_policy::{self, DEFAULT_PREFIX};
 use crate::api::options::{INTERNAL, PREFIX, Scope};
-use crate::api::{ApiError, StreamConfig};
+use crate::api::{ApiError, ConsumerConfig, StreamConfig};
 use crate::spelling::closest;
 use crate::topic::{CONFIG_PREFIX, KEY_RULE_KEY, configs};
 
@@ -25,7 +25,11 @@ pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Resu
         return Err(ApiError::stream_invalid_config(reason));
     }
     for (key, value) in consumer_policy::new_defaults(config, old) {
-        consumer_policy::as_option(config, key, value)?;
+        let metadata = consumer_policy::as_option(config, key, value)?;
+        let consumer = ConsumerConfig { metadata, ..ConsumerConfig::default() };
+        if let Some(reason) = super::key_token::of_lanes(&consumer, None, config) {
+            return Err(ApiError::stream_invalid_config(reason.replacen(PREFIX, DEFAULT_PREFIX, 1)));
+        }
     }
     let mut unknown = Vec::new();
     for key in config.metadata.keys().filter(|key| old.is_none_or(|old| !old.metadata.contains_key(*key))) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ConsumerConfig;
+use crate::api::message::{base64, from_base64};
 use crate::ids::Seq;
 
 /// The document of one consumer.
@@ -33,6 +34,19 @@ pub struct ConsumerState {
     /// Messages that were chosen when the consumer was created. nats-server has no such field and ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<Chosen>,
+    /// The exact state of a consumer with lanes. A server that ignores it finds the consumer before its oldest undelivered message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lanes: Option<Box<Lanes>>,
+}
+
+/// The state of a consumer that has undelivered messages below its position.
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+pub struct Lanes {
+    /// Everything but those messages.
+    pub state: ConsumerState,
+    /// Their sequences, packed as in the consumer's ledger.
+    #[serde(serialize_with = "base64", deserialize_with = "from_base64")]
+    pub deferred: Vec<u8>,
 }
 
 /// A consumer sequence and a stream sequence.

@@ -34,7 +34,7 @@ pub struct ConsumerProgress {
     /// The incarnation of the consumer this speaks of (its creation sequence in the log), so that progress of
     /// a deleted and re-created consumer of the same name is dropped.
     pub incarnation: u64,
-    /// Messages that were skipped because their key was in flight, ascending. They are delivered later.
+    /// Messages that were skipped to wait in their lanes, ascending. They are delivered later.
     pub passed: Vec<Seq>,
     /// Deliveries, in order.
     pub delivered: Vec<DeliveredRun>,
@@ -109,4 +109,6 @@ pub enum Settlement {
     Terminated,
     /// Reached `max_deliver`: no longer pending, but the message stays in the stream.
     Exhausted,
+    /// It waited in a lane, and no longer matches the filters. A work queue keeps it for another consumer. Feature level 8.
+    Unwanted,
 }

@@ -27,6 +27,11 @@ const V6: FeatureLevel = FeatureLevel(6);
 const V7: FeatureLevel = FeatureLevel(7);
 const V8: FeatureLevel = FeatureLevel(8);
 
+/// The most messages that a keyed consumer defers below level 8.
+pub(crate) const DEFERRED_MAX: usize = 4096;
+/// Up to this many deferred messages are stored one by one, as below level 8. That covers those and all returned ones.
+pub(crate) const LISTED_DEFERRED_MAX: usize = 16_384;
+
 macro_rules! rules {
     ($($(#[$old_rule:meta])+ $since:ident $name:ident;)+) => {
         /// Whether a level has one of today's rules. Each comment says what the levels before it did.
@@ -134,6 +139,8 @@ rules! {
     V6 keeps_dead_without_a_subject;
     /// A consumer of an interest stream or a work queue could not ask for fewer replicas than its stream had.
     V8 allows_fewer_consumer_replicas;
+    /// Only `levee.key` deferred messages, up to [`DEFERRED_MAX`], and a change of filters kept them. A restore ignored lanes.
+    V8 has_lanes;
     /// Triggers shared the default limit of 1000 consumers with all others.
     V8 counts_triggers_apart;
 
@@ -335,10 +342,12 @@ pub(crate) fn check_transactional(config: &StreamConfig, level: FeatureLevel) ->
 pub(crate) fn check_options(consumer: &ConsumerConfig, level: FeatureLevel) -> Result<(), ApiError> {
     let options = [
         ("levee.disconnect_grace", V5),
+        ("levee.fair", V8),
         ("levee.keep_options", V5),
         ("levee.max_deliver", V6),
         ("levee.nak_delays", V6),
         ("levee.nak_uses_backoff", V5),
+        ("levee.priority", V8),
     ];
     match options.into_iter().find(|(key, since)| level < *since && consumer.metadata.contains_key(*key)) {
         Some((key, since)) => Err(ApiError::feature_level_too_low(key, since, level)),

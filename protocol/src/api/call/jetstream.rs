@@ -5,6 +5,7 @@ use serde::Deserialize;
 use super::{Call, carried, command, decode, json, typed};
 use crate::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest, Returned};
 use crate::api::endpoints::{Endpoint, codec};
+use crate::api::lanes::ConsumerLanes;
 use crate::api::response::{
     ConsumerList, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun, StreamDescribed,
     StreamList, StreamNames,
@@ -155,6 +156,12 @@ fn create_consumer(request: &ConsumerCreateRequest, filter: &str) -> Call<Consum
 #[must_use]
 pub fn consumer_info(stream: &str, consumer: &str) -> Call<ConsumerInfo> {
     typed(Endpoint::ConsumerInfo, &[stream, consumer], Vec::new())
+}
+
+/// A consumer's largest lanes, and why it waits. Only Levee has this request.
+#[must_use]
+pub fn consumer_lanes(stream: &str, consumer: &str) -> Call<ConsumerLanes> {
+    typed(Endpoint::ConsumerLanes, &[stream, consumer], Vec::new())
 }
 
 /// Deletes a consumer.

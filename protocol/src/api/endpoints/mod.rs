@@ -193,6 +193,8 @@ endpoints! {
     RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json "levee_rebalance_move_response" "";
     /// List the streams that are moving.
     RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty "levee_rebalance_status_response" "";
+    /// The largest lanes of a consumer, and why it waits.
+    ConsumerLanes "LEVEE.LANES" StreamAndConsumer Consumer Empty "levee_lanes_response" "";
     /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
     SkipLost "LEVEE.SKIP" Stream Meta Json "levee_skip_response" "";
     /// What a recovery from a lost quorum would do. Local, because there may be no meta leader.

@@ -66,6 +66,7 @@ const fn settlement_number(how: Settlement) -> u32 {
         Settlement::AckedAll => 1,
         Settlement::Terminated => 2,
         Settlement::Exhausted => 3,
+        Settlement::Unwanted => 4,
     }
 }
 
@@ -95,6 +96,7 @@ pub(super) fn settlement_from(number: u32) -> Result<Settlement, Undecodable> {
         1 => Ok(Settlement::AckedAll),
         2 => Ok(Settlement::Terminated),
         3 => Ok(Settlement::Exhausted),
+        4 => Ok(Settlement::Unwanted),
         unknown => Err(Undecodable(format!("unknown settlement {unknown}"))),
     }
 }

@@ -171,6 +171,9 @@ pub(super) fn validated(
         {
             return Err(ApiError::consumer_extension_invalid(reason));
         }
+        if let Some(reason) = key_token::of_lanes(&config, existing, &stream) {
+            return Err(ApiError::consumer_extension_invalid(reason));
+        }
         config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
     })?;
     // Its default depends on whether there is a durable consumer of this name, which apply knows.

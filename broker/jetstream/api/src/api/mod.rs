@@ -13,6 +13,7 @@ mod catch_up;
 mod consumer_create;
 mod consumer_delete;
 pub(crate) mod consumer_info;
+mod consumer_lanes;
 mod consumer_list;
 mod consumer_pause;
 mod consumer_reset;
@@ -567,6 +568,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::MetaStepDown => step_down::meta(cx).await,
         Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => consumer_create::handle(cx).await,
         Endpoint::ConsumerInfo => consumer_info::handle(cx).await,
+        Endpoint::ConsumerLanes => consumer_lanes::handle(cx).await,
         Endpoint::ConsumerNames => consumer_list::names(cx),
         Endpoint::ConsumerList => consumer_list::infos(cx),
         Endpoint::ConsumerDelete => consumer_delete::handle(cx).await,

@@ -87,6 +87,7 @@ fn is_read(endpoint: Endpoint) -> bool {
             | Endpoint::StreamList
             | Endpoint::MessageGet
             | Endpoint::ConsumerInfo
+            | Endpoint::ConsumerLanes
             | Endpoint::ConsumerNames
             | Endpoint::ConsumerList
             | Endpoint::UpgradeStatus

@@ -4,17 +4,36 @@ use std::collections::BTreeMap;
 
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::archive::consumer::{self, ConsumerState, Pending, SequencePair};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::Ledger;
 use crate::consumer::settle::{AckState, InitialSelection, Position, Unacked};
+use crate::old_rules::{LISTED_DEFERRED_MAX, Rules};
 use crate::stream::SEQ_MAX;
+use crate::stream::index::seq_set::SeqSet;
 
 impl Ledger {
     /// Returns the ack state for an archive whose last message is `last`.
     #[must_use]
     pub fn archived(&self, last: Seq) -> ConsumerState {
+        let marks = &self.ack_state;
+        if !marks.has_passed() || (has_keys(&self.config) && marks.deferred.len() <= LISTED_DEFERRED_MAX) {
+            return self.listed(last, &marks.deferred);
+        }
+        // A server that knows no lanes starts again at the oldest deferred message.
+        let position = marks.first_undelivered().previous().min(last);
+        let mut state = ConsumerState { chosen: None, ..self.listed(position, &SeqSet::default()) };
+        state.delivered.stream_seq = position;
+        state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(position);
+        let whole = self.listed(last, &SeqSet::default());
+        state.lanes = Some(Box::new(consumer::Lanes { state: whole, deferred: marks.deferred.packed() }));
+        state
+    }
+
+    /// The ack state in nats-server's format, with these deferred messages.
+    fn listed(&self, last: Seq, deferred: &SeqSet) -> ConsumerState {
         let marks = &self.ack_state;
         // These positions can exceed `last`, if the consumer was created with a later start sequence.
         let pair = |position: Position| SequencePair {
@@ -24,9 +43,9 @@ impl Ledger {
         let unacked = || marks.unacked.range(..=last);
         // The archive format has no field for deferred messages, so they are stored as pending, which also
         // gets them delivered. A zero timestamp distinguishes them from delivered messages.
-        let passed = marks
-            .deferred
-            .range(..=last)
+        let passed = deferred
+            .iter()
+            .take_while(|seq| *seq <= last)
             .map(|seq| (seq.0, Pending { sequence: marks.delivered.consumer, ts: 0 }));
         let pending: BTreeMap<u64, Pending> = unacked()
             .map(|(seq, unacked)| (seq.0, Pending { sequence: unacked.consumer_seq, ts: unacked.at.0 }))
@@ -52,6 +71,7 @@ impl Ledger {
             redelivered: (!redelivered.is_empty()).then_some(redelivered),
             chosen: chosen
                 .map(|chosen| consumer::Chosen { seqs: chosen.seqs.iter().collect(), resume: chosen.resume }),
+            lanes: None,
         }
     }
 }
@@ -60,7 +80,29 @@ impl Ledger {
 pub(crate) fn restored_ack_state(
     config: &ConsumerConfig,
     state: &ConsumerState,
+    level: FeatureLevel,
 ) -> Result<AckState, &'static str> {
+    let Some(lanes) = state.lanes.as_ref().filter(|_| level.has_lanes()) else {
+        return restored_from_lists(config, state);
+    };
+    let mut marks = restored_from_lists(config, &lanes.state)?;
+    marks.deferred = SeqSet::unpacked(&lanes.deferred).ok_or("its lanes are corrupt")?;
+    // A promotion moves the position back to the last message that has arrived.
+    marks.deferred.remove_after(marks.delivered.stream);
+    if marks.deferred.contains(Seq::NONE)
+        || marks.unacked.keys().chain(marks.exhausted.keys()).any(|seq| marks.deferred.contains(*seq))
+    {
+        return Err("a message in its lanes was already delivered");
+    }
+    marks.floor.stream = marks.floor.stream.min(marks.first_undelivered().previous());
+    Ok(marks)
+}
+
+fn has_keys(config: &ConsumerConfig) -> bool {
+    config.extensions().is_ok_and(|extensions| extensions.key.is_some())
+}
+
+fn restored_from_lists(config: &ConsumerConfig, state: &ConsumerState) -> Result<AckState, &'static str> {
     let position = |pair: SequencePair| Position { consumer: pair.consumer_seq, stream: pair.stream_seq };
     let (delivered, floor) = (position(state.delivered), position(state.ack_floor));
     if delivered.stream.0 > SEQ_MAX {
@@ -75,7 +117,7 @@ pub(crate) fn restored_ack_state(
     };
     let mut marks = AckState::default();
     (marks.delivered, marks.floor) = (delivered, floor);
-    let has_keys = config.extensions().is_ok_and(|extensions| extensions.key.is_some());
+    let has_keys = has_keys(config);
     for (seq, pending) in state.pending.iter().flatten() {
         if Seq(*seq) > delivered.stream || *seq == 0 {
             return Err("a message is pending that was not delivered");
@@ -148,7 +190,7 @@ mod tests {
         let text = serde_json::to_string(&ledger.archived(Seq(30))).unwrap();
         let state = serde_json::from_str(&text).unwrap();
 
-        assert_eq!(restored_ack_state(&ledger.config, &state).as_ref(), Ok(&ledger.ack_state), "{text}");
+        assert_eq!(restored_from_lists(&ledger.config, &state).as_ref(), Ok(&ledger.ack_state), "{text}");
         let cut = ledger.archived(Seq(3));
         assert_eq!(cut.delivered.stream_seq, Seq(6));
         assert_eq!(cut.pending.unwrap().keys().copied().collect::<Vec<_>>(), [2]);
@@ -177,7 +219,7 @@ mod tests {
         let mut ledger = ledger(marks);
         ledger.config.metadata = [("levee.key".to_owned(), "token:2".to_owned())].into();
 
-        let restored = restored_ack_state(&ledger.config, &ledger.archived(Seq(2)));
+        let restored = restored_from_lists(&ledger.config, &ledger.archived(Seq(2)));
 
         assert_eq!(restored.as_ref(), Ok(&ledger.ack_state));
     }
@@ -188,15 +230,16 @@ mod tests {
         let pair = |consumer_seq, seq| SequencePair { consumer_seq, stream_seq: Seq(seq) };
         let state = |delivered, ack_floor| ConsumerState { delivered, ack_floor, ..Default::default() };
 
-        assert!(restored_ack_state(&config, &state(pair(1, 5), pair(1, 6))).is_err());
-        assert!(restored_ack_state(&config, &state(pair(1, 5), pair(2, 5))).is_err());
+        assert!(restored_from_lists(&config, &state(pair(1, 5), pair(1, 6))).is_err());
+        assert!(restored_from_lists(&config, &state(pair(1, 5), pair(2, 5))).is_err());
         let pending = Some([(6, Pending::default())].into());
         assert!(
-            restored_ack_state(&config, &ConsumerState { pending, ..state(pair(1, 5), pair(0, 0)) }).is_err()
+            restored_from_lists(&config, &ConsumerState { pending, ..state(pair(1, 5), pair(0, 0)) })
+                .is_err()
         );
         let chosen = Some(consumer::Chosen { seqs: vec![Seq(9), Seq(8)], resume: Seq(9) });
         assert!(
-            restored_ack_state(&config, &ConsumerState { chosen, ..state(pair(1, 5), pair(0, 0)) }).is_err()
+            restored_from_lists(&config, &ConsumerState { chosen, ..state(pair(1, 5), pair(0, 0)) }).is_err()
         );
     }
 }

@@ -90,7 +90,7 @@ impl Identity {
                 marks.unacked.remove(&seq);
                 marks.deferred.insert(seq);
             }
-            if marks.unacked.contains_key(&seq) || marks.deferred.contains(&seq) {
+            if marks.unacked.contains_key(&seq) || marks.deferred.contains(seq) {
                 marks.returned.insert(seq, mark);
                 marks.last_return = marks.last_return.max(mark);
             }

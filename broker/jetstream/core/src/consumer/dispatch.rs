@@ -15,6 +15,9 @@ mod flow;
 mod loss;
 mod policy;
 mod pulls;
+mod removed;
+mod report;
+pub(super) mod sorting;
 mod step;
 mod workers;
 
@@ -33,13 +36,14 @@ pub use self::committed::DeadLetterResult;
 use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
 use self::policy::Policy;
+use self::removed::Unchecked;
+use self::sorting::Sorter;
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
 pub use self::workers::WorkerState;
 use self::workers::Workers;
 use crate::consumer::backlog::{Backlog, ReadContext};
 use crate::consumer::backoff::{Deadlines, wait_after};
 use crate::consumer::dead_letter::DeadLetterSchedule;
-use crate::consumer::keyed::Keyed;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::Notice;
 use crate::consumer::pending_scan::PendingScan;
@@ -81,7 +85,8 @@ pub struct Dispatch {
     ready: BTreeSet<Seq>,
     slots: Slots,
     workers: Workers,
-    keyed: Option<Keyed>,
+    sorter: Option<Box<Sorter>>,
+    unchecked: Unchecked,
     /// Deliveries that are held until they are committed.
     held: VecDeque<HeldDelivery>,
     /// Total size of `held`.
@@ -140,20 +145,8 @@ pub enum WakeOn {
 }
 
 impl Dispatch {
-    /// Takes over from the ledger, and eagerly reads the keys of open messages, which delivery depends on.
-    pub fn new(
-        ledger: &Ledger,
-        stream: &StreamMachine,
-        view: &dyn MessageView,
-        now: Timestamp,
-    ) -> Result<Self, ReadFailed> {
-        let mut dispatch = Self::taking_over(ledger, stream, now);
-        while !dispatch.read_keys(view)? {}
-        Ok(dispatch)
-    }
-
     /// Takes over from the ledger. Unacked messages are redelivered when their ack wait expires.
-    /// [`poll`](Self::poll) reads the keys of open messages incrementally.
+    /// [`poll`](Self::poll) sorts the open messages into their lanes incrementally.
     #[must_use]
     pub fn taking_over(ledger: &Ledger, stream: &StreamMachine, now: Timestamp) -> Self {
         let stream_name = stream.config().map(|config| config.name.clone()).unwrap_or_default();
@@ -173,7 +166,8 @@ impl Dispatch {
             ready: BTreeSet::new(),
             slots: Slots::default(),
             workers: Workers::default(),
-            keyed: None,
+            sorter: None,
+            unchecked: Unchecked::default(),
             held: VecDeque::new(),
             held_bytes: 0,
             dead_letters: DeadLetterSchedule::default(),
@@ -215,7 +209,6 @@ impl Dispatch {
         }
         dispatch.configure(ledger, now);
         dispatch.drop_removed(stream);
-        dispatch.take_over_keys();
         for seq in dispatch.ack_state.dead.keys() {
             dispatch.dead_letters.add(*seq, now);
         }
@@ -250,18 +243,18 @@ impl Dispatch {
         &self.filters
     }
 
-    /// The open messages, whose removal must be reported: those unacked or deferred for their key.
+    /// The open messages, whose removal must be reported: those unacked or deferred.
     pub fn open(&self) -> impl Iterator<Item = Seq> {
-        self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied()
+        self.ack_state.unacked.keys().copied().chain(self.ack_state.deferred.iter())
     }
 
     /// The first and last open message. If there is none, the first is greater than the last.
     #[must_use]
     pub fn open_between(&self) -> (Seq, Seq) {
         let AckState { unacked, deferred: passed, .. } = &self.ack_state;
-        let firsts = [unacked.keys().next(), passed.first()].into_iter().flatten();
-        let lasts = [unacked.keys().next_back(), passed.last()].into_iter().flatten();
-        (firsts.min().copied().unwrap_or(Seq(u64::MAX)), lasts.max().copied().unwrap_or(Seq::NONE))
+        let firsts = [unacked.keys().next().copied(), passed.first()].into_iter().flatten();
+        let lasts = [unacked.keys().next_back().copied(), passed.last()].into_iter().flatten();
+        (firsts.min().unwrap_or(Seq(u64::MAX)), lasts.max().unwrap_or(Seq::NONE))
     }
 
     /// The number of open messages.
@@ -438,6 +431,10 @@ impl Dispatch {
             return Ok(step);
         }
         self.note_remaining(stream);
+        if self.drop_removed_deferred(stream, now) {
+            self.has_yielded = true;
+            return Ok(Step::Sleep(Some(now)));
+        }
         Ok(Step::Sleep([resume_at, self.next_timer(now)].into_iter().flatten().min()))
     }
 
@@ -487,7 +484,7 @@ impl Dispatch {
     pub fn num_pending(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
         let reading = ReadContext { stream, view, filters: &self.filters };
         self.backlog.sync(reading, &self.ack_state)?;
-        Ok(self.undelivered())
+        Ok(self.count_undelivered(stream))
     }
 
     /// The number of waiting pull requests.
@@ -511,7 +508,7 @@ impl Dispatch {
     ) -> Result<ConsumerInfo, ReadFailed> {
         self.sync(stream, view, now)?;
         self.note_remaining(stream);
-        Ok(self.info_with(self.undelivered(), now))
+        Ok(self.info_with(self.count_undelivered(stream), now))
     }
 
     /// Like [`info`](Self::info), but with an upper bound for `num_pending` if the count exceeds the scan budget. The bound
@@ -527,7 +524,7 @@ impl Dispatch {
         }
         let undelivered =
             stream.count_matching_max(&self.filters, self.ack_state.delivered.stream.next(), view)?;
-        Ok(self.info_with(undelivered + self.ack_state.deferred.len() as u64, now))
+        Ok(self.info_with(undelivered + self.count_deferred(stream), now))
     }
 
     fn info_with(&self, num_pending: u64, now: Timestamp) -> ConsumerInfo {
@@ -571,10 +568,7 @@ impl Dispatch {
         self.workers.release_all();
         self.drop_all_held();
         self.dead_letters = DeadLetterSchedule::default();
-        if let Some(keyed) = &mut self.keyed {
-            keyed.clear();
-        }
-        self.take_over_keys();
+        self.sorter = None;
         self.deadlines.clear();
         if let Some(push) = &mut self.push {
             push.reset_flow();
@@ -602,10 +596,6 @@ impl Dispatch {
         if !self.extensions.nak_delay_frees_slot {
             self.ready.append(&mut self.slots.clear());
         }
-        if self.keyed.is_none() {
-            self.keyed =
-                self.extensions.key.clone().map(|source| Keyed::of_consumer(source, ledger.config()));
-        }
         self.filters = ledger.filters.clone();
         if filters_changed {
             let known = ledger.ack_state.delivered.stream;
@@ -615,6 +605,8 @@ impl Dispatch {
             }
             self.backlog.reset();
         }
+        self.configure_lanes(filters_changed);
+        let config = &self.config;
         if config.is_push() && old.is_push() && old.deliver_subject != config.deliver_subject {
             // Redeliver, because no client reads the old subject any more. Messages on their last attempt
             // keep waiting for an ack: a client may be processing them.
@@ -689,8 +681,12 @@ impl Dispatch {
             let retention = stream.config().map(|config| config.retention).unwrap_or_default();
             self.ack_state.evict_exhausted(stream.first_seq(), retention);
         }
-        for run in gone {
-            self.drop_unacked(run, stream, now);
+        for run in &gone {
+            self.drop_unacked(*run, stream, now);
+            self.note_removed(*run);
+        }
+        if !gone.is_empty() {
+            self.drop_removed_deferred(stream, now);
         }
         Ok(())
     }
@@ -705,6 +701,11 @@ impl Dispatch {
     /// The number of matching messages that are not delivered yet, including deferred ones.
     fn undelivered(&self) -> u64 {
         self.backlog.undelivered() + self.ack_state.deferred.len() as u64
+    }
+
+    /// Like `undelivered`, but exact even while deferred messages are being dropped.
+    fn count_undelivered(&self, stream: &StreamMachine) -> u64 {
+        self.backlog.undelivered() + self.count_deferred(stream)
     }
 
     /// Queues a status. One that ends a request is sent after that request's held deliveries.

@@ -139,10 +139,10 @@ impl Ledger {
             self.ack_state.mark_dead(message);
         }
         for run in &progress.settled {
-            if run.how != Settlement::Exhausted {
+            if !matches!(run.how, Settlement::Exhausted | Settlement::Unwanted) {
                 self.ack_state.settled_at = Some(now);
             }
-            if matches!(run.how, Settlement::Terminated | Settlement::Exhausted) {
+            if matches!(run.how, Settlement::Terminated | Settlement::Exhausted | Settlement::Unwanted) {
                 self.ack_state.void_receipts(run.first, run.last);
             }
             match run.how {
@@ -158,6 +158,11 @@ impl Ledger {
                         let was_delivered =
                             self.ack_state.settle(seq) && seq <= self.ack_state.delivered.stream;
                         push_run(if was_delivered { &mut done.delivered } else { &mut done.spanned }, seq);
+                    }
+                }
+                Settlement::Unwanted => {
+                    for seq in (run.first.0..=run.last.0).map(Seq) {
+                        self.ack_state.settle(seq);
                     }
                 }
                 Settlement::Exhausted => {
@@ -232,7 +237,7 @@ impl Ledger {
         if seq <= marks.delivered.stream {
             return marks.unacked.contains_key(&seq)
                 || marks.exhausted.contains_key(&seq)
-                || marks.deferred.contains(&seq);
+                || marks.deferred.contains(seq);
         }
         match &marks.selection {
             Some(chosen) if seq <= chosen.resume => {
@@ -248,9 +253,7 @@ impl Ledger {
         let marks = &self.ack_state;
         let unacked = marks.unacked.keys().next().copied();
         let exhausted = marks.exhausted.keys().next().copied();
-        let passed = marks.deferred.first().copied();
-        let next = marks.delivered.stream.next();
-        [unacked, exhausted, passed].into_iter().flatten().fold(next, Seq::min)
+        [unacked, exhausted].into_iter().flatten().fold(marks.first_undelivered(), Seq::min)
     }
 
     /// The sequence from which [`Ledger::needs`] is always true, if that is known without checking subjects.

@@ -35,7 +35,7 @@
 //! | [`priority`] | priority groups: one function per policy, and the pinned client |
 //! | [`push`] | flow control, heartbeats and rate limit of push consumers |
 //! | [`dead_letter`] | publishing messages that failed for the last time to the dead-letter subject |
-//! | [`keyed`] | one message of a key at a time |
+//! | `lanes` | the deferred messages by key and level, and whose turn it is |
 //! | [`slots`] | unacked messages that do not count against `max_ack_pending` |
 //! | `recent_deliveries` | the timestamps that acks must name, once sequences may have been reused |
 //! | [`backoff`] | waits between attempts, and timers |
@@ -50,7 +50,7 @@ mod backoff;
 pub(crate) mod carried;
 pub(crate) mod dead_letter;
 pub(crate) mod dispatch;
-mod keyed;
+mod lanes;
 pub mod ledger;
 pub(crate) mod notice;
 mod pending_scan;

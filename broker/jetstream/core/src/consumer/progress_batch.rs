@@ -101,10 +101,9 @@ impl ProgressBatch {
         self.events
     }
 
-    /// Whether the batch holds only first deliveries and acks of single messages.
+    /// Whether the batch holds only deferrals, first deliveries and acks of single messages.
     pub(crate) fn is_routine(&self) -> bool {
-        self.deferred.is_empty()
-            && self.waits.is_empty()
+        self.waits.is_empty()
             && self.dead.is_empty()
             && self.delivered.iter().all(|run| run.attempt == 1)
             && self.settled.iter().all(|run| run.how == Settlement::Acked)
@@ -137,13 +136,11 @@ impl ProgressBatch {
     /// Omits the deferral of a message that this report also delivers before any later one. The ledger takes such a delivery for
     /// that of a new message, so the message would stay deferred, and the next leader would deliver it again despite its ack.
     fn omit_needless_deferrals(&mut self) {
-        let mut next_new = 0;
-        for run in &self.delivered {
-            let first = next_new.max(run.first_seq.0);
-            next_new = next_new.max(run.first_seq.0 + u64::from(run.count));
-            let [from, to] =
-                [first, next_new].map(|bound| self.deferred.partition_point(|seq| seq.0 < bound));
-            self.deferred.drain(from..to);
-        }
+        let mut runs = self.delivered.iter().peekable();
+        self.deferred.retain(|seq| {
+            // Finds the first run that reaches the message.
+            while runs.next_if(|run| run.first_seq.0 + u64::from(run.count) <= seq.0).is_some() {}
+            runs.peek().is_none_or(|run| seq.0 < run.first_seq.0)
+        });
     }
 }

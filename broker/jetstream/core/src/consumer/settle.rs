@@ -104,8 +104,8 @@ pub struct AckState {
     pub(crate) unacked: BTreeMap<Seq, Unacked>,
     /// The messages in `unacked` that wait to be stored as dead letters. They are not redelivered.
     pub(crate) dead: BTreeMap<Seq, DeadLetterReason>,
-    /// Deferred messages: below the delivered position, but undelivered because their key was in flight, or because they were returned.
-    pub(crate) deferred: BTreeSet<Seq>,
+    /// Deferred messages: below the delivered position, but undelivered because they wait in a lane, or because they were returned.
+    pub(crate) deferred: SeqSet,
     /// The open messages that were settled and then returned, each with the mark of its return. The mark is part of the id of its
     /// next dead letter, which would otherwise be dropped as a duplicate.
     pub(crate) returned: BTreeMap<Seq, u64>,
@@ -139,7 +139,7 @@ impl AckState {
         let before = if seq == Seq::NONE { self.floor.stream } else { seq.previous() };
         let mut chosen = self.selection.take();
         if let Some(chosen) = &mut chosen {
-            chosen.seqs.extend(self.unacked.keys().chain(&self.deferred).copied());
+            chosen.seqs.extend(self.unacked.keys().copied().chain(self.deferred.iter()));
             chosen.seqs.remove_through(before);
         }
         *self = Self::starting_after(before, chosen.filter(|chosen| !chosen.seqs.is_empty()));
@@ -201,7 +201,7 @@ impl AckState {
 
     /// Records a delivery. A late record for a message that is already settled only updates the counters.
     pub(crate) fn deliver(&mut self, policy: AckPolicy, sent: Sent) {
-        let first_time = sent.seq > self.delivered.stream || self.deferred.remove(&sent.seq);
+        let first_time = sent.seq > self.delivered.stream || self.deferred.remove(sent.seq);
         self.delivered.consumer = self.delivered.consumer.max(sent.consumer_seq);
         self.delivered_at = self.delivered_at.max(Some(sent.at));
         let settled_early = self.settled_early.contains(&sent.seq);
@@ -230,7 +230,7 @@ impl AckState {
         }
     }
 
-    /// Defers a message until its key is free. The delivered position does not move here: [`AckState::advance`]
+    /// Defers a message until its lane has a turn. The delivered position does not move here: [`AckState::advance`]
     /// raises it after the earlier deliveries are recorded.
     pub(crate) fn defer(&mut self, seq: Seq) {
         if seq > self.delivered.stream && !self.settled_early.contains(&seq) {
@@ -254,6 +254,22 @@ impl AckState {
         }
         self.last_return = before.last_return;
         self.receipts.clone_from(&before.receipts);
+    }
+
+    /// Whether lanes have deferred a message, as opposed to a return.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.deferred.iter().any(|seq| !self.returned.contains_key(&seq))
+    }
+
+    /// The oldest message below the delivered position that waits for its first delivery.
+    #[must_use]
+    pub fn first_deferred(&self) -> Option<Seq> {
+        self.deferred.first()
+    }
+
+    /// The lowest sequence that may still wait for its first delivery.
+    pub(crate) fn first_undelivered(&self) -> Seq {
+        self.deferred.first().unwrap_or_else(|| self.delivered.stream.next())
     }
 
     /// Whether a returned message is open.
@@ -321,7 +337,7 @@ impl AckState {
             return self.settled_early.insert(seq);
         }
         let was_first = self.first_open() == Some(seq);
-        if !self.remove_unacked(seq) && !self.deferred.remove(&seq) {
+        if !self.remove_unacked(seq) && !self.deferred.remove(seq) {
             return self.exhausted.remove(&seq).is_some();
         }
         if was_first {
@@ -406,10 +422,15 @@ impl AckState {
             self.first_open().is_none_or(|seq| seq > floor.stream),
             "no message up to the ack floor is open",
         )?;
-        let last =
-            self.unacked.keys().next_back().max(self.deferred.last()).max(self.exhausted.keys().next_back());
+        let last = self
+            .unacked
+            .keys()
+            .next_back()
+            .max(self.exhausted.keys().next_back())
+            .copied()
+            .max(self.deferred.last());
         require(
-            last <= Some(&delivered.stream),
+            last <= Some(delivered.stream),
             "the delivered position covers the open and exhausted messages",
         )?;
         require(
@@ -424,14 +445,14 @@ impl AckState {
 
     /// Checks that each message is in one state.
     pub(crate) fn check_messages(&self) -> Checked {
-        let mut open = self.unacked.keys().chain(&self.deferred);
+        let mut open = self.unacked.keys().copied().chain(self.deferred.iter());
         require(
-            !open.any(|seq| self.exhausted.contains_key(seq))
-                && !self.deferred.iter().any(|seq| self.unacked.contains_key(seq)),
+            !open.any(|seq| self.exhausted.contains_key(&seq))
+                && !self.deferred.iter().any(|seq| self.unacked.contains_key(&seq)),
             "a message is only one of deferred, unacked and exhausted",
         )?;
         require(
-            self.returned.keys().all(|seq| self.unacked.contains_key(seq) || self.deferred.contains(seq)),
+            self.returned.keys().all(|seq| self.unacked.contains_key(seq) || self.deferred.contains(*seq)),
             "a returned message is open",
         )?;
         require(self.dead.keys().all(|seq| self.unacked.contains_key(seq)), "a dead message is unacked")?;
@@ -473,8 +494,8 @@ impl AckState {
 
     /// The first unacked or deferred message.
     fn first_open(&self) -> Option<Seq> {
-        let unacked = self.unacked.first_key_value().map(|(seq, _)| seq);
-        unacked.into_iter().chain(self.deferred.first()).min().copied()
+        let unacked = self.unacked.first_key_value().map(|(seq, _)| *seq);
+        unacked.into_iter().chain(self.deferred.first()).min()
     }
 }
 

@@ -11,6 +11,7 @@ mod expired;
 mod flow;
 mod idle;
 mod keys;
+mod lanes;
 mod last;
 mod ledger;
 mod pending_scans;
@@ -72,10 +73,14 @@ impl World {
     /// Like [`Self::with_six_messages`], at the latest feature level and with a consumer that has these options.
     fn with_options(config: ConsumerConfig, options: &[(&str, &str)]) -> Self {
         let mut world = Self::with_six_messages();
-        world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::LATEST });
+        world.raise_level();
         let metadata = options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         world.consumer(ConsumerConfig { metadata, ..config });
         world
+    }
+
+    fn raise_level(&mut self) {
+        self.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::LATEST });
     }
 
     pub(super) fn empty(config: StreamConfig) -> Self {

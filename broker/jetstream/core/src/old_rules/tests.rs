@@ -233,6 +233,8 @@ fn a_consumer_takes_only_the_options_of_its_level() {
         (5, "levee.nak_uses_backoff", "false"),
         (6, "levee.max_deliver", "3"),
         (6, "levee.nak_delays", "1s"),
+        (8, "levee.fair", "token:1"),
+        (8, "levee.priority", "a"),
     ] {
         changes_at(since, [(key, false), (key, true)], |level| {
             let config = ConsumerConfig { metadata: [(key.into(), value.into())].into(), ..worker("w") };

@@ -117,7 +117,7 @@ impl StreamMachine {
         if self.consumers.contains_key(name) {
             return Ok(refused("a consumer is there twice"));
         }
-        let marks = match restored_ack_state(&self.in_effect(&config), &consumer.state) {
+        let marks = match restored_ack_state(&self.in_effect(&config), &consumer.state, self.level) {
             Ok(marks) => marks,
             Err(why) => return Ok(refused(&format!("consumer {:?}: {why}", name.as_str()))),
         };
@@ -514,7 +514,7 @@ mod tests {
             ack_floor: pair(1, 1),
             pending: Some([(2, Pending { sequence: 2, ts: 77 })].into()),
             redelivered: Some([(2, 2)].into()),
-            chosen: None,
+            ..ConsumerState::default()
         };
         let command = archived(ConsumerConfig::default(), state);
         assert_eq!(bench.apply(&command).reply, Reply::None);

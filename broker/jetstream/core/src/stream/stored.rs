@@ -66,6 +66,16 @@ impl<'a> Stored<'a> {
         count_from(self.0.first_seq()) - count_from(self.0.last_seq().next())
     }
 
+    /// The removed messages among `seqs` in an inclusive range, and where to go on if `max` limited the work.
+    pub(crate) fn removed_among(
+        self,
+        seqs: &SeqSet,
+        range: (Seq, Seq),
+        max: usize,
+    ) -> (Vec<Seq>, Option<Seq>) {
+        seqs.removed(&self.0.messages.deleted, self.0.first_seq(), range, max)
+    }
+
     /// Whether a purge or a rollup has taken the message, for a model that has no record of it.
     #[cfg(any(test, feature = "testing"))]
     #[must_use]

@@ -113,11 +113,10 @@ mod tests {
         };
         stream.apply(&create_consumer(NOW, &name, config));
         let replica = Arc::clone(&stream.replica);
-        let begun = replica.read(|machine, view| {
+        let mut dispatch = replica.read(|machine, _| {
             let (_, ledger) = machine.consumers().next().expect("it was created");
-            Dispatch::new(ledger, machine, view, NOW)
+            Dispatch::taking_over(ledger, machine, NOW)
         });
-        let mut dispatch = begun.unwrap();
         let unread = replica.read(|machine, view| dispatch.required_scan(machine, view, NOW)).unwrap();
         let stream = RefCell::new(stream);
 

@@ -8,6 +8,7 @@ mod clients;
 mod deliver_subject;
 mod events;
 mod info;
+mod lanes;
 mod output;
 mod overload;
 mod read_errors;

@@ -40,7 +40,12 @@ impl BacklogAges {
     ) -> Option<Nanos> {
         let from = match (info.num_ack_pending, info.num_pending) {
             (0, 0) => return Some(Nanos::ZERO),
-            (0, _) => info.delivered.stream_seq.next(),
+            // Messages may wait in lanes, below the delivered position.
+            (0, _) => {
+                let waiting =
+                    replica.read(|machine, _| machine.consumer(&name)?.ack_state().first_deferred());
+                waiting.unwrap_or_else(|| info.delivered.stream_seq.next())
+            }
             _ => info.ack_floor.stream_seq.next(),
         };
         let key = (replica.group_id(), name);

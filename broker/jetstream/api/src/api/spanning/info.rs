@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::envelope;
+use levee_protocol::api::lanes::ConsumerLanes;
 use levee_protocol::api::response::{ConsumerList, ConsumerNames, NAMES_PAGE};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerInfo, NamesRequest, SpanState, StreamInfo};
 use levee_protocol::ids::ConsumerName;
@@ -33,6 +34,22 @@ pub(super) async fn of(
         Some((SpanState::Creating, _)) => Err(ApiError::not_available()),
         Some((SpanState::Deleting, _)) | None => Err(ApiError::consumer_not_found()),
     }
+}
+
+/// Unlike an info, it fails unless every partition responds, because the missing one may have the flood.
+pub(super) async fn lanes(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    if !envelope::is_empty_request(cx.body) {
+        return Err(ApiError::not_empty_request());
+    }
+    let operation = Operation::Lanes(cx.consumer()?);
+    let responses = stream.call_all::<ConsumerLanes>(cx.jetstream, &operation).await;
+    let mut parts = responses.into_iter().map(|(_, part)| part);
+    let mut sum = parts.next().ok_or_else(ApiError::not_available)??;
+    for part in parts {
+        sum.add_part(part?);
+    }
+    sum.keep_largest();
+    Ok(cx.request.endpoint.success(&sum))
 }
 
 pub(super) async fn names(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {

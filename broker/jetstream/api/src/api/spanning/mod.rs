@@ -57,6 +57,7 @@ pub(super) fn addressed(
         || matches!(
             request.endpoint,
             Endpoint::ConsumerInfo
+                | Endpoint::ConsumerLanes
                 | Endpoint::ConsumerNames
                 | Endpoint::ConsumerList
                 | Endpoint::ConsumerReset
@@ -115,6 +116,7 @@ pub(super) fn name_offline(
 pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     match cx.request.endpoint {
         Endpoint::ConsumerInfo => info::one(cx, stream).await,
+        Endpoint::ConsumerLanes => info::lanes(cx, stream).await,
         Endpoint::ConsumerNames => info::names(cx, stream).await,
         Endpoint::ConsumerList => info::list(cx, stream).await,
         Endpoint::ConsumerDelete => delete(cx, stream).await,

@@ -33,7 +33,7 @@ use super::{copying, duty};
 use crate::JetStream;
 use crate::api::context::Context;
 use crate::api::option_change::OptionChange;
-use crate::api::{catch_up, consumer_create, read_queue};
+use crate::api::{catch_up, consumer_create, consumer_lanes, read_queue};
 
 /// The partitions that one request calls at a time.
 pub(super) const CALLS_MAX: usize = 64;
@@ -133,6 +133,8 @@ pub(super) enum Operation {
     Join(GroupId),
     /// To the first partition: another one has these parts without a definition.
     Adopt(Vec<ConsumerName>),
+    /// Responds with the largest lanes of a part.
+    Lanes(ConsumerName),
 }
 
 /// The consumers of a partition, apart from those of mirrors and sources.
@@ -249,6 +251,7 @@ async fn execute(
             catch_up::before(&context(Endpoint::ConsumerInfo)).await;
             json!(infos(jetstream, led, &names)?)
         }
+        Operation::Lanes(name) => json!(consumer_lanes::of(led, &name).await?),
         Operation::Check(name, request) => {
             let cx = context(Endpoint::ConsumerCreate);
             catch_up::before(&cx).await;

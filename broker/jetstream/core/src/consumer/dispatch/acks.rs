@@ -50,9 +50,9 @@ impl Dispatch {
         if self.ack_state.dead.contains_key(&seq) {
             return reply_only(kind, Confirm::AfterProgress);
         }
-        if self.ack_state.deferred.contains(&seq) || self.is_held_first(seq) {
-            // No client has this message yet, so the ack predates a reset or is for an earlier consumer of
-            // the same name. The message must still be delivered.
+        if self.ack_state.deferred.contains(seq) || self.is_held_first(seq) {
+            // No client is known to have this message, so the ack predates a reset or is for an earlier consumer of
+            // the same name, or it is for a delivery that the previous leader did not commit. The message must still be delivered.
             return reply_only(kind, outcome.confirm);
         }
         if seq > self.ack_state.delivered.stream
@@ -127,17 +127,21 @@ impl Dispatch {
             && ack.stream_seq.0 - delivered.stream.0 >= later
     }
 
-    /// Stops tracking the unacked, deferred and exhausted messages in `run` that the stream has removed.
+    /// Stops tracking the unacked and exhausted messages in `run` that the stream has removed.
     pub(super) fn drop_unacked(&mut self, run: Run, stream: &StreamMachine, now: Timestamp) {
         let unacked = self.ack_state.unacked.range(run.first..=run.last).map(|(seq, _)| seq);
-        let passed = self.ack_state.deferred.range(run.first..=run.last);
         let exhausted = self.ack_state.exhausted.range(run.first..=run.last).map(|(seq, _)| seq);
-        let there = unacked.chain(passed).chain(exhausted).copied();
+        let there = unacked.chain(exhausted).copied();
         let lost: Vec<Seq> = there.filter(|seq| !stream.stored().contains(*seq)).collect();
         for seq in lost {
-            let reason = if seq < stream.first_seq() { DELETED_BY_LIMITS } else { DELETED_UNACKED };
-            self.drop_open(seq, reason, now);
+            self.drop_lost(seq, stream, now);
         }
+    }
+
+    /// Drops a message that the stream has removed.
+    pub(super) fn drop_lost(&mut self, seq: Seq, stream: &StreamMachine, now: Timestamp) {
+        let reason = if seq < stream.first_seq() { DELETED_BY_LIMITS } else { DELETED_UNACKED };
+        self.drop_open(seq, reason, now);
     }
 
     /// Drops an open message, as if its sweep or a tick had already removed it.
@@ -164,9 +168,9 @@ impl Dispatch {
         self.settle_one(seq, Settlement::Terminated, now);
     }
 
-    /// After a takeover, settles the open messages that were removed while no leader tracked them.
+    /// After a takeover, settles the unacked messages that were removed while no leader tracked them.
     pub(super) fn drop_removed(&mut self, stream: &StreamMachine) {
-        let open = self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied();
+        let open = self.ack_state.unacked.keys().copied();
         let removed: Vec<Seq> = open.filter(|seq| !stream.stored().contains(*seq)).collect();
         for seq in removed {
             if self.ack_state.dead.contains_key(&seq) {
@@ -199,7 +203,7 @@ impl Dispatch {
         }
     }
 
-    fn settle_one(&mut self, seq: Seq, how: Settlement, now: Timestamp) {
+    pub(super) fn settle_one(&mut self, seq: Seq, how: Settlement, now: Timestamp) {
         let unheard = seq > self.ack_state.delivered.stream;
         if !self.ack_state.settle(seq) {
             return;
@@ -315,13 +319,13 @@ impl Dispatch {
         }
     }
 
-    /// Removes the message from the redelivery queue, the slots and the key index.
+    /// Removes the message from the redelivery queue, the slots and its lane.
     pub(super) fn untrack(&mut self, seq: Seq) {
         self.workers.release(seq);
         self.ready.remove(&seq);
         self.slots.remove(seq);
-        if let Some(keyed) = &mut self.keyed {
-            keyed.close(seq, &self.ack_state.deferred);
+        if let Some(sorter) = &mut self.sorter {
+            sorter.close(seq);
         }
     }
 

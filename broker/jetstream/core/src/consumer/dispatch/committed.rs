@@ -14,10 +14,9 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::dead_letter::{self, DeadLetter};
-use crate::consumer::keyed::KEYS_AT_ONCE;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Notice, Unfilled};
-use crate::consumer::settle::Unacked;
+use crate::consumer::settle::{Run, Unacked};
 use crate::consumer::tracking::{PullScope, Ticket};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -246,29 +245,12 @@ impl Dispatch {
         let known = self.ack_state.last_return;
         for (seq, mark) in ledger.ack_state.returned.iter().filter(|(_, mark)| **mark > known) {
             self.ack_state.reopen(*seq, *mark);
-            if let Some(keyed) = &mut self.keyed {
-                keyed.take_over(std::iter::once(*seq));
+            // Its removal may have been reported already.
+            self.unchecked.add(Run { first: *seq, last: *seq });
+            if let Some(sorter) = &mut self.sorter {
+                sorter.reopen(*seq);
             }
         }
-    }
-
-    /// After a takeover, schedules reading the keys of open messages, which the ledger does not store.
-    pub(super) fn take_over_keys(&mut self) {
-        let Some(keyed) = &mut self.keyed else { return };
-        let marks = &self.ack_state;
-        let in_flight = marks.unacked.keys().filter(|seq| !marks.dead.contains_key(seq));
-        keyed.take_over(in_flight.chain(&marks.deferred).copied());
-    }
-
-    /// Reads the next batch of open messages' keys. Returns whether all are read.
-    pub(super) fn read_keys(&mut self, view: &dyn MessageView) -> Result<bool, ReadFailed> {
-        let Some(keyed) = &mut self.keyed else { return Ok(true) };
-        for _ in 0..KEYS_AT_ONCE.get() {
-            let Some(seq) = keyed.next_unread() else { return Ok(true) };
-            let key = view.record(seq)?.and_then(|record| keyed.key(&record));
-            keyed.reopen(seq, key, &self.ack_state.deferred);
-        }
-        Ok(keyed.next_unread().is_none())
     }
 
     /// When to poll for commits again. The interval grows with the age of the oldest held delivery.

@@ -1,8 +1,8 @@
 //! Hot path: selects the next delivery, or determines why there is none.
 //!
 //! Redeliveries go first, in sequence order, and are not limited by `max_ack_pending`. Next are delayed
-//! messages that released their slot and need a new one, then deferred messages whose key is free, then new
-//! messages. Expired messages are skipped, whether or not a tick has removed them yet.
+//! messages that released their slot and need a new one, then the lanes if there are any, or else returned
+//! and then new messages. Expired messages are skipped, whether or not a tick has removed them yet.
 
 use bytes::Bytes;
 use levee_protocol::api::AckPolicy;
@@ -15,12 +15,12 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use super::acks::is_last;
 use super::backpressure::CAPACITY_POLL_INTERVAL;
 use super::committed::{HeldDelivery, queue_after_held};
+use super::sorting::Sorted;
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::backlog::ReadContext;
-use crate::consumer::keyed::{DEFERRED_MAX, Key};
 use crate::consumer::notice::Notice;
 use crate::consumer::priority::Load;
-use crate::consumer::settle::{Run, Sent};
+use crate::consumer::settle::Sent;
 use crate::consumer::tracking::Ticket;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 use crate::threshold::Threshold;
@@ -42,9 +42,11 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Next, ReadFailed> {
-        if let Some(until) = self.paused_until(now)
-            && !(self.waiting.ignores_pause() && self.config.durable_name.starts_with(TRIGGER_PREFIX))
-        {
+        let sorted = self.sort(stream, view, now)?;
+        if matches!(sorted, Sorted::Partly) {
+            return Ok(self.yield_now(now));
+        }
+        if let Some(until) = self.withheld_until(now) {
             self.end_one_shots();
             return Ok(Next::Nothing { retry_at: Some(until) });
         }
@@ -68,22 +70,12 @@ impl Dispatch {
             // The transfer may fail.
             return Ok(Next::Nothing { retry_at: Some(now.plus(CAPACITY_POLL_INTERVAL)) });
         }
-        if !self.read_keys(view)? {
-            self.has_yielded = true;
-            return Ok(Next::Nothing { retry_at: Some(now) });
-        }
         while let Some(seq) = self.next_ready() {
             if let Some(next) = self.deliver_open(seq, stream, view, interest, now)? {
                 return Ok(next);
             }
         }
-        let room = match self.config.ack_policy {
-            AckPolicy::None => u64::MAX,
-            _ => {
-                let dead = self.ack_state.dead.len();
-                self.slots.available(self.config.max_ack_pending, self.ack_state.num_unacked(), dead)
-            }
-        };
+        let room = self.room();
         if room == 0 {
             let Self { waiting, held, outbox, .. } = self;
             waiting.no_room(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
@@ -94,28 +86,61 @@ impl Dispatch {
                 return Ok(next);
             }
         }
+        if self.sorter.is_some() {
+            return self.deliver_from_lanes(sorted, stream, view, interest, now);
+        }
         self.deliver_new(appetite.min(room), stream, view, interest, now)
+    }
+
+    /// The end of the pause, unless the waiting requests are exempt from it.
+    pub(super) fn withheld_until(&self, now: Timestamp) -> Option<Timestamp> {
+        let is_exempt =
+            || self.waiting.ignores_pause() && self.config.durable_name.starts_with(TRIGGER_PREFIX);
+        self.paused_until(now).filter(|_| !is_exempt())
+    }
+
+    /// Ends the poll, so that the stream can apply entries before the next one.
+    pub(super) fn yield_now(&mut self, now: Timestamp) -> Next {
+        self.has_yielded = true;
+        Next::Nothing { retry_at: Some(now) }
+    }
+
+    /// Whether a pull request waits, or the deliver subject takes a message.
+    pub(super) fn has_taker(&self) -> bool {
+        self.push.as_ref().map_or(!self.waiting.is_empty(), |push| push.open())
+    }
+
+    /// The number of free `max_ack_pending` slots.
+    pub(super) fn room(&self) -> u64 {
+        if self.config.ack_policy == AckPolicy::None {
+            return u64::MAX;
+        }
+        self.slots.available(
+            self.config.max_ack_pending,
+            self.ack_state.num_unacked(),
+            self.ack_state.dead.len(),
+        )
     }
 
     /// The next redelivery, which needs no `max_ack_pending` slot.
     fn next_ready(&self) -> Option<Seq> {
-        match &self.keyed {
+        match &self.sorter {
             None => self.ready.first().copied(),
-            Some(keyed) => self.ready.iter().copied().find(|seq| keyed.is_first(*seq)),
+            Some(sorter) => self.ready.iter().copied().find(|seq| sorter.lanes.may_redeliver(*seq)),
         }
     }
 
-    /// The next open message that needs a `max_ack_pending` slot.
+    /// The next open message that needs a `max_ack_pending` slot, and is not waiting in a lane.
     fn next_waiting(&self) -> Option<Seq> {
         let due = self.slots.due();
-        let Some(keyed) = &self.keyed else {
-            return due.first().or_else(|| self.ack_state.deferred.first()).copied();
-        };
-        due.iter().copied().find(|seq| keyed.is_first(*seq)).or_else(|| keyed.next_free())
+        match &self.sorter {
+            None => due.first().copied().or_else(|| self.ack_state.deferred.first()),
+            Some(sorter) => due.iter().copied().find(|seq| sorter.lanes.may_redeliver(*seq)),
+        }
     }
 
-    /// Delivers an unacked or deferred message. Returns `None` if it no longer exists.
-    fn deliver_open(
+    /// Delivers an unacked or deferred message, which with lanes is their head. Returns `None` if it no longer exists.
+    pub(super) fn deliver_open(
         &mut self,
         seq: Seq,
         stream: &StreamMachine,
@@ -123,7 +148,7 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Option<Next>, ReadFailed> {
-        let is_passed = self.ack_state.deferred.contains(&seq);
+        let is_passed = self.ack_state.deferred.contains(seq);
         let attempt = match self.ack_state.unacked.get(&seq) {
             Some(unacked) => unacked.attempt.saturating_add(1),
             None if is_passed => 1,
@@ -133,7 +158,7 @@ impl Dispatch {
             }
         };
         if !stream.stored().contains(seq) {
-            self.drop_unacked(Run { first: seq, last: seq }, stream, now);
+            self.drop_lost(seq, stream, now);
             return Ok(None);
         }
         let record = view.record(seq)?.ok_or_else(|| ReadFailed::missing(seq))?;
@@ -148,8 +173,8 @@ impl Dispatch {
         };
         self.ready.remove(&seq);
         self.slots.remove(seq);
-        if let Some(keyed) = &mut self.keyed {
-            keyed.delivered(seq);
+        if is_passed && let Some(sorter) = &mut self.sorter {
+            sorter.lanes.deliver_head();
         }
         Ok(Some(self.sent(stream, to, record, attempt, pending, now)))
     }
@@ -179,58 +204,24 @@ impl Dispatch {
             self.ack_state.advance(record.seq);
             skipped += 1;
             if skipped == EXPIRED_MAX.get() {
-                self.has_yielded = true;
-                return Ok(Next::Nothing { retry_at: Some(now) });
+                return Ok(self.yield_now(now));
             }
         };
         if self.backlog.needs_exact_count(record.seq, stream) {
             return Ok(Next::Nothing { retry_at: None });
         }
-        let key = self.keyed.as_ref().and_then(|keyed| keyed.key(&record));
-        if key.is_some_and(|key| self.is_taken(key)) {
-            return Ok(self.defer(&record, key));
-        }
-        if let Some(at) = self.replay_pause(&record, now) {
+        let (seq, timestamp) = (record.seq, record.timestamp);
+        if let Some(at) = self.replay_pause(seq, timestamp, now) {
             return Ok(Next::Nothing { retry_at: Some(at) });
         }
-        let timestamp = record.timestamp;
-        let seq = record.seq;
         let pending = self.undelivered().saturating_sub(1);
         let record = self.client_record(record);
         let Some(to) = self.recipient(&record, 1, pending, interest, now) else {
             return Ok(Next::Nothing { retry_at: None });
         };
         self.backlog.take();
-        if let Some(replay) = &mut self.replay {
-            replay.before = Some((timestamp, now));
-            if seq >= replay.until {
-                self.replay = None;
-            }
-        }
-        if let (Some(keyed), Some(key)) = (&mut self.keyed, key) {
-            keyed.open(seq, key);
-        }
+        self.note_replayed(seq, timestamp, now);
         Ok(self.sent(stream, to, record, 1, pending, now))
-    }
-
-    fn is_taken(&self, key: Key) -> bool {
-        self.keyed.as_ref().is_some_and(|keyed| keyed.is_taken(key))
-    }
-
-    /// Defers the message just peeked, because another message of its key is open.
-    fn defer(&mut self, record: &Record, key: Option<Key>) -> Next {
-        if self.ack_state.deferred.len() >= DEFERRED_MAX {
-            self.end_one_shots();
-            return Next::Nothing { retry_at: None };
-        }
-        self.backlog.take();
-        self.ack_state.defer(record.seq);
-        self.ack_state.advance(record.seq);
-        self.progress.deferred(record.seq);
-        if let (Some(keyed), Some(key)) = (&mut self.keyed, key) {
-            keyed.open(record.seq, key);
-        }
-        Next::Held
     }
 
     /// The record as this consumer's clients receive it.
@@ -325,7 +316,7 @@ impl Dispatch {
         let Recipient { to, ticket, size, follows } = to;
         let is_numbered = self.push.as_ref().is_none_or(|push| push.is_numbered);
         let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, is_numbered, pending };
-        let needs_commit = self.keyed.is_some()
+        let needs_commit = self.extensions.key.is_some()
             || (self.config.ack_policy.is_of_messages() && is_last(&self.config, attempt));
         // No delivery overtakes a held one.
         if needs_commit || !self.held.is_empty() {
@@ -340,16 +331,25 @@ impl Dispatch {
     }
 
     /// The time until which the original replay pace delays the message.
-    fn replay_pause(&self, record: &Record, now: Timestamp) -> Option<Timestamp> {
-        let replay = self.replay.as_ref().filter(|replay| record.seq <= replay.until)?;
+    pub(super) fn replay_pause(&self, seq: Seq, stored_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let replay = self.replay.as_ref().filter(|replay| seq <= replay.until)?;
         let (timestamp, sent_at) = replay.before?;
-        let pause = record.timestamp.since(timestamp);
+        let pause = stored_at.since(timestamp);
         let at = sent_at.plus(pause);
         (pause > REPLAY_PAUSE_MIN && at > now).then_some(at)
     }
 
+    pub(super) fn note_replayed(&mut self, seq: Seq, stored_at: Timestamp, now: Timestamp) {
+        if let Some(replay) = &mut self.replay {
+            replay.before = Some((stored_at, now));
+            if seq >= replay.until {
+                self.replay = None;
+            }
+        }
+    }
+
     /// Ends the `no_wait` requests, because no message is available.
-    fn end_one_shots(&mut self) {
+    pub(super) fn end_one_shots(&mut self) {
         let Self { waiting, held, outbox, .. } = self;
         waiting.nothing_left(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
     }

@@ -9,6 +9,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::Dispatch;
 use crate::consumer::backoff::wait_after;
+use crate::old_rules::Rules;
 use crate::stream::StreamMachine;
 
 #[derive(Debug)]
@@ -17,11 +18,13 @@ pub(super) struct Policy {
     /// The ledger's configuration, unless it is the one in effect.
     stored: Option<Box<ConsumerConfig>>,
     nak_delays: Vec<Nanos>,
+    pub(super) has_lanes: bool,
 }
 
 impl Policy {
     pub(super) fn of(stream: &StreamMachine) -> Self {
-        Self { defaults: stream.consumer_defaults().cloned(), stored: None, nak_delays: Vec::new() }
+        let (defaults, has_lanes) = (stream.consumer_defaults().cloned(), stream.level().has_lanes());
+        Self { defaults, stored: None, nak_delays: Vec::new(), has_lanes }
     }
 
     /// Adopts the ledger's configuration, and returns the one in effect.
@@ -39,13 +42,15 @@ impl Dispatch {
         self.policy.stored.as_deref().unwrap_or(&self.config)
     }
 
-    /// Adopts the stream's defaults. Every poll calls it, so it only compares their addresses.
+    /// Adopts the stream's defaults and feature level. Every poll calls it, so it compares the defaults by their addresses.
     pub(super) fn follow_defaults(&mut self, stream: &StreamMachine, now: Timestamp) {
-        let defaults = stream.consumer_defaults();
-        if defaults.map(Arc::as_ptr) == self.policy.defaults.as_ref().map(Arc::as_ptr) {
+        let (defaults, has_lanes) = (stream.consumer_defaults(), stream.level().has_lanes());
+        if defaults.map(Arc::as_ptr) == self.policy.defaults.as_ref().map(Arc::as_ptr)
+            && has_lanes == self.policy.has_lanes
+        {
             return;
         }
-        self.policy.defaults = defaults.cloned();
+        (self.policy.defaults, self.policy.has_lanes) = (defaults.cloned(), has_lanes);
         // If the ledger has changed too, `on_configured` follows.
         if let Some(ledger) = stream.consumer(&self.name).filter(|ledger| self.is_current(ledger)) {
             self.configure(ledger, now);

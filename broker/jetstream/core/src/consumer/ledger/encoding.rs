@@ -10,6 +10,9 @@
 //!           | last return | (seq | mark)*                 since version 6
 //!           | (seq | mark)*                               since version 7: the receipts
 //!
+//! passed    := seq*                                     before version 8
+//!            | length | packed set                      since version 8
+//!
 //! exhausted := seq | attempts                           before version 4
 //!            | attempts | run*                          since version 4
 //! run       := (0 | length - 1)? | first seq
@@ -18,7 +21,8 @@
 //! The version byte is persisted: a new layout gets a new number, and old ones stay readable. A consumer
 //! without exhausted messages is written as version 3, or as version 2 if it was never reset, so that `began`
 //! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5, and only one
-//! that had a message returned, at feature level 5, as version 6, or at level 6 as version 7.
+//! that had a message returned, at feature level 5, as version 6, or at level 6 as version 7. Version 8 needs more deferred
+//! messages than a consumer can have below level 8.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +38,11 @@ use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::settle::{
     AckState, DeadLetterReason, InheritedIds, InitialSelection, Position, Run, Unacked,
 };
+use crate::old_rules::LISTED_DEFERRED_MAX;
 use crate::stream::index::seq_set::SeqSet;
 
+/// The version with packed deferred messages.
+const VERSION_PACKED: u8 = 8;
 /// The version with receipts.
 const VERSION_RECEIPTS: u8 = 7;
 /// The version with returned messages.
@@ -56,6 +63,7 @@ const RUN_MAX: u64 = 4096;
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     let marks = &ledger.ack_state;
     let version = match (marks.exhausted.is_empty(), ledger.began == ledger.created) {
+        _ if marks.deferred.len() > LISTED_DEFERRED_MAX => VERSION_PACKED,
         _ if !marks.receipts.is_empty() => VERSION_RECEIPTS,
         _ if marks.last_return > 0 => VERSION_RETURNED,
         _ if marks.inherited_ids.is_some() => VERSION_PROMOTED,
@@ -100,7 +108,11 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         put_bytes(&mut out, death.detail.as_bytes());
         before = *seq;
     }
-    put_ascending(&mut out, marks.deferred.len(), marks.deferred.iter().copied());
+    if version >= VERSION_PACKED {
+        put_bytes(&mut out, &marks.deferred.packed());
+    } else {
+        put_ascending(&mut out, marks.deferred.len(), marks.deferred.iter());
+    }
     if version >= VERSION_SINGLE {
         put_time(&mut out, ledger.began);
     }
@@ -133,7 +145,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     let mut reader = Reader(ByteReader::new(bytes));
     let version = reader.byte()?;
     match version {
-        VERSION_PLAIN..=VERSION_RECEIPTS => {}
+        VERSION_PLAIN..=VERSION_PACKED => {}
         version => {
             return Err(Undecodable(format!(
                 "consumer has unknown version {version}; it may come from a newer release"
@@ -178,7 +190,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
             let detail = std::str::from_utf8(reader.bytes()?).map_err(|_| corrupt())?.to_owned();
             marks.dead.insert(Seq(before), DeadLetterReason { cause, detail });
         }
-        marks.deferred = reader.ascending::<BTreeSet<Seq>>()?;
+        marks.deferred = if version >= VERSION_PACKED {
+            SeqSet::unpacked(reader.bytes()?).ok_or_else(corrupt)?
+        } else {
+            reader.ascending()?
+        };
     }
     let began = if version >= VERSION_SINGLE { reader.time()? } else { created };
     if version == VERSION_PROMOTED || (version >= VERSION_RETURNED && reader.byte()? != 0) {

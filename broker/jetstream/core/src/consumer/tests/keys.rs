@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::consumer::keyed::{DEFERRED_MAX, KEYS_AT_ONCE};
+use crate::consumer::lanes::CHOICE;
+use crate::old_rules::DEFERRED_MAX;
 
 fn config() -> ConsumerConfig {
     let metadata = [("levee.key".to_owned(), "token:2".to_owned())].into();
@@ -313,27 +314,34 @@ fn a_new_leader_preserves_key_order() {
 }
 
 #[test]
-fn a_new_leader_yields_while_it_reads_keys() {
-    let mut world = World::empty(StreamConfig::default());
-    world.publish_all(&vec![("c1.hot", ""); 3 * KEYS_AT_ONCE.get()]);
-    world.publish("c1.cold", "");
-    world.consumer(config());
-    world.next(9);
-    assert_eq!(world.sent(), ["1/1".to_owned(), format!("{}/1", 3 * KEYS_AT_ONCE.get() + 1)]);
+fn keys_take_turns_but_a_trigger_gets_the_oldest_event() {
+    for (name, second) in [("C", "3/1"), ("trigger:t", "2/1")] {
+        let mut world = World::empty(StreamConfig::default());
+        world.name = ConsumerName::parse(name).unwrap();
+        world.publish_all(&[("c1.a", ""), ("c1.a", ""), ("c1.b", "")]);
+        world.consumer(ConsumerConfig { durable_name: name.into(), ..config() });
+        world.next(1);
+        assert_eq!(world.sent(), ["1/1"]);
 
-    world.lead();
-    world.ack(1, AckKind::Ack);
-    world.view.reads.set(0);
-    assert_eq!(world.next(9), [""; 0]);
-    let mut turns = 1;
-    while world.dispatch().has_yielded() {
-        assert_eq!(world.view.reads.replace(0), KEYS_AT_ONCE.get() as u64);
-        assert_eq!(world.run(), [""; 0]);
-        turns += 1;
+        world.ack(1, AckKind::Ack);
+        world.next(1);
+
+        assert_eq!(world.sent(), [second]);
     }
+}
 
-    assert_eq!(turns, 3);
-    assert_eq!(world.sent(), ["2/1"]);
+#[test]
+fn unique_keys_are_read_only_a_little_ahead() {
+    let mut world = World::empty(StreamConfig::default());
+    for number in 0..2 * CHOICE.get() {
+        world.publish(&format!("c1.{number}"), "");
+    }
+    world.consumer(config());
+
+    world.next(1);
+
+    assert_eq!(world.sent(), ["1/1"]);
+    assert_eq!(world.numbers()[1], CHOICE.get());
 }
 
 #[test]
@@ -359,11 +367,11 @@ fn messages_without_the_key_are_free() {
     world.consumer(ConsumerConfig { metadata, ..explicit() });
     world.next(9);
 
-    assert_eq!(world.sent(), ["1/1", "2/1", "3/1", "4/1"]);
+    assert_eq!(world.sent(), ["1/1", "3/1", "2/1", "4/1"]);
 }
 
 #[test]
-fn the_look_ahead_is_bounded() {
+fn below_level_8_the_look_ahead_is_bounded() {
     let mut world = World::empty(StreamConfig::default());
     let blocked = vec![("c1.hot", ""); DEFERRED_MAX + 2];
     world.publish_all(&blocked);
@@ -377,8 +385,12 @@ fn the_look_ahead_is_bounded() {
     world.ack(1, AckKind::Ack);
     assert_eq!(world.sent(), ["2/1"]);
     world.ack(2, AckKind::Ack);
-    let cold = DEFERRED_MAX + 4;
-    assert_eq!(world.sent(), ["3/1".to_owned(), format!("{cold}/1")]);
+    assert_eq!(world.sent(), ["3/1"]);
+
+    world.raise_level();
+
+    world.run();
+    assert_eq!(world.sent(), [format!("{}/1", DEFERRED_MAX + 4)]);
 }
 
 #[test]

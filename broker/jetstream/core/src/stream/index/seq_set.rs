@@ -2,6 +2,8 @@
 //!
 //! It has the same pages as the removed sequences, but omits their empty words, because it is often sparse.
 
+mod packed;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -14,6 +16,7 @@ use super::deleted::{DeletedSet, PAGE};
 pub(crate) struct SeqSet {
     /// By their numbers. None is empty.
     pages: BTreeMap<u64, SparsePage>,
+    len: usize,
 }
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -30,6 +33,10 @@ impl SparsePage {
         if self.present & word_bit(seq) == 0 { Err(at) } else { Ok(at) }
     }
 
+    fn len(&self) -> usize {
+        self.words.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
     /// Each word with its first sequence, without the sequences below `from`.
     fn words_from(&self, number: u64, Seq(from): Seq) -> impl Iterator<Item = (u64, u64)> {
         let starts = ones(self.present).map(move |word| number * PAGE + word * 64);
@@ -39,6 +46,10 @@ impl SparsePage {
 }
 
 impl SeqSet {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
@@ -60,20 +71,29 @@ impl SeqSet {
     }
 
     pub(crate) fn insert(&mut self, seq: Seq) {
-        let page = self.pages.entry(seq.0 / PAGE).or_default();
-        match page.find(seq) {
-            Ok(at) => page.words[at] |= seq_bit(seq),
-            Err(at) => {
-                page.present |= word_bit(seq);
-                page.words.insert(at, seq_bit(seq));
-            }
-        }
+        self.insert_bits(seq, seq_bit(seq));
     }
 
-    pub(crate) fn remove(&mut self, seq: Seq) {
-        let Entry::Occupied(mut entry) = self.pages.entry(seq.0 / PAGE) else { return };
+    /// Adds to the word of a sequence. `bits` is not zero.
+    fn insert_bits(&mut self, seq: Seq, bits: u64) {
+        let page = self.pages.entry(seq.0 / PAGE).or_default();
+        let at = page.find(seq).unwrap_or_else(|at| {
+            page.present |= word_bit(seq);
+            page.words.insert(at, 0);
+            at
+        });
+        self.len += (bits & !page.words[at]).count_ones() as usize;
+        page.words[at] |= bits;
+    }
+
+    /// Returns whether it had the sequence.
+    pub(crate) fn remove(&mut self, seq: Seq) -> bool {
+        let Entry::Occupied(mut entry) = self.pages.entry(seq.0 / PAGE) else { return false };
         let page = entry.get_mut();
-        let Ok(at) = page.find(seq) else { return };
+        let Some(at) = page.find(seq).ok().filter(|at| page.words[*at] & seq_bit(seq) != 0) else {
+            return false;
+        };
+        self.len -= 1;
         page.words[at] &= !seq_bit(seq);
         if page.words[at] == 0 {
             page.words.remove(at);
@@ -82,15 +102,27 @@ impl SeqSet {
         if page.present == 0 {
             entry.remove();
         }
+        true
     }
 
     /// Removes the sequences up to `last`.
     pub(crate) fn remove_through(&mut self, last: Seq) {
         while let Some(first) = self.first().filter(|first| *first <= last) {
             if first.0 / PAGE < last.0 / PAGE {
-                self.pages.pop_first();
+                self.len -= self.pages.pop_first().map_or(0, |(_, page)| page.len());
             } else {
                 self.remove(first);
+            }
+        }
+    }
+
+    /// Removes the sequences after `kept`.
+    pub(crate) fn remove_after(&mut self, kept: Seq) {
+        while let Some(last) = self.last().filter(|last| *last > kept) {
+            if last.0 / PAGE > kept.0 / PAGE {
+                self.len -= self.pages.pop_last().map_or(0, |(_, page)| page.len());
+            } else {
+                self.remove(last);
             }
         }
     }
@@ -122,6 +154,30 @@ impl SeqSet {
     /// The number of those sequences.
     pub(crate) fn count_outside(&self, deleted: &DeletedSet, from: Seq) -> u64 {
         self.words_outside(deleted, from).map(|(_, word)| u64::from(word.count_ones())).sum()
+    }
+
+    /// The sequences of an inclusive range that are in `deleted` or below `first_live`. After `max` words or results, it also returns
+    /// where to go on.
+    pub(crate) fn removed(
+        &self,
+        deleted: &DeletedSet,
+        first_live: Seq,
+        (from, last): (Seq, Seq),
+        max: usize,
+    ) -> (Vec<Seq>, Option<Seq>) {
+        let mut removed = Vec::new();
+        let words = self.words_from(from).zip(self.words_outside(deleted, from));
+        for (examined, ((start, all), (_, kept))) in
+            words.take_while(|((start, _), _)| *start <= last.0).enumerate()
+        {
+            if examined >= max || removed.len() >= max {
+                return (removed, Some(Seq(start)));
+            }
+            let live =
+                if first_live.0 > start + 63 { 0 } else { u64::MAX << first_live.0.saturating_sub(start) };
+            removed.extend(seqs_of((start, all & !(kept & live))).take_while(|seq| *seq <= last));
+        }
+        (removed, None)
     }
 
     fn words_from(&self, from: Seq) -> impl Iterator<Item = (u64, u64)> {
@@ -203,9 +259,11 @@ mod tests {
                 if kind == 0 {
                     set.remove_through(seq);
                     model.retain(|kept| *kept > seq);
+                } else if kind == 1 {
+                    set.remove_after(seq);
+                    model.retain(|kept| *kept <= seq);
                 } else if kind < 10 {
-                    set.remove(seq);
-                    model.remove(&seq);
+                    prop_assert_eq!(set.remove(seq), model.remove(&seq));
                 } else {
                     set.insert(seq);
                     model.insert(seq);
@@ -220,6 +278,15 @@ mod tests {
             let rest = || model.range(from..).copied();
             prop_assert!(set.iter_from(from).eq(rest()));
             prop_assert_eq!(set.count_within(from, to), rest().filter(|seq| *seq <= to).count() as u64);
+            prop_assert_eq!((set.len(), SeqSet::unpacked(&set.packed())), (model.len(), Some(set.clone())));
+            let (mut removed, mut next) = (Vec::new(), Some(from));
+            while let Some(from) = next {
+                let (some, rest) = set.removed(&deleted, Seq(deleted_from / 2), (from, to), 3);
+                removed.extend(some);
+                next = rest;
+            }
+            let is_removed = |seq: &Seq| *seq <= to && (seq.0 < deleted_from / 2 || deleted.contains(seq.0));
+            prop_assert!(rest().filter(is_removed).eq(removed));
             let live = || rest().filter(|seq| !deleted.contains(seq.0));
             prop_assert!(set.outside(&deleted, from).eq(live()));
             prop_assert_eq!(set.count_outside(&deleted, from), live().count() as u64);

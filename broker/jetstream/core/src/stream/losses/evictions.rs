@@ -213,7 +213,7 @@ fn has_lost(
     now: Timestamp,
 ) -> bool {
     let state = &ledger.ack_state;
-    if seq > state.delivered.stream || state.deferred.contains(&seq) {
+    if seq > state.delivered.stream || state.deferred.contains(seq) {
         return watched_from(dispatchers, ledger, now).is_some_and(|from| seq.0 >= from)
             && ledger.needs(seq, subject);
     }

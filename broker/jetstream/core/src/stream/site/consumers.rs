@@ -183,7 +183,7 @@ impl<'a> Site<'a> {
         readers::forget_group(&mut config);
         let adaptation = fit_replicas(&mut config, rules, self.level).or(adaptation);
         let defaults = self.settings.and_then(|settings| settings.consumer_defaults_at(self.level));
-        let ack_state = restored_ack_state(&config.in_effect(defaults.map(Arc::as_ref)), &state)?;
+        let ack_state = restored_ack_state(&config.in_effect(defaults.map(Arc::as_ref)), &state, self.level)?;
         let (action, now) = (ConsumerCreateAction::Create, self.clock);
         let request = CreateRequest { name, config: &config, action, default_max: -1, log_index, now };
         let checked = update::check(request, others, rules, self.level).map_err(|error| error.description)?;
@@ -217,6 +217,13 @@ impl<'a> Site<'a> {
             // A reader's consumer advances without deliveries.
             true => last.max(Seq(consumer.config.opt_start_seq.saturating_sub(1))),
         };
+        self.fit_state(state, last);
+        if let Some(lanes) = &mut state.lanes {
+            self.fit_state(&mut lanes.state, last);
+        }
+    }
+
+    fn fit_state(self, state: &mut levee_protocol::archive::consumer::ConsumerState, last: Seq) {
         state.delivered.stream_seq = state.delivered.stream_seq.min(last);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(last);
         if let Some(redelivered) = &mut state.redelivered {

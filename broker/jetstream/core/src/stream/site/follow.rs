@@ -45,7 +45,7 @@ impl Site<'_> {
             ConsumerName::parse(&consumer.name).map_err(|error| refuse(&error))?;
             let archived: ArchivedConsumer =
                 serde_json::from_slice(&consumer.document).map_err(|error| refuse(&error))?;
-            restored_ack_state(&archived.config, &archived.state).map_err(|why| refuse(&why))?;
+            restored_ack_state(&archived.config, &archived.state, self.level).map_err(|why| refuse(&why))?;
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ impl<H: Host> Driver<H> {
             {
                 // A reader bypasses this dispatcher, so only the ledger is current.
                 return info_or_scan(
-                    &mut Dispatch::new(ledger, machine, view, now)?,
+                    &mut Dispatch::taking_over(ledger, machine, now),
                     &mut known,
                     machine,
                     view,
