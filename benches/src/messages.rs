@@ -23,6 +23,8 @@ pub enum Subjects {
     AtRandom(u64),
     /// `bench.<n % groups>.<n>`, each once: for filters that match a part.
     Grouped(u64),
+    /// `bench.<n>.normal` in a reproducible random order, and `bench.<n>.urgent` for every tenth message.
+    Jobs(u64),
     /// Keys of a bucket, round-robin.
     Keys(u64),
     /// Keys of a bucket, in a different random order for each writer.
@@ -116,6 +118,10 @@ impl Messages {
             Subjects::InTurns(count) => write!(buffer, "bench.{}", n % count),
             Subjects::AtRandom(count) => write!(buffer, "bench.{}", mix(n) % count),
             Subjects::Grouped(groups) => write!(buffer, "bench.{}.{n}", n % groups),
+            Subjects::Jobs(keys) => {
+                let level = if n.is_multiple_of(10) { "urgent" } else { "normal" };
+                write!(buffer, "bench.{}.{level}", mix(n) % keys)
+            }
             Subjects::Keys(keys) => write!(buffer, "$KV.bench.{}", n % keys),
             Subjects::KeysAtRandom { keys, writer } => {
                 write!(buffer, "$KV.bench.{}", mix(writer << 32 | n) % keys)

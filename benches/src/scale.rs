@@ -1,5 +1,7 @@
 //! Large streams on one server: memory, the time to start, the longest publish during each operation, and cold reads.
 
+mod lanes;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,7 +18,7 @@ use crate::sites::table::Table;
 const PAYLOAD_BYTES: usize = 16;
 /// Small, because the probe queues behind these publishes.
 const FILL_WINDOW: u64 = 2000;
-/// The subjects of [`Case::Messages`].
+/// The subjects of [`Case::Messages`], and the keys of [`Case::Lanes`].
 const SUBJECTS: u64 = 10_000;
 /// The streams of [`Case::SinglePublishes`], and the size of their messages.
 const STREAMS: u64 = 100;
@@ -40,6 +42,8 @@ pub enum Case {
     Ids,
     /// A million messages that reached 100 streams one at a time.
     SinglePublishes,
+    /// A million jobs in a queue that their keys share.
+    Lanes,
 }
 
 impl Case {
@@ -50,6 +54,7 @@ impl Case {
             Self::Messages => (50_000_000, "messages"),
             Self::Ids => (10_000_000, "ids"),
             Self::SinglePublishes => (1_000_000, "single publishes"),
+            Self::Lanes => (1_000_000, "jobs"),
         };
         let count = full / 100 * percent;
         let mut run = Run { servers, table, count, label: format!("{} M {unit}", count as f64 / 1e6) };
@@ -58,6 +63,7 @@ impl Case {
             Self::Messages => run.messages(),
             Self::Ids => run.ids(),
             Self::SinglePublishes => run.single_publishes(),
+            Self::Lanes => run.lanes(),
         }
     }
 }

@@ -13,7 +13,7 @@ struct Options {
     #[command(flatten)]
     servers: ServerOptions,
     /// The cases to run.
-    #[arg(long, value_delimiter = ',', default_value = "keys,messages,ids,single-publishes")]
+    #[arg(long, value_delimiter = ',', default_value = "keys,messages,ids,single-publishes,lanes")]
     only: Vec<Case>,
     /// The sizes, as percentages of the full one.
     #[arg(long, value_delimiter = ',', default_value = "10,100", value_parser = value_parser!(u64).range(1..=1000))]
