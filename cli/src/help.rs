@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Commands to run servers", &["dev", "init", "config", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
-        &["apply", "export", "option", "redrive", "trace", "tier", "connect", "migrate"],
+        &["apply", "export", "option", "lanes", "redrive", "trace", "tier", "connect", "migrate"],
     ),
     (
         "Commands to operate a cluster",
@@ -62,6 +62,7 @@ const EXAMPLES: &[&str] = &[
     "levee dev status",
     "levee export > streams.yaml",
     "levee init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
+    "levee lanes JOBS workers",
     "levee man-pages /usr/local/share/man/man1",
     "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",
     "levee option list",

@@ -17,6 +17,7 @@ mod dev;
 mod exit;
 mod help;
 mod init;
+mod lanes;
 mod log_file;
 mod logging;
 mod manual;
@@ -98,6 +99,7 @@ enum Command {
     Connect(Box<connect::Connect>),
     /// Run three servers, or two linked sites, on this machine until Ctrl-C.
     Dev(dev::Dev),
+    Lanes(Box<lanes::Lanes>),
     Rebalance(Box<rebalance::Rebalance>),
     Migrate(Box<migrate::Migrate>),
     #[command(subcommand)]
@@ -231,6 +233,7 @@ fn run_command() -> ExitCode {
         Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),
         Some(Command::Tier(tier)) => tier.run(),
+        Some(Command::Lanes(lanes)) => lanes.run(),
         Some(Command::Trace(trace)) => trace.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),

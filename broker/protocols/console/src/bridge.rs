@@ -31,6 +31,7 @@ const READS: &[Endpoint] = &[
     Endpoint::StreamNames,
     Endpoint::StreamList,
     Endpoint::ConsumerInfo,
+    Endpoint::ConsumerLanes,
     Endpoint::ConsumerNames,
     Endpoint::ConsumerList,
     Endpoint::SiteStatus,

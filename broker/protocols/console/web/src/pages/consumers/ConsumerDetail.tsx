@@ -13,6 +13,7 @@ import { ConsumerCharts } from "../streams/history";
 import { EditConsumerForm } from "./ConsumerForm";
 import { ConsumerSettings } from "./ConsumerSettings";
 import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
+import { Lanes, useLanes, waitOf } from "./Lanes";
 import { ConsumerStatus, OldestUnacked } from "./status";
 import { Workers } from "./Workers";
 
@@ -80,6 +81,7 @@ function Details({ consumer }: { consumer: Consumer }) {
   const session = useSession();
   const { config, stream_name } = consumer;
   const filters = subjectsOf(config);
+  const lanes = useLanes(consumer);
   const position = ({ stream_seq, last_active }: Consumer["delivered"]) =>
     stream_seq > 0 ? (
       <>
@@ -105,6 +107,7 @@ function Details({ consumer }: { consumer: Consumer }) {
           ["Redelivered", count(consumer.num_redelivered)],
         ]}
       />
+      <Lanes consumer={consumer} query={lanes} />
       <Workers consumer={consumer} />
       <ConsumerCharts consumer={consumer} />
       <div class="columns">
@@ -131,6 +134,7 @@ function Details({ consumer }: { consumer: Consumer }) {
                   "all"
                 ),
               ],
+              !!lanes.data && !lanes.error && ["Waits for", waitOf(lanes.data)],
               ["Oldest unacknowledged", <OldestUnacked key="oldest" consumer={consumer} />],
               !consumer.spanning && ["Delivered up to", position(consumer.delivered)],
               !consumer.spanning && ["Acknowledged up to", position(consumer.ack_floor)],
