@@ -33,7 +33,8 @@ impl Lanes {
     async fn show(&self) -> anyhow::Result<()> {
         let client = self.connection.client("levee lanes").await?;
         let report = client.call(call::consumer_lanes(&self.stream, &self.consumer)).await;
-        let report = report.with_context(|| format!("consumer {} of stream {}", self.consumer, self.stream))?;
+        let report =
+            report.with_context(|| format!("consumer {} of stream {}", self.consumer, self.stream))?;
         print(&describe(&report, Clock::system().now()));
         Ok(())
     }
@@ -47,13 +48,15 @@ fn describe(report: &ConsumerLanes, now: Timestamp) -> String {
         text.as_deref().unwrap_or(if is_shown { NONE } else { "" }).to_owned()
     };
     let row = |lane: &Lane| {
-        let [backlog, in_flight] = [lane.backlog, lane.in_flight].map(|number| HumanCount(number).to_string());
+        let [backlog, in_flight] =
+            [lane.backlog, lane.in_flight].map(|number| HumanCount(number).to_string());
         let age = duration(now.since(lane.oldest));
         [cell(&lane.key, has_keys), cell(&lane.level, has_levels), backlog, in_flight, age]
     };
     let mut text = String::new();
     if !report.lanes.is_empty() {
-        text = render(["KEY", "PRIORITY", "BACKLOG", "IN FLIGHT", "OLDEST"], report.lanes.iter().map(row)) + "\n";
+        text = render(["KEY", "PRIORITY", "BACKLOG", "IN FLIGHT", "OLDEST"], report.lanes.iter().map(row))
+            + "\n";
     }
     text += &format!("The consumer has {} with a backlog", count(report.num_lanes, "lane"));
     if report.num_unsorted > 0 {
@@ -81,7 +84,8 @@ mod tests {
 
     #[test]
     fn a_key_cannot_control_the_terminal_and_an_unused_column_is_left_out() {
-        let lane = |key: Option<&str>, backlog| Lane { key: key.map(str::to_owned), backlog, ..Lane::default() };
+        let lane =
+            |key: Option<&str>, backlog| Lane { key: key.map(str::to_owned), backlog, ..Lane::default() };
         let lanes = vec![lane(Some("a\x1b[2J\n"), 1200), lane(None, 1)];
         let report = ConsumerLanes { lanes, num_lanes: 30, num_unsorted: 0, waits_for: Some(Wait::Workers) };
 

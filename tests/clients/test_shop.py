@@ -13,8 +13,9 @@ async def check(directory, steps, **setup):
             assert report.violations == {}, f"in {procedure.__name__}; the logs are in {directory}"
 
 
-async def test_a_full_stream_a_reload_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
-    await check(tmp_path, [mistakes.full_stream, procedures.reload, procedures.rolling_restart])
+async def test_a_full_stream_a_reload_fair_turns_and_a_rolling_restart_miss_and_repeat_nothing(tmp_path):
+    steps = [mistakes.full_stream, procedures.reload, procedures.shared_queue, procedures.rolling_restart]
+    await check(tmp_path, steps)
 
 
 @pytest.mark.slow

@@ -41,6 +41,21 @@ async def renewed_certificate(run):
                 await asyncio.sleep(0.5)
 
 
+async def shared_queue(run):
+    """The customers take turns at two running workers, from now on. One of those has a backlog to work off."""
+    cluster = run.cluster
+    for consumer in ("packing", "mailing"):
+        await cluster.levee("option", "set", "ORDERS", "--consumer", consumer, "fair=token:2", user="app")
+
+    async def all_customers_wait():
+        lanes = await cluster.levee("lanes", "ORDERS", "mailing", user="app")
+        return "3 lanes with a backlog" in lanes and "It is paused." in lanes
+
+    await cluster.api("CONSUMER.PAUSE.ORDERS.mailing", {"pause_until": "2100-01-01T00:00:00Z"})
+    await until(all_customers_wait)
+    await cluster.api("CONSUMER.PAUSE.ORDERS.mailing", {})
+
+
 async def rolling_restart(run):
     for server in run.cluster.members:
         await server.stop()

@@ -182,7 +182,8 @@ class Run:
             # A trigger returns its untried events at a leader change, so its redeliveries show no timeout.
             if part.consumer and not part.consumer.startswith("trigger:"):
                 delivered = (await self.cluster.api(f"CONSUMER.INFO.ORDERS.{part.consumer}"))["delivered"]
-                counts[name, "redeliveries"] = delivered["consumer_seq"] - delivered["stream_seq"]
+                # A fair consumer reads ahead of its deliveries.
+                counts[name, "redeliveries"] = max(0, delivered["consumer_seq"] - delivered["stream_seq"])
         return counts
 
     async def ack_floor(self, name):

@@ -26,8 +26,10 @@ func (s shop) checkout(ctx context.Context) error {
 	}
 	for number := time.Now().UnixMilli(); ; number++ { // A later run reuses no number.
 		order := fmt.Sprint("order-", number)
+		// With the customer in the subject, the operator can have the customers take turns.
+		subject := fmt.Sprint("orders.customer-", number%3)
 		err := retry(func() error {
-			_, err := s.js.Publish(ctx, "orders.new", []byte(order), jetstream.WithMsgID(order))
+			_, err := s.js.Publish(ctx, subject, []byte(order), jetstream.WithMsgID(order))
 			return err
 		})
 		if err != nil {
