@@ -177,7 +177,7 @@ fn is_special(ip: IpAddr) -> bool {
         || match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
             IpAddr::V6(ip) => {
-                embedded(ip).map_or(ip.is_unspecified() || ip.is_unicast_link_local(), is_special)
+                ip.is_unspecified() || ip.is_unicast_link_local() || embedded(ip).is_some_and(is_special)
             }
         }
 }
@@ -197,7 +197,8 @@ fn is_public(ip: IpAddr) -> bool {
             let [first, second, ..] = ip.segments();
             // Protocol assignments such as Teredo, and documentation.
             let is_reserved = matches!((first, second), (0x2001, 0..=0x1ff | 0xdb8) | (0x3fff, 0..=0xfff));
-            embedded(ip).map_or((0x2000..0x4000).contains(&first) && !is_reserved, is_public)
+            let is_global = (0x2000..0x4000).contains(&first) && !is_reserved;
+            embedded(ip).map_or(is_global, is_public)
         }
     }
 }
