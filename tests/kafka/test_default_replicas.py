@@ -55,16 +55,17 @@ def test_a_request_without_a_count_keeps_a_chosen_one(node, name, count):
     assert declare(node, "UPDATE", name, max_msgs=5) == count
 
 
-def test_default_replicas_take_no_room_from_the_other_streams_of_a_limited_account(cluster, node):
-    assert declare(node, "CREATE", "A", "small") == 1
-    assert declare(node, "CREATE", "B", "small", max_bytes=1000, num_replicas=3) == 3
-    assert declare(node, "CREATE", "C", "small", max_bytes=1000) == 1
-    assert node.refusal("STREAM.CREATE.D", "small", name="D", max_bytes=1000)["err_code"] == 10047
-    assert any("'SMALL > A' gets one replica" in one.log.read_text() for one in cluster)
+def test_a_stream_gets_what_its_account_has_room_for_and_grows_later(node):
+    assert declare(node, "CREATE", "A", "small", max_bytes=1000) == 3
+    for name in "BCD":
+        assert declare(node, "CREATE", name, "small", max_bytes=1000) == 1
+    assert node.refusal("STREAM.CREATE.E", "small", name="E", max_bytes=1000)["err_code"] == 10047
 
-    assert declare(node, "CREATE", "MEMORY", "small", storage="memory") == 3
-    node.api("STREAM.DELETE.B", "small")
-    assert declare(node, "CREATE", "topic", "small", subjects=["kafka.topic", "kafka.topic.>"]) == 3
+    for name in "ACD":
+        node.api(f"STREAM.DELETE.{name}", "small")
+
+    until(lambda: node.api("STREAM.INFO.B", "small")["config"]["num_replicas"] == 3)
+    assert declare(node, "UPDATE", "B", "small", max_bytes=4000) == 3
 
 
 def test_streams_grow_when_a_late_server_joins(tmp_path):

@@ -16,7 +16,6 @@ const EXEMPT: &[(&str, &str)] = &[
     ("messaging/router/src/sink.rs", "nats-server's kinds of connections"),
     ("messaging/frontend/src/nats/other_account.rs", "tells reads from changes on a NATS API subject"),
     ("jetstream/api/src/api/mod.rs", "lists every variant of `Endpoint`"),
-    ("jetstream/core/src/old_rules.rs", "a raise of the level, whose list of streams never changes"),
     ("server/monitor/src/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
     ("server/monitor/src/system/options.rs", "the same filter in a system request"),
     ("server/monitor/src/system/events.rs", "nats-server's `client_id` field"),

@@ -1,6 +1,5 @@
 //! The replicas of a stream whose request names no count (broker/design/streams.md).
 
-use crate::api::confirmation::BUS_MARK;
 use crate::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use crate::api::{PersistMode, StreamConfig};
 use crate::feature_level::FeatureLevel;
@@ -48,15 +47,6 @@ impl StreamConfig {
         [GROUPS_STREAM, MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS, CONNECTORS_DEAD_STREAM]
             .contains(&self.name.as_str())
             || self.is_connector_bucket()
-    }
-
-    /// Whether it is one of Levee's own, a bus or a Kafka topic. Unlike the streams of NATS clients, these have always had
-    /// three replicas by default, so the limits of accounts allow for that.
-    #[must_use]
-    pub fn is_created_by_levee(&self) -> bool {
-        let is_topic =
-            self.subjects.iter().any(|subject| subject.strip_prefix("kafka.") == Some(self.whole_name()));
-        self.is_levees_own() || self.metadata.contains_key(BUS_MARK) || is_topic
     }
 }
 

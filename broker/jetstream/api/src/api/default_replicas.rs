@@ -59,15 +59,6 @@ pub(super) async fn fill_in(cx: &Context<'_>, config: &mut StreamConfig, count: 
     } else if kept == 0 && is_at_level {
         membership::wait_for_nodes(&cx.jetstream.nodes, REPLICAS_DEFAULT as usize).await;
         config.num_replicas = count_of_new(cx, config);
-        let three = StreamConfig { num_replicas: REPLICAS_DEFAULT, ..config.clone() };
-        if config.num_replicas == 1 && takes_limited_room(cx.jetstream, cx.account, &three) {
-            tracing::warn!(
-                "stream '{} > {}' gets one replica, because its request names no count and more would use up the \
-                 account's limits; request {REPLICAS_DEFAULT} replicas if it must survive the loss of a server",
-                cx.account,
-                config.name
-            );
-        }
     }
     if is_at_level && (kept == 0 || kept == config.num_replicas) { Count::Omitted } else { Count::Fixed }
 }
@@ -91,27 +82,23 @@ pub(super) fn count_of_new(cx: &Context<'_>, config: &StreamConfig) -> i32 {
     .unwrap_or(1)
 }
 
-/// The stored count. If that is the default, it yields to a new placement with fewer servers.
+/// The stored count. If that is a default, it yields to a new placement, or to a reservation that exceeds its tier.
 fn count_after_update(cx: &Context<'_>, config: &StreamConfig) -> i32 {
-    let fitting = cx.jetstream.nodes.meta().read(|meta| {
-        let stored = meta.stored_config(cx.account, config)?;
-        let moves = config.placement.as_ref().is_some_and(|placement| !placement.tags.is_empty())
-            && config.placement != stored.placement;
-        if !moves || !meta.has_default_replicas(cx.account, config.whole_name()) {
-            return None;
-        }
-        highest(config, config.num_replicas, |config| meta.can_place(config))
+    let meta = cx.jetstream.nodes.meta();
+    let stored = meta.read(|meta| {
+        let is_default = meta.has_default_replicas(cx.account, config.whole_name());
+        meta.stored_config(cx.account, config).filter(|_| is_default).cloned()
     });
-    let Some(count) = fitting.filter(|count| *count < config.num_replicas) else {
-        return config.num_replicas;
+    let Some(stored) = stored else { return config.num_replicas };
+    let has_tiers = cx.jetstream.server.accounts().tiers(cx.account).is_some();
+    let reserves_more = has_tiers && config.max_bytes > stored.max_bytes.max(0);
+    let moves = config.placement.as_ref().is_some_and(|placement| !placement.tags.is_empty())
+        && config.placement != stored.placement;
+    let fits = |config: &StreamConfig| {
+        (!reserves_more || is_within_limits(cx.jetstream, cx.account, config))
+            && (!moves || meta.read(|meta| meta.can_place(config)))
     };
-    tracing::warn!(
-        "an update lowers the replicas of stream '{} > {}' from {} to {count}, because its placement has too few servers",
-        cx.account,
-        config.name,
-        config.num_replicas
-    );
-    count
+    highest(config, config.num_replicas, fits).unwrap_or(config.num_replicas)
 }
 
 fn highest(config: &StreamConfig, most: i32, fits: impl Fn(&StreamConfig) -> bool) -> Option<i32> {
@@ -122,23 +109,9 @@ fn is_within_limits(jetstream: &JetStream, account: &AccountName, config: &Strea
     let (accounts, count) = (jetstream.server.accounts(), config.replica_count());
     let has_tiers = accounts.tiers(account).is_some();
     let is_counted = |other: usize| !has_tiers || other == count;
-    !takes_limited_room(jetstream, account, config)
-        && accounts.stream_limits(account, count).is_some_and(|limits| {
-            jetstream.nodes.meta().read(|meta| meta.is_within_limits(account, config, &limits, is_counted))
-        })
-}
-
-/// Whether the stream could have one replica, and this count would take room that the account may need later. Free room
-/// decides nothing, because later streams and messages are unknown, and giving replicas back would lower the durability.
-fn takes_limited_room(jetstream: &JetStream, account: &AccountName, config: &StreamConfig) -> bool {
-    let (accounts, count) = (jetstream.server.accounts(), config.replica_count());
-    let Some((one, more)) = accounts.stream_limits(account, 1).zip(accounts.stream_limits(account, count))
-    else {
-        return false;
-    };
-    let is_limited = more.check_reserved(config.storage, i64::MAX).is_err()
-        || (accounts.tiers(account).is_some() && more.max_streams > 0);
-    count > 1 && is_limited && one.check_reserved(config.storage, 1).is_ok() && !config.is_created_by_levee()
+    accounts.stream_limits(account, count).is_some_and(|limits| {
+        jetstream.nodes.meta().read(|meta| meta.is_within_limits(account, config, &limits, is_counted))
+    })
 }
 
 /// Lets streams grow while this server leads the meta group. It polls, because room in an account appears without an event.

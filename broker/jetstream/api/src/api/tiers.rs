@@ -21,6 +21,12 @@ pub(super) fn limits(cx: &Context<'_>, config: &StreamConfig) -> Result<AccountL
 pub(super) fn meta_limits(cx: &Context<'_>, config: &StreamConfig) -> Result<AccountLimits, ApiError> {
     let mut limits = limits(cx, config)?;
     if cx.jetstream.server.accounts().tiers(cx.account).is_none() {
+        // Replicas that were not requested keep no request from succeeding. Finding them takes a pass over the streams.
+        let unasked = cx.jetstream.nodes.meta().read(|meta| {
+            let fits = meta.is_within_limits(cx.account, config, &limits, |_| true);
+            if fits { 0 } else { meta.unasked_reservations(cx.account, config) }
+        });
+        raise_bytes(&mut limits, config.storage, unasked);
         return Ok(limits);
     }
     let tier = config.replica_count();
@@ -40,12 +46,16 @@ pub(super) fn meta_limits(cx: &Context<'_>, config: &StreamConfig) -> Result<Acc
     if limits.max_streams > 0 {
         limits.max_streams = limits.max_streams.saturating_add_unsigned(others.streams as u64);
     }
-    let bytes_max = match config.storage {
+    raise_bytes(&mut limits, config.storage, others.reserved);
+    Ok(limits)
+}
+
+fn raise_bytes(limits: &mut AccountLimits, storage: StorageType, bytes: i64) {
+    let bytes_max = match storage {
         StorageType::File => &mut limits.max_storage,
         StorageType::Memory => &mut limits.max_memory,
     };
     if *bytes_max > 0 {
-        *bytes_max = bytes_max.saturating_add(others.reserved);
+        *bytes_max = bytes_max.saturating_add(bytes);
     }
-    Ok(limits)
 }

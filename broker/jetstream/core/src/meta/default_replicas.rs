@@ -28,8 +28,21 @@ impl MetaMachine {
             .or_else(|| self.whole_config(account, requested.whole_name()))
     }
 
-    /// The part of [`reserved_on`](Self::reserved_on) for replicas that were not requested: all but the first of
-    /// the streams with the default count.
+    /// The bytes that the account would reserve for replicas that were not requested, if this configuration were stored.
+    #[must_use]
+    pub fn unasked_reservations(&self, account: &AccountName, config: &StreamConfig) -> i64 {
+        let streams = self.streams(account).filter(|stream| stream.has_default_replicas);
+        let unasked = streams.filter(|stream| stream.config.storage == config.storage).map(|stream| {
+            let is_own = stream.config.is_named(config.whole_name());
+            let then = if is_own { config } else { &stream.config };
+            let added =
+                if then.num_replicas == stream.config.num_replicas { then.num_replicas - 1 } else { 0 };
+            then.max_bytes.max(0).saturating_mul(added.into())
+        });
+        unasked.fold(0, i64::saturating_add)
+    }
+
+    /// The part of [`reserved_on`](Self::reserved_on) that is for such replicas: all but the first of their streams.
     #[must_use]
     pub fn unasked_reservations_on(&self, node: NodeId, account: &AccountName, config: &StreamConfig) -> u64 {
         let is_unasked = |stream: &&StreamAssignment| {
