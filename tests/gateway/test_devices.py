@@ -244,7 +244,7 @@ async def test_the_transform_of_a_bus_with_bindings_masks_drops_and_refuses(node
     assert await subjects(node, "BUS_b") == ["in.a", "in.raw", "in.will"]
 
 
-async def test_a_plain_payload_on_which_the_transform_fails_is_stored_nowhere(node):
+async def test_a_refused_message_for_a_transform_leaves_a_record_without_its_payload(node):
     await node.create(BUS, {"subject": "in.{type}", "transform": "del(.data.card)"})
     streams = (await node.nats()).jetstream(timeout=TIMEOUT)
     old, new = Raw.connected(node.mqtt, "old"), Raw.connected(node.mqtt, "new", V5)
@@ -254,5 +254,11 @@ async def test_a_plain_payload_on_which_the_transform_fails_is_stored_nowhere(no
 
     assert codes == [b"\x83", b""]
     assert [message["data"] for message in await node.messages("BUS_b")] == ["{}"]
-    assert "$MQTT_refused" not in [info.config.name for info in await streams.streams_info()]
     assert "transform failed" in node.log.read_text() and "4111111111111111" not in node.log.read_text()
+
+    await limit(node, "BUS_b", max_msg_size=500)
+    for size in (1000, 3 << 20):
+        assert exchange(old, "in/a", json.dumps({"data": "x" * (size - 12)}).encode(), 1) == b""
+    records = await node.messages("$MQTT_refused")
+    assert [int(one["headers"]["Levee-Refused-Size"]) for one in records] == [16, 1000, 3 << 20]
+    assert (await streams.stream_info("$MQTT_refused")).state.bytes < 1500

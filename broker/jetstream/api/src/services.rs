@@ -111,6 +111,10 @@ impl Services for StreamServices {
         self.jetstream.server.directory().confirms(account, subject)
     }
 
+    fn transforms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.jetstream.server.directory().transforms(account, subject)
+    }
+
     fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {
         self.jetstream.server.directory().passive_capturing(account, subject)
     }

@@ -36,6 +36,11 @@ pub trait Services: Any + Send + Sync {
         None
     }
 
+    /// Whether the stream of this subject belongs to a bus with a transform.
+    fn transforms(&self, _account: &AccountName, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// The fenced stream or standby that a publish is meant for.
     fn passive_capturing(&self, _account: &AccountName, _subject: &[u8]) -> Option<String> {
         None
@@ -158,6 +163,12 @@ impl ServiceRegistry {
 
     pub(super) fn confirms(&self, account: &AccountName, subject: &[u8]) -> Option<usize> {
         self.entries().find_map(|entry| entry.services.confirms(account, subject))
+    }
+
+    /// See [`Services::transforms`].
+    #[must_use]
+    pub fn transforms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.entries().any(|entry| entry.services.transforms(account, subject))
     }
 
     pub(super) fn passive_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<String> {

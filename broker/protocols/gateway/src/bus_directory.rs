@@ -41,6 +41,7 @@ fn by_stream(documents: Vec<(AccountName, String, String)>) -> BusesByStream {
         let Ok(bus) = Bus::from_json(&name, &document.spec) else { continue };
         let buses = all.entry(account).or_default().entry(bus.stream.clone()).or_default();
         buses.has_bindings |= bus.spec.bindings;
+        buses.has_transform |= bus.spec.transform.is_some();
     }
     all
 }

@@ -11,7 +11,7 @@ pub(crate) struct Refusal {
     /// The reason code of its PUBACK or PUBREC. MQTT 3.1.1 has none.
     pub(crate) code: u8,
     pub(crate) cause: String,
-    /// A transform should have masked the message, so no copy of it may be kept.
+    /// A transform should have masked the message, so its payload must not be kept.
     pub(crate) is_unmasked: bool,
 }
 

@@ -14,6 +14,8 @@ pub type BusesByStream = HashMap<AccountName, HashMap<String, Buses>>;
 pub struct Buses {
     /// Whether any has `bindings`.
     pub has_bindings: bool,
+    /// Whether any has a `transform`.
+    pub has_transform: bool,
 }
 
 impl Directory {
@@ -32,6 +34,15 @@ impl Directory {
             .get(account)
             .and_then(|all| all.get(stream))
             .is_some_and(|buses| buses.has_bindings)
+    }
+
+    /// Whether a bus with a transform uses the stream or standby of a subject.
+    #[must_use]
+    pub fn transforms(&self, account: &AccountName, subject: &[u8]) -> bool {
+        let group = self.capturing(account, subject).or_else(|| self.standby_capturing(account, subject));
+        let Some(stream) = group.and_then(|group| self.stream_of_buses(group)) else { return false };
+        let streams = self.streams.read();
+        streams.buses.get(account).and_then(|all| all.get(&stream)).is_some_and(|buses| buses.has_transform)
     }
 
     /// The name of a group's stream, without a partition's suffix, if a bus may use it. A stream that a bus has created counts

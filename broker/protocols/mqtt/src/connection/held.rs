@@ -228,9 +228,8 @@ impl Connection {
         };
         let Message { subject, header, payload, .. } = &publish.message;
         let qos = Flags::parse(header).qos;
-        if !refusal.is_unmasked
-            && let Some(original) = self.original(qos, subject, || Bytes::copy_from_slice(payload))
-        {
+        if let Some(mut original) = self.original(qos, subject, || Bytes::copy_from_slice(payload)) {
+            original.is_unmasked = refusal.is_unmasked;
             self.stage_from(first, None, Then::Keep(original, refusal.cause.clone()));
         }
         if qos > 0 {

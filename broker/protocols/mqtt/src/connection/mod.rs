@@ -369,9 +369,7 @@ impl Connection {
                 };
                 self.report(&refusal);
                 self.inbound.refusal = (qos > 0).then_some(refusal.code);
-                return Ok(original
-                    .filter(|_| !refusal.is_unmasked)
-                    .map(|original| (original, refusal.cause)));
+                return Ok(original.map(|original| (original, refusal.cause)));
             }
             Some(Ok(())) | None => {}
         }

@@ -27,6 +27,8 @@ pub(super) struct Original {
     /// Where that begins in the whole payload, and the size of the whole.
     offset: usize,
     size: usize,
+    /// See [`Refusal::is_unmasked`].
+    pub(super) is_unmasked: bool,
 }
 
 /// A packet that is too large to read at once.
@@ -49,14 +51,26 @@ impl Connection {
     ) -> Option<Box<Original>> {
         (qos > 0 && self.version != Version::V5).then(|| {
             let payload = payload();
-            Box::new(Original { subject: subject.to_vec(), offset: 0, size: payload.len(), payload })
+            Box::new(Original {
+                subject: subject.to_vec(),
+                offset: 0,
+                size: payload.len(),
+                payload,
+                is_unmasked: false,
+            })
         })
     }
 
-    /// Stores a refused message, in pieces that a NATS client can read.
+    /// Stores a refused message, in pieces that a NATS client can read. One that a transform should have masked leaves one record
+    /// without its payload.
     pub(super) async fn keep(&mut self, original: &Original, cause: &str) -> Result<(), StoreError> {
+        let is_withheld = original.is_unmasked || self.is_for_transform(&original.subject);
+        if is_withheld && original.offset > 0 {
+            return Ok(());
+        }
         let (id, piece_max) = (self.next_message_id(), self.piece_bytes_max());
-        let (store, payload) = (&self.account.store, &original.payload);
+        let payload = if is_withheld { Bytes::new() } else { original.payload.clone() };
+        let store = &self.account.store;
         let subject = Bytes::from([REFUSED.prefix.as_bytes(), original.subject.as_slice()].concat());
         let client_id = shortened(&self.session.record.client_id);
         store.check_room_for_refused().await?;
@@ -72,6 +86,14 @@ impl Connection {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Whether a bus with a transform captures a subject. A message that is too large is refused without that bus's verdict.
+    fn is_for_transform(&mut self, subject: &[u8]) -> bool {
+        let (streams, store) = (self.client.confirming_streams(subject), &self.account.store);
+        let services = store.router().services();
+        services.transforms(&store.account, subject)
+            || streams.iter().any(|stream| services.transforms(&stream.account, &stream.subject))
     }
 
     fn piece_bytes_max(&self) -> usize {
@@ -108,7 +130,13 @@ impl Connection {
             if piece.len() >= self.piece_bytes_max() || packet.unread == 0 {
                 let (payload, size) = (Bytes::from(std::mem::take(piece)), packet.payload_bytes);
                 let offset = size - packet.unread - payload.len();
-                let original = Box::new(Original { subject: subject.clone(), payload, offset, size });
+                let original = Box::new(Original {
+                    subject: subject.clone(),
+                    payload,
+                    offset,
+                    size,
+                    is_unmasked: false,
+                });
                 self.stage(None, Then::Keep(original, self.over_max_payload(size).cause));
             }
         }
