@@ -14,7 +14,6 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::{Inbound, InboundItem, MessageRef};
 
 use super::queue::Arrived;
-use super::republishing::Sender;
 use super::{Ingest, no_acks};
 use crate::stream::Replica;
 use crate::stream::content::{Candidate, Checked, Rewrite, Rules, Verdict};
@@ -141,15 +140,14 @@ impl Ingest {
         removed: &[(InboundItem, Option<ApiError>)],
     ) {
         let Some(host) = self.host.upgrade().filter(|_| !removed.is_empty()) else { return };
+        let refused =
+            removed.iter().filter_map(|(item, error)| Some((arrived.batch.header(item), error.as_ref()?)));
+        self.note_copies_among(refused);
         let (mut route, mut text, acks) = (host.server.router().batch(), Vec::new(), !no_acks(replica));
         for (item, error) in removed {
             text.clear();
             if let Some(error) = error {
                 replica.note_refused(1, error.reportable());
-                // The source must not confirm a copy that a retry could store.
-                if error.is_transient() && Sender::of(arrived.batch.header(item)) == Sender::Republisher {
-                    self.republishing.note_refusal(error);
-                }
                 PubAck::encode_rejection(&self.stream.name, error, &mut text);
             } else {
                 let (stream, domain) = (self.stream.name.as_str(), self.stream.domain.as_str());

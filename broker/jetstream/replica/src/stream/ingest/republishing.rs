@@ -372,10 +372,17 @@ impl Ingest {
         if !replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_))) {
             return;
         }
+        self.note_copies_among(messages.zip(replies).filter_map(|(message, reply)| {
+            let PublishReply::Rejected(error) = reply else { return None };
+            Some((message.header, error))
+        }));
+    }
+
+    /// Notices the copies among refused messages. Takes the header block and the error of each.
+    pub(super) fn note_copies_among<'a, 'e>(&self, refused: impl Iterator<Item = (&'a [u8], &'e ApiError)>) {
         let (mut refusal, mut dropped) = (None, 0);
-        for (message, reply) in messages.zip(replies) {
-            let PublishReply::Rejected(error) = reply else { continue };
-            if Sender::of(message.header) != Sender::Republisher {
+        for (header, error) in refused {
+            if Sender::of(header) != Sender::Republisher {
                 continue;
             }
             if REFUSALS.contains(&error.err_code) || is_own_limit(error) || error.is_transient() {
