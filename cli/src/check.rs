@@ -8,6 +8,7 @@ mod encryption;
 pub(crate) mod files;
 pub(crate) mod handshake;
 pub(crate) mod network;
+mod sinks;
 mod tiering;
 
 use std::process::ExitCode;
@@ -124,6 +125,7 @@ impl Check {
             findings.push(tiering::check(settings).await);
         }
         findings.extend(config.jetstream.iter().flat_map(encryption::check));
+        findings.extend(sinks::check(&config));
         findings
     }
 }

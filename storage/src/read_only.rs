@@ -32,7 +32,7 @@ const VALUES_DIR: &str = "values";
 /// Messages are read once and in order, so a large cache would only take memory.
 const READ_CACHE_BYTES: usize = 16 << 20;
 
-/// A store that discards every write. No server can start on its directory while it is open.
+/// A store that discards every write. No server can start on its directory while it is [open](Self::open).
 pub struct ReadOnlyStore {
     storage: Arc<Storage>,
     dir: PathBuf,
@@ -84,9 +84,23 @@ impl ReadOnlyStore {
         encryption: Option<&Encryption>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, Error> {
+        Self::read(dir, encryption, Some(progress))
+    }
+
+    /// Like [`Self::open`], for a few rows: it neither checks the table files nor locks the directory. If a server is running
+    /// on it, a read may fail, or miss the latest writes.
+    pub fn peek(dir: &Path, encryption: Option<&Encryption>) -> Result<Self, Error> {
+        Self::read(dir, encryption, None)
+    }
+
+    fn read(
+        dir: &Path,
+        encryption: Option<&Encryption>,
+        progress: Option<&mut dyn FnMut(u64, u64)>,
+    ) -> Result<Self, Error> {
         rocks::check_library(dir)?;
         check_is_store(dir)?;
-        let lock = lock_shared(dir)?;
+        let lock = if progress.is_some() { lock_shared(dir)? } else { None };
         let mut damaged_files = Vec::new();
         match version::check_file(dir) {
             // The database has the version too.

@@ -132,6 +132,10 @@ async def test_a_private_sink_needs_the_line_that_its_refusal_names(start, sink)
     assert f"its sink {by_name} is forbidden" in await until(reason)
     await node.send(event(1))
     assert line in await reason() and not sink.received
+    command = [LEVEE, "check", "-c", node.config]
+    checked = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+    assert f"trigger t of bus orders in account $G may not call its sink {by_name}" in checked.stdout
+    assert line in checked.stdout and checked.returncode == 3
     await node.reload(gateway=line)
     await sink.wait(1)
     assert await node.messages("DEAD_orders") == []

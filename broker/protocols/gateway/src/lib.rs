@@ -73,6 +73,7 @@ pub use self::programs::run_if_worker;
 pub use self::protocol::EventGateway;
 pub use self::read::page::{Entry, Page, Source};
 use self::server::Server;
+pub use self::trigger::stored_sinks::forbidden_sinks;
 
 /// Builds the gateway of a node.
 fn frontend(parts: FrontendParts) -> Option<Box<dyn Frontend>> {

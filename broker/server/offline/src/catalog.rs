@@ -20,7 +20,7 @@ use super::{Error, LACKS_ROWS, Selection, after_checkpoint, reason};
 pub(super) struct Catalog {
     node: Option<NodeId>,
     /// `None` if its checkpoint is unreadable.
-    meta: Option<MetaMachine>,
+    pub(super) meta: Option<MetaMachine>,
     log: Option<LogReport>,
     /// The stream groups that have data in the store.
     held: BTreeSet<GroupId>,

@@ -23,7 +23,9 @@ mod stream;
 
 use std::path::{Path, PathBuf};
 
+use levee_broker_core::meta::Resource;
 use levee_protocol::ids::GroupId;
+pub use levee_storage::is_store;
 use levee_storage::{DamagedFile, Encryption, ReadOnlyStore};
 use levee_tier::Tier;
 
@@ -166,6 +168,17 @@ pub fn run(
         output.finish(&report)?;
     }
     Ok(report)
+}
+
+/// The resources of all accounts, such as triggers, in the store in `dir`. A server may be running on it.
+pub fn resources(dir: &Path, encryption: Option<&Encryption>) -> Result<Vec<Resource>, Error> {
+    let (store, mut problems) = (ReadOnlyStore::peek(dir, encryption)?, Vec::new());
+    let catalog =
+        Catalog::load(&store, LogOptions { checks_all: false, committed_only: false }, &mut problems);
+    if let Some(Problem { reason, .. }) = problems.pop() {
+        return Err(levee_storage::Error::Open { dir: dir.to_path_buf(), reason }.into());
+    }
+    Ok(catalog.meta.iter().flat_map(|meta| meta.resources().cloned()).collect())
 }
 
 fn read_stream(

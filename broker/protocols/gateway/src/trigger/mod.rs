@@ -19,6 +19,7 @@
 //! | [`derivation`] | the ids of the events that an attempt publishes |
 //! | [`attempts`], [`journal`], [`untried`], [`per_event`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
+//! | [`stored_sinks`] | the same check of addresses, for `levee check` |
 //! | [`oauth2`], [`aws`] | access tokens and signatures for those requests |
 //! | [`status`] | what `GET` shows |
 //! | [`problems`] | what the server's list of problems shows |
@@ -46,6 +47,7 @@ pub(crate) mod returns;
 mod scanner;
 mod selection;
 pub(crate) mod status;
+pub(crate) mod stored_sinks;
 mod untried;
 pub(crate) mod webhook;
 

@@ -26,10 +26,11 @@ use crate::values::ValueLog;
 /// Opens the store in `dir` and returns its damaged files, the value log's apart. Groups that may lack rows
 /// because of a table file are marked as lost, but stay readable. With a damaged write-ahead log or MANIFEST,
 /// any group may lack its newest rows. `progress` gets the bytes of table files checked, and their total.
+/// Without it, they are not checked.
 pub(crate) fn open_best_effort(
     dir: &Path,
     options: &Options,
-    progress: &mut dyn FnMut(u64, u64),
+    progress: Option<&mut dyn FnMut(u64, u64)>,
 ) -> Result<(DryRun, Vec<DamagedFile>), Error> {
     let database = directories::current(dir).map_err(io_error)?;
     let scratch = Scratch::create(&std::env::temp_dir()).map_err(io_error)?;
@@ -53,7 +54,10 @@ pub(crate) fn open_best_effort(
     if db.latest_sequence_number() < synced {
         found.push(logs::damaged_log(&database));
     }
-    let damaged = tables::find_damaged(&db, scratch.path(), progress)?;
+    let damaged = match progress {
+        Some(progress) => tables::find_damaged(&db, scratch.path(), progress)?,
+        None => Vec::new(),
+    };
     if !damaged.is_empty() {
         let path = scratch.path().join("salvaged");
         match replacement::build(&db, dir, &damaged, Base::Files, &path, Links::Symbolic, options) {
