@@ -1,6 +1,6 @@
-//! The table of `$JS.API` endpoints: subject, scope and response type.
+//! The table of `$JS.API` endpoints: subject, scope, callers and response type.
 //!
-//! Routing, decoding, limits and metrics are derived from the row. An endpoint that operates the cluster also needs a row in `system.rs`.
+//! Routing, decoding, limits, metrics and who may call an endpoint are derived from the row.
 //!
 //! Some endpoints were released on the subject of another, their *carrier*. They have its row, so they are permitted, routed, retried
 //! and audited like it. Only the [`codec`] knows how a body selects one.
@@ -55,7 +55,7 @@ enum Shape {
 
 macro_rules! endpoints {
     (
-        own: $($(#[$doc:meta])* $name:ident $words:literal $shape:ident $scope:ident $body:ident $kind:literal $tail:literal;)*
+        own: $($(#[$doc:meta])* $name:ident $words:literal $shape:ident $scope:ident $body:ident $caller:ident $kind:literal $tail:literal;)*
         -- carried: $($(#[$carried_doc:meta])* $carried:ident $carrier:ident;)*
     ) => {
         /// One API endpoint.
@@ -86,6 +86,7 @@ macro_rules! endpoints {
                         shape: Shape::$shape,
                         scope: Scope::$scope,
                         body: Body::$body,
+                        caller: Caller::$caller,
                         kind: $kind,
                         tail: $tail,
                     },)*
@@ -101,6 +102,7 @@ struct Row {
     shape: Shape,
     scope: Scope,
     body: Body,
+    caller: Caller,
     kind: &'static str,
     tail: &'static str,
 }
@@ -110,157 +112,157 @@ struct Row {
 endpoints! {
     own:
     /// Request messages from a pull consumer.
-    ConsumerNext "CONSUMER.MSG.NEXT" StreamAndConsumer Consumer Special "" "";
+    ConsumerNext "CONSUMER.MSG.NEXT" StreamAndConsumer Consumer Special Anyone "" "";
     /// Read messages from any replica.
-    DirectGet "DIRECT.GET" StreamThenRest Replica Special "" "";
+    DirectGet "DIRECT.GET" StreamThenRest Replica Special Anyone "" "";
     /// Read one message.
-    MessageGet "STREAM.MSG.GET" Stream Stream Json "stream_msg_get_response" "";
+    MessageGet "STREAM.MSG.GET" Stream Stream Json Anyone "stream_msg_get_response" "";
     /// Delete one message.
-    MessageDelete "STREAM.MSG.DELETE" Stream Stream Json "stream_msg_delete_response" "";
+    MessageDelete "STREAM.MSG.DELETE" Stream Stream Json Anyone "stream_msg_delete_response" "";
     /// Describe a consumer.
-    ConsumerInfo "CONSUMER.INFO" StreamAndConsumer Consumer Empty "consumer_info_response" "";
+    ConsumerInfo "CONSUMER.INFO" StreamAndConsumer Consumer Empty Anyone "consumer_info_response" "";
     /// Create or update a consumer.
-    ConsumerCreate "CONSUMER.CREATE" StreamThenConsumerAndRest Stream Json "consumer_create_response" "";
+    ConsumerCreate "CONSUMER.CREATE" StreamThenConsumerAndRest Stream Json Anyone "consumer_create_response" "";
     /// Create or update a durable consumer, the old way.
-    ConsumerDurableCreate "CONSUMER.DURABLE.CREATE" StreamAndConsumer Stream Json "consumer_create_response" "";
+    ConsumerDurableCreate "CONSUMER.DURABLE.CREATE" StreamAndConsumer Stream Json Anyone "consumer_create_response" "";
     /// Delete a consumer.
-    ConsumerDelete "CONSUMER.DELETE" StreamAndConsumer Consumer Empty "consumer_delete_response" "";
+    ConsumerDelete "CONSUMER.DELETE" StreamAndConsumer Consumer Empty Anyone "consumer_delete_response" "";
     /// Names of consumers.
-    ConsumerNames "CONSUMER.NAMES" Stream Stream Json "consumer_names_response" "\"total\":0,\"offset\":0,\"limit\":0,\"consumers\":[]";
+    ConsumerNames "CONSUMER.NAMES" Stream Stream Json Anyone "consumer_names_response" "\"total\":0,\"offset\":0,\"limit\":0,\"consumers\":[]";
     /// Descriptions of consumers.
-    ConsumerList "CONSUMER.LIST" Stream Stream Json "consumer_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"consumers\":[]";
+    ConsumerList "CONSUMER.LIST" Stream Stream Json Anyone "consumer_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"consumers\":[]";
     /// Deliver nothing until a time.
-    ConsumerPause "CONSUMER.PAUSE" StreamAndConsumer Consumer Json "consumer_pause_response" "\"paused\":false,\"pause_until\":\"0001-01-01T00:00:00Z\"";
+    ConsumerPause "CONSUMER.PAUSE" StreamAndConsumer Consumer Json Anyone "consumer_pause_response" "\"paused\":false,\"pause_until\":\"0001-01-01T00:00:00Z\"";
     /// Reset a consumer's delivery state.
-    ConsumerReset "CONSUMER.RESET" StreamAndConsumer Consumer Special "consumer_reset_response" "\"reset_seq\":0";
+    ConsumerReset "CONSUMER.RESET" StreamAndConsumer Consumer Special Anyone "consumer_reset_response" "\"reset_seq\":0";
     /// Release the pinned client of a group.
-    ConsumerUnpin "CONSUMER.UNPIN" StreamAndConsumer Consumer Special "consumer_unpin_response" "";
+    ConsumerUnpin "CONSUMER.UNPIN" StreamAndConsumer Consumer Special Anyone "consumer_unpin_response" "";
     /// Transfer a consumer's leadership.
-    ConsumerStepDown "CONSUMER.LEADER.STEPDOWN" StreamAndConsumer Consumer Json "consumer_leader_stepdown_response" "";
+    ConsumerStepDown "CONSUMER.LEADER.STEPDOWN" StreamAndConsumer Consumer Json Anyone "consumer_leader_stepdown_response" "";
     /// Remove a peer from a consumer.
-    ConsumerPeerRemove "CONSUMER.PEER.REMOVE" StreamAndConsumer Consumer Json "consumer_remove_peer_response" "";
+    ConsumerPeerRemove "CONSUMER.PEER.REMOVE" StreamAndConsumer Consumer Json Anyone "consumer_remove_peer_response" "";
     /// Move a consumer off a peer.
-    ConsumerPeerEvacuate "CONSUMER.PEER.EVACUATE" StreamAndConsumer Consumer Json "consumer_evacuate_peer_response" "";
+    ConsumerPeerEvacuate "CONSUMER.PEER.EVACUATE" StreamAndConsumer Consumer Json Anyone "consumer_evacuate_peer_response" "";
     /// Describe a stream.
-    StreamInfo "STREAM.INFO" Stream Stream Json "stream_info_response" "\"total\":0,\"offset\":0,\"limit\":0";
+    StreamInfo "STREAM.INFO" Stream Stream Json Anyone "stream_info_response" "\"total\":0,\"offset\":0,\"limit\":0";
     /// Create a stream.
-    StreamCreate "STREAM.CREATE" Stream Meta Json "stream_create_response" "";
+    StreamCreate "STREAM.CREATE" Stream Meta Json Anyone "stream_create_response" "";
     /// Change a stream.
-    StreamUpdate "STREAM.UPDATE" Stream Meta Json "stream_update_response" "";
+    StreamUpdate "STREAM.UPDATE" Stream Meta Json Anyone "stream_update_response" "";
     /// Delete a stream.
-    StreamDelete "STREAM.DELETE" Stream Meta Empty "stream_delete_response" "";
+    StreamDelete "STREAM.DELETE" Stream Meta Empty Anyone "stream_delete_response" "";
     /// Remove messages.
-    StreamPurge "STREAM.PURGE" Stream Stream Json "stream_purge_response" "\"purged\":0";
+    StreamPurge "STREAM.PURGE" Stream Stream Json Anyone "stream_purge_response" "\"purged\":0";
     /// Names of streams.
-    StreamNames "STREAM.NAMES" Nothing Meta Json "stream_names_response" "\"total\":0,\"offset\":0,\"limit\":0,\"streams\":null";
+    StreamNames "STREAM.NAMES" Nothing Meta Json Anyone "stream_names_response" "\"total\":0,\"offset\":0,\"limit\":0,\"streams\":null";
     /// Descriptions of streams.
-    StreamList "STREAM.LIST" Nothing Meta Json "stream_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"streams\":[]";
+    StreamList "STREAM.LIST" Nothing Meta Json Anyone "stream_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"streams\":[]";
     /// Back a stream up.
-    StreamSnapshot "STREAM.SNAPSHOT" Stream Stream Json "stream_snapshot_response" "";
+    StreamSnapshot "STREAM.SNAPSHOT" Stream Stream Json Anyone "stream_snapshot_response" "";
     /// Restore a stream.
-    StreamRestore "STREAM.RESTORE" Stream Meta Json "stream_restore_response" "\"deliver_subject\":\"\"";
+    StreamRestore "STREAM.RESTORE" Stream Meta Json Anyone "stream_restore_response" "\"deliver_subject\":\"\"";
     /// Transfer a stream's leadership.
-    StreamStepDown "STREAM.LEADER.STEPDOWN" Stream Stream Json "stream_leader_stepdown_response" "";
+    StreamStepDown "STREAM.LEADER.STEPDOWN" Stream Stream Json Anyone "stream_leader_stepdown_response" "";
     /// Remove a peer from a stream.
-    StreamPeerRemove "STREAM.PEER.REMOVE" Stream Meta Json "stream_remove_peer_response" "";
+    StreamPeerRemove "STREAM.PEER.REMOVE" Stream Meta Json Anyone "stream_remove_peer_response" "";
     /// Move a stream off a peer.
-    StreamPeerEvacuate "STREAM.PEER.EVACUATE" Stream Meta Json "stream_evacuate_peer_response" "";
+    StreamPeerEvacuate "STREAM.PEER.EVACUATE" Stream Meta Json Anyone "stream_evacuate_peer_response" "";
     /// Stop moving a stream.
-    StreamCancelMove "STREAM.CANCEL_MOVE" Stream Meta Json "stream_cancel_move_response" "";
+    StreamCancelMove "STREAM.CANCEL_MOVE" Stream Meta Json Anyone "stream_cancel_move_response" "";
     /// Usage and limits of the account.
-    AccountInfo "INFO" Nothing Meta Special "account_info_response" "";
+    AccountInfo "INFO" Nothing Meta Special Anyone "account_info_response" "";
     /// Transfer the meta group's leadership.
-    MetaStepDown "META.LEADER.STEPDOWN" Nothing Meta Json "meta_leader_stepdown_response" "";
+    MetaStepDown "META.LEADER.STEPDOWN" Nothing Meta Json System "meta_leader_stepdown_response" "";
     /// Continue without the nodes that are lost for good.
-    MetaRescue "META.RESCUE" Nothing Local Json "meta_rescue_response" "\"server\":\"\",\"server_id\":\"\"";
+    MetaRescue "META.RESCUE" Nothing Local Json System "meta_rescue_response" "\"server\":\"\",\"server_id\":\"\"";
     /// Permanently remove a node.
-    ServerRemove "SERVER.REMOVE" Nothing Meta Json "meta_server_remove_response" "";
+    ServerRemove "SERVER.REMOVE" Nothing Meta Json System "meta_server_remove_response" "";
     /// Move everything off a node.
-    ServerEvacuate "SERVER.EVACUATE" Nothing Meta Json "meta_server_evacuate_response" "";
+    ServerEvacuate "SERVER.EVACUATE" Nothing Meta Json System "meta_server_evacuate_response" "";
     /// Delete everything an account has.
-    AccountPurge "ACCOUNT.PURGE" Account Meta Json "account_purge_response" "";
+    AccountPurge "ACCOUNT.PURGE" Account Meta Json System "account_purge_response" "";
     /// Move a stream of an account.
-    AccountStreamMove "ACCOUNT.STREAM.MOVE" AccountAndStream Meta Json "stream_update_response" "";
+    AccountStreamMove "ACCOUNT.STREAM.MOVE" AccountAndStream Meta Json Owner "stream_update_response" "";
     /// Stop moving a stream of an account.
-    AccountStreamCancelMove "ACCOUNT.STREAM.CANCEL_MOVE" AccountAndStream Meta Json "stream_cancel_move_response" "";
+    AccountStreamCancelMove "ACCOUNT.STREAM.CANCEL_MOVE" AccountAndStream Meta Json Owner "stream_cancel_move_response" "";
     /// Versions and feature level. Local, because the meta leader may run a release without this endpoint.
-    UpgradeStatus "LEVEE.UPGRADE.STATUS" Nothing Local Empty "levee_upgrade_status_response" "";
+    UpgradeStatus "LEVEE.UPGRADE.STATUS" Nothing Local Empty System "levee_upgrade_status_response" "";
     /// Raise the feature level to the newest.
-    UpgradeFinalize "LEVEE.UPGRADE.FINALIZE" Nothing Meta Empty "levee_upgrade_finalize_response" "";
+    UpgradeFinalize "LEVEE.UPGRADE.FINALIZE" Nothing Meta Empty System "levee_upgrade_finalize_response" "";
     /// Plan replica moves that even out the servers.
-    RebalancePlan "LEVEE.REBALANCE.PLAN" Nothing Meta Empty "levee_rebalance_plan_response" "";
+    RebalancePlan "LEVEE.REBALANCE.PLAN" Nothing Meta Empty System "levee_rebalance_plan_response" "";
     /// Start one such move.
-    RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json "levee_rebalance_move_response" "";
+    RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json System "levee_rebalance_move_response" "";
     /// List the streams that are moving.
-    RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty "levee_rebalance_status_response" "";
+    RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
     /// The largest lanes of a consumer, and why it waits.
-    ConsumerLanes "LEVEE.LANES" StreamAndConsumer Consumer Empty "levee_lanes_response" "";
+    ConsumerLanes "LEVEE.LANES" StreamAndConsumer Consumer Empty Anyone "levee_lanes_response" "";
     /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
-    SkipLost "LEVEE.SKIP" Stream Meta Json "levee_skip_response" "";
+    SkipLost "LEVEE.SKIP" Stream Meta Json Anyone "levee_skip_response" "";
     /// What a recovery from a lost quorum would do. Local, because there may be no meta leader.
-    RecoverPlan "LEVEE.RECOVER.PLAN" Nothing Local Empty "levee_recover_plan_response" "";
+    RecoverPlan "LEVEE.RECOVER.PLAN" Nothing Local Empty System "levee_recover_plan_response" "";
     /// Start that recovery.
-    RecoverStart "LEVEE.RECOVER.START" Nothing Local Json "levee_recover_status_response" "";
+    RecoverStart "LEVEE.RECOVER.START" Nothing Local Json System "levee_recover_status_response" "";
     /// Its progress.
-    RecoverStatus "LEVEE.RECOVER.STATUS" Nothing Local Empty "levee_recover_status_response" "";
+    RecoverStatus "LEVEE.RECOVER.STATUS" Nothing Local Empty System "levee_recover_status_response" "";
     /// Start a scrub on the servers. Local, so that it works without a meta leader.
-    ScrubStart "LEVEE.SCRUB.START" Nothing Local Json "levee_scrub_response" "";
+    ScrubStart "LEVEE.SCRUB.START" Nothing Local Json System "levee_scrub_response" "";
     /// Stop the running scrubs.
-    ScrubStop "LEVEE.SCRUB.STOP" Nothing Local Empty "levee_scrub_response" "";
+    ScrubStop "LEVEE.SCRUB.STOP" Nothing Local Empty System "levee_scrub_response" "";
     /// The servers' scrubs and the corruption that they know of.
-    ScrubStatus "LEVEE.SCRUB.STATUS" Nothing Local Empty "levee_scrub_response" "";
+    ScrubStatus "LEVEE.SCRUB.STATUS" Nothing Local Empty System "levee_scrub_response" "";
     /// The servers' access to the object store, and whether this cluster owns its objects.
-    TierStatus "LEVEE.TIER.STATUS" Nothing Local Empty "levee_tier_status_response" "";
+    TierStatus "LEVEE.TIER.STATUS" Nothing Local Empty System "levee_tier_status_response" "";
     /// Make this cluster the owner of its objects, after a recovery or a copy.
-    TierAdopt "LEVEE.TIER.ADOPT" Nothing Local Json "levee_tier_status_response" "";
+    TierAdopt "LEVEE.TIER.ADOPT" Nothing Local Json System "levee_tier_status_response" "";
     /// Links, and the replication state of the account's streams.
-    SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json "levee_site_status_response" "";
+    SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.
-    SiteProtect "LEVEE.SITE.PROTECT" Nothing Meta Json "levee_site_protect_response" "";
+    SiteProtect "LEVEE.SITE.PROTECT" Nothing Meta Json Anyone "levee_site_protect_response" "";
     /// Whether promotions and rejoins would work. Local, because the meta leader may run a release without this endpoint.
-    SiteCheck "LEVEE.SITE.CHECK" Nothing Local Json "levee_site_check_response" "";
+    SiteCheck "LEVEE.SITE.CHECK" Nothing Local Json Anyone "levee_site_check_response" "";
     /// The accounts, and the sites that each is linked with.
-    SiteAccounts "LEVEE.SITE.ACCOUNTS" Nothing Local Json "levee_site_accounts_response" "";
+    SiteAccounts "LEVEE.SITE.ACCOUNTS" Nothing Local Json System "levee_site_accounts_response" "";
     /// Make a request of a site command in another account.
-    SiteAccount "LEVEE.SITE.ACCOUNT" Account Local Special "levee_site_account_response" "";
+    SiteAccount "LEVEE.SITE.ACCOUNT" Account Local Special System "levee_site_account_response" "";
     /// Copy the event gateway's resources of standbys, and report their state.
-    SiteResources "LEVEE.SITE.RESOURCES" Nothing Meta Json "levee_site_resources_response" "";
+    SiteResources "LEVEE.SITE.RESOURCES" Nothing Meta Json Anyone "levee_site_resources_response" "";
     /// Delete unused MQTT streams that keep those of another site from getting standbys.
-    SiteMqtt "LEVEE.SITE.MQTT" Nothing Meta Json "levee_site_mqtt_response" "";
+    SiteMqtt "LEVEE.SITE.MQTT" Nothing Meta Json Anyone "levee_site_mqtt_response" "";
     /// The replication state of one stream.
-    SiteInfo "LEVEE.SITE.INFO" Stream Stream Json "levee_site_info_response" "";
+    SiteInfo "LEVEE.SITE.INFO" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Stop writes at an origin.
-    SiteFence "LEVEE.SITE.FENCE" Stream Stream Json "levee_site_info_response" "";
+    SiteFence "LEVEE.SITE.FENCE" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Let a fenced origin accept writes again.
-    SiteReclaim "LEVEE.SITE.RECLAIM" Stream Stream Json "levee_site_info_response" "";
+    SiteReclaim "LEVEE.SITE.RECLAIM" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Tell a standby which server leads its origin.
-    SiteLeader "LEVEE.SITE.LEADER" Stream Stream Json "levee_site_info_response" "";
+    SiteLeader "LEVEE.SITE.LEADER" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Make a standby the origin.
-    SitePromote "LEVEE.SITE.PROMOTE" Stream Meta Json "levee_site_promote_response" "";
+    SitePromote "LEVEE.SITE.PROMOTE" Stream Meta Json Anyone "levee_site_promote_response" "";
     /// Make a former origin a standby.
-    SiteRejoin "LEVEE.SITE.REJOIN" Stream Meta Json "levee_site_rejoin_response" "";
+    SiteRejoin "LEVEE.SITE.REJOIN" Stream Meta Json Anyone "levee_site_rejoin_response" "";
     /// Turn zero-loss mode on again after a rejoin.
-    SiteSync "LEVEE.SITE.SYNC" Stream Meta Json "levee_site_sync_response" "";
+    SiteSync "LEVEE.SITE.SYNC" Stream Meta Json Anyone "levee_site_sync_response" "";
     /// Align a standby's configuration with its origin's.
-    SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Json "levee_site_refresh_response" "";
+    SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Json Anyone "levee_site_refresh_response" "";
     /// Fill the target of a migration.
-    SiteImport "LEVEE.SITE.IMPORT" Stream Stream Special "levee_site_import_response" "";
+    SiteImport "LEVEE.SITE.IMPORT" Stream Stream Special Anyone "levee_site_import_response" "";
     /// The streams of the account, for a backup.
-    BackupContents "LEVEE.BACKUP.CONTENTS" Nothing Meta Empty "levee_backup_contents_response" "";
+    BackupContents "LEVEE.BACKUP.CONTENTS" Nothing Meta Empty Anyone "levee_backup_contents_response" "";
     /// Read a page of a stream as of one commit.
-    BackupRead "LEVEE.BACKUP.READ" Stream Stream Special "levee_backup_read_response" "";
+    BackupRead "LEVEE.BACKUP.READ" Stream Stream Special Anyone "levee_backup_read_response" "";
     /// Replace a stream with the one that a restore has staged for it.
-    BackupReplace "LEVEE.BACKUP.REPLACE" Stream Meta Json "levee_backup_replace_response" "";
+    BackupReplace "LEVEE.BACKUP.REPLACE" Stream Meta Json Anyone "levee_backup_replace_response" "";
     /// The accounts that have something to back up.
-    BackupAccounts "LEVEE.BACKUP.ACCOUNTS" Nothing Meta Empty "levee_backup_accounts_response" "";
+    BackupAccounts "LEVEE.BACKUP.ACCOUNTS" Nothing Meta Empty System "levee_backup_accounts_response" "";
     /// Make a request of a backup or restore in another account.
-    BackupAccount "LEVEE.BACKUP.ACCOUNT" AccountThenRest Local Special "levee_backup_account_response" "";
+    BackupAccount "LEVEE.BACKUP.ACCOUNT" AccountThenRest Local Special System "levee_backup_account_response" "";
     /// Read an account's gateway resources with their secrets.
-    BackupResources "LEVEE.BACKUP.RESOURCES" Account Meta Json "levee_backup_resources_response" "";
+    BackupResources "LEVEE.BACKUP.RESOURCES" Account Meta Json System "levee_backup_resources_response" "";
     /// Restore one of them.
-    BackupPut "LEVEE.BACKUP.PUT" Account Meta Json "levee_backup_put_response" "";
+    BackupPut "LEVEE.BACKUP.PUT" Account Meta Json System "levee_backup_put_response" "";
     /// Record that a backup begins or is complete.
-    BackupReport "LEVEE.BACKUP.REPORT" Nothing Meta Json "levee_backup_report_response" "";
+    BackupReport "LEVEE.BACKUP.REPORT" Nothing Meta Json System "levee_backup_report_response" "";
 
     -- carried:
     /// Whether creates and updates would be accepted.
@@ -339,6 +341,12 @@ impl Endpoint {
     #[must_use]
     pub const fn body(self) -> Body {
         self.row().body
+    }
+
+    /// The clients that may use it.
+    #[must_use]
+    pub const fn caller(self) -> Caller {
+        self.row().caller
     }
 
     /// Whether it requires a cluster; a standalone server rejects it with 10010.

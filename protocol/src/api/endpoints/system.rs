@@ -1,7 +1,5 @@
-//! The table of the system account's requests. A test keeps the manual's table equal to it.
+//! Who may make a request. A test keeps the manual's table equal to the endpoints' rows and the subjects here.
 
-use self::Address::{Api, Subjects};
-use super::Endpoint;
 use crate::subject::matches;
 
 /// The clients that may make a request. *Operators* are the users of the system account or, on a server without accounts, its
@@ -18,71 +16,25 @@ pub enum Caller {
     SystemOnly,
 }
 
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Address {
-    /// With any prefix of the API, and with the endpoints that it carries.
-    Api(Endpoint),
-    Subjects(&'static str),
-}
-
 /// The first row that matches applies.
-const REQUESTS: &[(Address, Caller)] = &[
-    (Api(Endpoint::MetaStepDown), Caller::System),
-    (Api(Endpoint::MetaRescue), Caller::System),
-    (Api(Endpoint::ServerRemove), Caller::System),
-    (Api(Endpoint::ServerEvacuate), Caller::System),
-    (Api(Endpoint::AccountPurge), Caller::System),
-    (Api(Endpoint::AccountStreamMove), Caller::Owner),
-    (Api(Endpoint::AccountStreamCancelMove), Caller::Owner),
-    (Api(Endpoint::UpgradeStatus), Caller::System),
-    (Api(Endpoint::UpgradeFinalize), Caller::System),
-    (Api(Endpoint::RebalancePlan), Caller::System),
-    (Api(Endpoint::RebalanceMove), Caller::System),
-    (Api(Endpoint::RebalanceStatus), Caller::System),
-    (Api(Endpoint::RecoverPlan), Caller::System),
-    (Api(Endpoint::RecoverStart), Caller::System),
-    (Api(Endpoint::RecoverStatus), Caller::System),
-    (Api(Endpoint::ScrubStart), Caller::System),
-    (Api(Endpoint::ScrubStop), Caller::System),
-    (Api(Endpoint::ScrubStatus), Caller::System),
-    (Api(Endpoint::TierStatus), Caller::System),
-    (Api(Endpoint::TierAdopt), Caller::System),
-    (Api(Endpoint::SiteAccounts), Caller::System),
-    (Api(Endpoint::SiteAccount), Caller::System),
-    (Api(Endpoint::BackupAccounts), Caller::System),
-    (Api(Endpoint::BackupAccount), Caller::System),
-    (Api(Endpoint::BackupResources), Caller::System),
-    (Api(Endpoint::BackupPut), Caller::System),
-    (Api(Endpoint::BackupReport), Caller::System),
-    (Subjects("$SYS.REQ.SERVER.*.KICK"), Caller::SystemOnly),
-    (Subjects("$SYS.REQ.SERVER.*.LDM"), Caller::SystemOnly),
-    (Subjects("$SYS.REQ.SERVER.*.RELOAD"), Caller::SystemOnly),
+const REQUESTS: &[(&str, Caller)] = &[
+    ("$SYS.REQ.SERVER.*.KICK", Caller::SystemOnly),
+    ("$SYS.REQ.SERVER.*.LDM", Caller::SystemOnly),
+    ("$SYS.REQ.SERVER.*.RELOAD", Caller::SystemOnly),
     // The resolver serves these, and only in that account.
-    (Subjects("$SYS.REQ.CLAIMS.>"), Caller::SystemOnly),
-    (Subjects("$SYS.REQ.ACCOUNT.*.CLAIMS.>"), Caller::SystemOnly),
+    ("$SYS.REQ.CLAIMS.>", Caller::SystemOnly),
+    ("$SYS.REQ.ACCOUNT.*.CLAIMS.>", Caller::SystemOnly),
     // Three of these reports also answer other clients, but only about their own account.
-    (Subjects("$SYS.REQ.SERVER.>"), Caller::System),
-    (Subjects("$SYS.REQ.ACCOUNT.>"), Caller::System),
+    ("$SYS.REQ.SERVER.>", Caller::System),
+    ("$SYS.REQ.ACCOUNT.>", Caller::System),
 ];
 
 impl Caller {
     /// The clients that may make a request below `$SYS.REQ`.
     #[must_use]
     pub fn of_system_subject(subject: &[u8]) -> Self {
-        Self::find(|address| matches!(address, Subjects(filter) if matches(filter.as_bytes(), subject)))
-    }
-
-    fn find(is_it: impl Fn(Address) -> bool) -> Self {
-        REQUESTS.iter().find(|(address, _)| is_it(*address)).map_or(Self::Anyone, |(_, caller)| *caller)
-    }
-}
-
-impl Endpoint {
-    /// The clients that may use it.
-    #[must_use]
-    pub fn caller(self) -> Caller {
-        let own = Api(self.carrier());
-        Caller::find(|address| address == own)
+        let row = REQUESTS.iter().find(|(filter, _)| matches(filter.as_bytes(), subject));
+        row.map_or(Self::SystemOnly, |(_, caller)| *caller)
     }
 }
 
@@ -91,13 +43,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::api::endpoints::Shape;
+    use crate::api::endpoints::{Endpoint, Shape};
 
-    fn filter(address: Address) -> String {
-        let endpoint = match address {
-            Api(endpoint) => endpoint,
-            Subjects(filter) => return filter.to_owned(),
-        };
+    fn filter(endpoint: Endpoint) -> String {
         let arguments: &[&str] = match endpoint.row().shape {
             Shape::Nothing => &[],
             Shape::Stream | Shape::Account => &["*"],
@@ -125,7 +73,9 @@ mod tests {
             Caller::System => "operators",
             Caller::SystemOnly => "the system account",
         };
-        let known = REQUESTS.iter().map(|(address, caller)| (filter(*address), name(*caller)));
+        let endpoints = Endpoint::ALL.iter().filter(|endpoint| endpoint.caller() != Caller::Anyone);
+        let endpoints = endpoints.map(|endpoint| (filter(*endpoint), name(endpoint.caller())));
+        let known = endpoints.chain(REQUESTS.iter().map(|(filter, caller)| ((*filter).to_owned(), name(*caller))));
         assert_eq!(listed.collect::<BTreeSet<_>>(), known.collect::<BTreeSet<_>>());
     }
 }
