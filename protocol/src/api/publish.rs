@@ -104,6 +104,12 @@ impl<'a> Rollup<'a> {
         if rolls_up { Filter::parse(subject).ok() } else { None }
     }
 
+    /// The error for a [wildcard](Self::wildcard) that reaches beyond what its publisher may write.
+    #[must_use]
+    pub fn too_wide() -> ApiError {
+        ApiError::rollup_failed("rollup matches subjects that the user may not publish on")
+    }
+
     /// The error for an unknown value.
     #[must_use]
     pub fn refused(value: &str) -> ApiError {

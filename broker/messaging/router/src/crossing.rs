@@ -37,6 +37,7 @@ use std::sync::Arc;
 use levee_auth::permissions::{PermissionChecker, Verdict};
 use levee_protocol::api::dead_letter_request;
 use levee_protocol::permission::change_of_whole;
+use levee_protocol::subject::has_wildcard;
 use levee_runtime::rng::Rng;
 
 use self::replies::{PendingReply, ReplyTable};
@@ -145,6 +146,7 @@ impl<'a> RouteBuilder<'a> {
         {
             self.map(route, &rules.table, subject, mapping, entry, guard);
             route.checks_dead_letters = is_declaration;
+            route.refuses_rollups = route.crossings.iter().any(|mapped| mapped.route.refuses_rollups);
             return;
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
@@ -163,6 +165,8 @@ impl<'a> RouteBuilder<'a> {
         // Behind an import, the dead-letter subject has another name.
         route.checks_dead_letters =
             is_declaration && route.crossings.iter().all(|next| matches!(next.kind, CrossingKind::Stream));
+        route.refuses_rollups =
+            guard.is_some_and(|guard| has_wildcard(subject) && !guard.permissions().may_publish_all(subject));
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)

@@ -7,7 +7,8 @@ mod leaf;
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
-use levee_protocol::api::dead_letter_request;
+use levee_protocol::api::{PubAck, Rollup, dead_letter_request};
+use levee_protocol::ids::AccountName;
 
 pub use self::confirmed::ConfirmingStream;
 use crate::route::{Route, RouteCache, RouteScope, settle};
@@ -177,6 +178,9 @@ impl Publisher {
     ) -> Published {
         let Some(account) = &self.account else { return Published::default() };
         let route = self.routes.route(at);
+        if route.refuses_rollups && refuse_rollup(&self.router, &account.name, staged.message) {
+            return Published::default();
+        }
         if let Some(misdirection) = &mut route.misdirection {
             misdirection.note(&self.router, &account.name, self.subscriber.cid);
         }
@@ -249,6 +253,18 @@ impl Publisher {
     pub fn take_looked_up(&mut self) -> usize {
         self.routes.take_looked_up()
     }
+}
+
+/// Answers a rollup with an error, and returns whether the message is one. A stream behind a link does not know the user.
+#[cold]
+fn refuse_rollup(router: &Arc<Router>, account: &AccountName, message: MessageRef<'_>) -> bool {
+    let is_rollup = Rollup::wildcard(message.subject, message.header).is_some();
+    if is_rollup && !message.reply.is_empty() {
+        let mut text = Vec::new();
+        PubAck::encode_rejection("", &Rollup::too_wide(), &mut text);
+        router.batch().answer(account, message.reply, &text);
+    }
+    is_rollup
 }
 
 /// The headers for a request whose dead-letter subject the user may not write. A server behind a link does not know the user.

@@ -53,8 +53,8 @@ impl Forwarder {
         }
     }
 
-    /// Answers and removes the rollups whose wildcards match subjects on which their user may not publish, or which its
-    /// import does not cover. The route has checked only the literal subject.
+    /// Answers and removes the rollups whose wildcards reach beyond an import, or beyond the permissions of a leaf link. A
+    /// client's own server has only compared them with the user's permissions.
     pub(super) fn refuse_wide_rollups(&self, group: GroupId, from: &ClientInfo, batch: &mut Inbound) {
         if !from.has_limited_subjects() {
             return;
@@ -66,7 +66,7 @@ impl Forwarder {
         };
         let items: Vec<_> = items.extract_if(.., is_wide).collect();
         if !items.is_empty() {
-            let error = ApiError::rollup_failed("rollup matches subjects that the user may not publish on");
+            let error = Rollup::too_wide();
             self.answer_error(&from.account, group, &Inbound { chunk: chunk.clone(), items }, &error);
         }
     }
