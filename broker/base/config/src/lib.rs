@@ -33,7 +33,7 @@ pub mod memory;
 mod open_ports;
 pub mod operator;
 pub mod options;
-mod permission_functions;
+mod permission_subjects;
 pub mod permissions;
 mod plain_passwords;
 mod reload;

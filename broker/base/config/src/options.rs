@@ -502,7 +502,7 @@ fn authorization(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
                 return Ok(());
             }
             "default_permissions" | "default_permission" | "permissions" => {
-                default_permissions = Some((entry.at.clone(), permissions::read(&mut draft.config, entry)?));
+                default_permissions = Some(permissions::read(&mut draft.config, entry)?);
                 return Ok(());
             }
             "user" | "username" => credential(entry).map(|text| user = Some(text)),
@@ -533,13 +533,13 @@ fn authorization(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     };
     match (&mut draft.config.authorization, default_permissions) {
         (Authorization::Users(users), default) => {
-            permissions::apply_default(users, default.as_ref().map(|(_, grant)| grant));
+            permissions::apply_default(users, default.as_ref());
         }
-        (Authorization::Open | Authorization::User(_) | Authorization::Token(_), Some((at, _))) => {
-            draft.config.notes.push(format!(
-                "{at}: authorization.default_permissions changes nothing here: it is for those in `users`, and a \
-                 single user or token may do everything"
-            ));
+        (Authorization::Open | Authorization::User(_) | Authorization::Token(_), Some(_)) => {
+            return refuse(
+                "the permissions in `authorization` would have no effect, because they are only for the entries of its `users`: \
+                 list the user there, or remove them",
+            );
         }
         (Authorization::Open | Authorization::User(_) | Authorization::Token(_), None) => {}
     }

@@ -870,17 +870,6 @@ fn permissions_are_written_in_many_ways() {
 }
 
 #[test]
-fn default_permissions_are_for_users_of_a_list() {
-    for text in ["user: u, password: p", "token: t", ""] {
-        let config =
-            load(&format!("authorization {{ {text}\ndefault_permissions {{ pub: a }} }}"), &[]).unwrap();
-
-        assert!(config.logins().all(|(login, _)| login.permissions.is_none()));
-        assert!(config.notes[0].starts_with("c.conf:2:1: authorization.default_permissions changes nothing"));
-    }
-}
-
-#[test]
 fn invalid_permissions_are_rejected_with_their_position() {
     let refuses_at = |permissions: &str, expected: &str| {
         refuses(&format!("authorization {{ users: [{{ user: a\npermissions: {permissions} }}] }}"), expected);
