@@ -13,11 +13,14 @@ use crate::leader_transfer::Publishers;
 
 /// The node without JetStream.
 const PLAIN: usize = 3;
+const USERS: &str = r#"no_auth_user: ops
+authorization { users [{ user: ops, password: p }, { user: app, password: p, permissions { publish { deny: "$JS.API.STREAM.DELETE.>" } } }] }"#;
 
 /// Three nodes with JetStream and stream S, and one without.
 async fn mixed_cluster() -> Result<Cluster> {
-    let mut cluster = Cluster::with(Setup { nodes: 4, started: 0, ..Setup::default() }).await?;
-    cluster.reword(PLAIN, &[("jetstream {", "jetstream {\n  enabled: false")])?;
+    let (extra, jetstream) = (USERS.to_owned(), "domain: hub".to_owned());
+    let mut cluster = Cluster::with(Setup { nodes: 4, started: 0, extra, jetstream, ..Setup::default() }).await?;
+    cluster.reword(PLAIN, &[("domain: hub", "enabled: false")])?;
     for node in 0..4 {
         cluster.start(node)?;
     }
@@ -64,6 +67,14 @@ async fn a_node_without_jetstream_passes_on_requests_publishes_pulls_acks_and_ge
         let answer = client.request(subject, "".into()).await.map_err(|error| error.kind());
         ensure!(matches!(answer, Err(RequestErrorKind::NoResponders)), "{subject}: {answer:?}");
     }
+
+    // The domain is no way around a deny list, and the other nodes learn whether a user is an operator.
+    let mut app = Raw::connect(cluster.node(PLAIN).address()).await?;
+    app.hello(&json!({ "user": "app", "pass": "p" })).await?;
+    ensure!(app.request_json("$JS.hub.API.ACCOUNT.PURGE.$G", "").await?["error"]["err_code"] == 60003);
+    api_ok(&client, "LEVEE.UPGRADE.STATUS", &Value::Null).await?;
+    let refusal = format!("{:?}", app.request("$JS.hub.API.STREAM.DELETE.S", "", "").await);
+    ensure!(refusal.contains("Permissions Violation"), "{refusal}");
     Ok(())
 }
 

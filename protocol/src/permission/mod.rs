@@ -142,10 +142,13 @@ impl Permissions {
     /// Whether a message may be published on `subject`, which is taken literally.
     #[must_use]
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        let matches = |rules: &Trie<()>| {
-            !rules.is_empty() && holds_for_either(subject, |subject| rules.has_match(subject))
-        };
-        self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
+        self.publish_allow.as_ref().is_none_or(|allow| has_rule(allow, subject)) && !self.denies_publish(subject)
+    }
+
+    /// Whether the deny list has a rule for `subject`, which is taken literally.
+    #[must_use]
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        has_rule(&self.publish_deny, subject)
     }
 
     /// Whether one allow rule covers all subjects that `filter` matches, and no deny rule matches any of them.
@@ -200,6 +203,10 @@ impl Permissions {
         !self.subscribe_deny.is_empty()
             && holds_for_either(subject, |subject| self.subscribe_deny.find_match(subject, applies).is_some())
     }
+}
+
+fn has_rule(rules: &Trie<()>, subject: &[u8]) -> bool {
+    !rules.is_empty() && holds_for_either(subject, |subject| rules.has_match(subject))
 }
 
 fn filters(list: &[Filter]) -> Trie<()> {

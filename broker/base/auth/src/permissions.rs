@@ -85,6 +85,13 @@ impl PermissionChecker {
         }
     }
 
+    /// Whether the deny list covers the API request whose subject is `call` below `$JS.API.`.
+    pub fn denies_call(&self, call: &[u8]) -> bool {
+        let subject = [SUBJECT_START.as_bytes(), call].concat();
+        self.permissions.denies_publish(&subject)
+            || implied_subject(&subject).is_some_and(|implied| self.permissions.denies_publish(implied.as_bytes()))
+    }
+
     /// Records the reply subject of a delivered request.
     pub fn record_request(&self, reply: &[u8]) {
         if let Some(replies) = &self.replies

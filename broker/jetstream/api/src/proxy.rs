@@ -291,6 +291,10 @@ impl Services for Proxy {
         self.directory.is_partition(account, stream)
     }
 
+    fn learned_domain(&self) -> Option<&str> {
+        self.leaves.domain()
+    }
+
     fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.directory.defers(account, subject)
     }

@@ -138,7 +138,7 @@ impl<'a> RouteBuilder<'a> {
         entry: Entry,
         guard: Option<&PermissionChecker>,
     ) {
-        route.verdict = guard.map_or(Verdict::Allowed, |guard| guard.authorize_publish(subject));
+        route.verdict = guard.map_or(Verdict::Allowed, |guard| self.verdict(guard, subject));
         let is_declaration = guard.is_some() && dead_letter_request::declaration(subject).is_some();
         let rules = table.rules.load();
         if let (Some(rules), Entry::Client | Entry::Request) = (&*rules, entry)
@@ -170,12 +170,20 @@ impl<'a> RouteBuilder<'a> {
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)
-            && guard.authorize_publish(&whole) != Verdict::Allowed
+            && self.verdict(guard, &whole) != Verdict::Allowed
             && self.reaches_partition(route, table, stream)
         {
             route.clear();
             route.verdict = Verdict::Denied;
         }
+    }
+
+    /// A server without JetStream may learn its cluster's domain after the client has connected, so `guard` does not know it.
+    fn verdict(&self, guard: &PermissionChecker, subject: &[u8]) -> Verdict {
+        let call = subject.strip_prefix(b"$JS.").and_then(|rest| {
+            rest.strip_prefix(self.router.services().learned_domain()?.as_bytes())?.strip_prefix(b".API.")
+        });
+        if call.is_some_and(|call| guard.denies_call(call)) { Verdict::Denied } else { guard.authorize_publish(subject) }
     }
 
     /// Whether `stream` is a partition in an account whose services get the route's requests.

@@ -25,6 +25,11 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
+    /// The JetStream domain that a server without JetStream has learned from its cluster.
+    fn learned_domain(&self) -> Option<&str> {
+        None
+    }
+
     /// Whether its sinks for a subject would only refuse the message, so that another cluster's service comes first.
     fn defers(&self, _account: &AccountName, _subject: &[u8]) -> bool {
         false
@@ -154,6 +159,10 @@ impl ServiceRegistry {
 
     pub(super) fn is_partition(&self, account: &AccountName, stream: &str) -> bool {
         self.entries().any(|entry| entry.services.is_partition(account, stream))
+    }
+
+    pub(super) fn learned_domain(&self) -> Option<&str> {
+        self.entries().find_map(|entry| entry.services.learned_domain())
     }
 
     /// See [`Services::defers`].
