@@ -19,7 +19,8 @@ authorization { users [{ user: ops, password: p }, { user: app, password: p, per
 /// Three nodes with JetStream and stream S, and one without.
 async fn mixed_cluster() -> Result<Cluster> {
     let (extra, jetstream) = (USERS.to_owned(), "domain: hub".to_owned());
-    let mut cluster = Cluster::with(Setup { nodes: 4, started: 0, extra, jetstream, ..Setup::default() }).await?;
+    let mut cluster =
+        Cluster::with(Setup { nodes: 4, started: 0, extra, jetstream, ..Setup::default() }).await?;
     cluster.reword(PLAIN, &[("domain: hub", "enabled: false")])?;
     for node in 0..4 {
         cluster.start(node)?;

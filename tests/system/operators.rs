@@ -85,12 +85,18 @@ async fn a_leaf_link_does_not_widen_a_users_permissions() -> Result<()> {
     let leaf = Cluster::with(Setup { extra, name: "edge", ..Setup::default() }).await?;
     let (mut ops, mut app) = (login(hub.node(0), "ops").await?, login(leaf.node(0), "app").await?);
     api(&mut ops, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
-    api(&mut ops, "STREAM.CREATE.DEAD", &json!({ "name": "DEAD", "subjects": ["x", "y", "k.*"], "allow_rollup_hdrs": true })).await?;
+    api(
+        &mut ops,
+        "STREAM.CREATE.DEAD",
+        &json!({ "name": "DEAD", "subjects": ["x", "y", "k.*"], "allow_rollup_hdrs": true }),
+    )
+    .await?;
     wait_until("the link", PATIENCE, async || app.request_json("$JS.hub.API.INFO", "").await.map(Some))
         .await?;
 
     assert_eq!(app.request_json("$JS.hub.API.ACCOUNT.PURGE.$G", "").await?["error"]["err_code"], 60003);
-    wait_until("the stream's interest", PATIENCE, async || app.request_json("k.own", "").await.map(Some)).await?;
+    wait_until("the stream's interest", PATIENCE, async || app.request_json("k.own", "").await.map(Some))
+        .await?;
     let rollup = app.request("k.*", "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "").await?;
     assert_eq!(serde_json::from_str::<Value>(&rollup.payload)?["error"]["err_code"], 10111);
     for (subject, is_denied) in [("x", true), ("y", false)] {

@@ -142,7 +142,8 @@ impl Permissions {
     /// Whether a message may be published on `subject`, which is taken literally.
     #[must_use]
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        self.publish_allow.as_ref().is_none_or(|allow| has_rule(allow, subject)) && !self.denies_publish(subject)
+        self.publish_allow.as_ref().is_none_or(|allow| has_rule(allow, subject))
+            && !self.denies_publish(subject)
     }
 
     /// Whether the deny list has a rule for `subject`, which is taken literally.

@@ -89,7 +89,8 @@ impl PermissionChecker {
     pub fn denies_call(&self, call: &[u8]) -> bool {
         let subject = [SUBJECT_START.as_bytes(), call].concat();
         self.permissions.denies_publish(&subject)
-            || implied_subject(&subject).is_some_and(|implied| self.permissions.denies_publish(implied.as_bytes()))
+            || implied_subject(&subject)
+                .is_some_and(|implied| self.permissions.denies_publish(implied.as_bytes()))
     }
 
     /// Records the reply subject of a delivered request.

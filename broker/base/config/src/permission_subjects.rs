@@ -95,9 +95,14 @@ mod tests {
 
     #[test]
     fn permissions_without_an_effect_are_refused() {
-        let user = |rules: &str| format!("users [{{ user: u, password: p, permissions {{ publish {{ {rules} }} }} }}]");
+        let user = |rules: &str| {
+            format!("users [{{ user: u, password: p, permissions {{ publish {{ {rules} }} }} }}]")
+        };
         for (authorization, cause) in [
-            ("user: u, password: p, permissions { publish { deny: a } }".to_owned(), Some("list the user there")),
+            (
+                "user: u, password: p, permissions { publish { deny: a } }".to_owned(),
+                Some("list the user there"),
+            ),
             ("token: t, default_permissions { publish: a }".to_owned(), Some("list the user there")),
             (user("deny: '$JS.hub.API.STREAM.DELETE.>'"), Some("also deny \"$JS.API.STREAM.DELETE.>\"")),
             (user("deny: '$JS.hub.API.$KV.B.>'"), Some("also deny \"$KV.B.>\"")),

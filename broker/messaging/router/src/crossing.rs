@@ -183,7 +183,11 @@ impl<'a> RouteBuilder<'a> {
         let call = subject.strip_prefix(b"$JS.").and_then(|rest| {
             rest.strip_prefix(self.router.services().learned_domain()?.as_bytes())?.strip_prefix(b".API.")
         });
-        if call.is_some_and(|call| guard.denies_call(call)) { Verdict::Denied } else { guard.authorize_publish(subject) }
+        if call.is_some_and(|call| guard.denies_call(call)) {
+            Verdict::Denied
+        } else {
+            guard.authorize_publish(subject)
+        }
     }
 
     /// Whether `stream` is a partition in an account whose services get the route's requests.

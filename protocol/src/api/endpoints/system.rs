@@ -75,7 +75,8 @@ mod tests {
         };
         let endpoints = Endpoint::ALL.iter().filter(|endpoint| endpoint.caller() != Caller::Anyone);
         let endpoints = endpoints.map(|endpoint| (filter(*endpoint), name(endpoint.caller())));
-        let known = endpoints.chain(REQUESTS.iter().map(|(filter, caller)| ((*filter).to_owned(), name(*caller))));
+        let known =
+            endpoints.chain(REQUESTS.iter().map(|(filter, caller)| ((*filter).to_owned(), name(*caller))));
         assert_eq!(listed.collect::<BTreeSet<_>>(), known.collect::<BTreeSet<_>>());
     }
 }
