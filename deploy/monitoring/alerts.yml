@@ -726,5 +726,5 @@ groups:
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}
         annotations:
-          summary: "Another cluster, hub or leaf has a bucket of the name {{ $labels.stream }} too."
+          summary: "Cluster {{ $labels.remote_cluster }} has a bucket of the name {{ $labels.stream }} too."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebucketshadowed

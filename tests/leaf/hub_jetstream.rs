@@ -6,7 +6,7 @@ use async_nats::jetstream::{self, kv, object_store};
 use async_nats::{Client, ConnectOptions};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::archive::{backup, restore};
-use levee_tests::client::{api, api_ok, interest_spread, take_within};
+use levee_tests::client::{api_ok, interest_spread, take_within};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -193,7 +193,7 @@ async fn a_mirror_answers_gets_for_its_origins_name_also_without_the_link() -> R
 }
 
 #[tokio::test]
-async fn only_sides_with_different_domains_create_buckets_of_one_name() -> Result<()> {
+async fn each_side_has_its_own_bucket_of_one_name_also_in_the_same_domain() -> Result<()> {
     let (hub, edge) = linked(Levee(1), Levee(1)).await?;
     let bucket = json!({ "name": "KV_locks", "subjects": ["$KV.locks.>"] });
     create(&hub, bucket.clone()).await?;
@@ -205,8 +205,10 @@ async fn only_sides_with_different_domains_create_buckets_of_one_name() -> Resul
     let client = leaf.client(0).await?;
     interest_spread(&[client.clone(), hub.client().clone()]).await?;
 
-    let response = api(&client, "STREAM.CREATE.KV_locks", &bucket).await?;
+    api_ok(&client, "STREAM.CREATE.KV_locks", &bucket).await?;
 
-    ensure!(response["error"].to_string().contains("a `jetstream.domain` of its own"), "{response}");
-    create(&hub, bucket).await
+    let sequence = jetstream::new(client).publish("$KV.locks.a", "1".into()).await?.await?.sequence;
+    let of_hub = api_ok(hub.client(), "STREAM.INFO.KV_locks", &Value::Null).await?;
+    ensure!(sequence == 1 && of_hub["state"]["messages"] == 0, "{of_hub}");
+    Ok(())
 }

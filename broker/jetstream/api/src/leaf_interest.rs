@@ -97,7 +97,7 @@ impl LeafInterest {
         let mut filters: Vec<_> = of_stores.filter_map(|filter| self.in_domain(filter)).collect();
         let whole = PartitionName::stream_of(&name);
         if !stream.is_passive && BucketKind::of_stream(whole, &stream.subjects).is_some() {
-            filters.extend(buckets::marks(whole, self.domain().unwrap_or_default()));
+            filters.push((buckets::mark(whole), Reach::OneCluster));
         }
         filters.extend(stream.subjects.into_iter().map(|filter| (filter, reach)));
         filters.push((format!("$JS.ACK.{name}.>"), reach));

@@ -1,55 +1,30 @@
-//! Finds a bucket of the same name in another JetStream (broker/design/accounts.md). Both would grant the same lock.
-//!
-//! A bucket that takes writes announces *marks*: interest in subjects on which nothing is published.
+//! Finds a bucket of the same name in another cluster (broker/design/accounts.md). Both would grant the same lock.
 
 use levee_protocol::ids::AccountName;
 
 use crate::Router;
-use crate::leaf::{Origin, Reach};
 use crate::super_cluster::SERVICE_QUEUE;
 use crate::table::Interest;
 
-/// Where another bucket of a name is.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Namesake {
-    /// In this cluster of the super-cluster.
-    InCluster(String),
-    /// Behind a leaf link, in a JetStream that has this one's domain or lacks one too.
-    BehindLeafLink,
-}
-
-/// The marks of the bucket `stream`: one for other clusters, and one for leaf links. `domain` may be empty.
+/// The subject in which the bucket `stream` announces interest while it takes writes. Nothing is published on it.
 #[must_use]
-pub fn marks(stream: &str, domain: &str) -> [(String, Reach); 2] {
-    [
-        (format!("$JS.BUCKET.{stream}"), Reach::OneCluster),
-        (format!("$JS.BUCKET.{stream}.@{domain}"), Reach::Leaves),
-    ]
+pub fn mark(stream: &str) -> String {
+    format!("$JS.BUCKET.{stream}")
 }
 
 impl Router {
-    /// Another bucket than this cluster's own that has announced the marks. `domain` is that of this cluster.
+    /// Another cluster of the super-cluster that has announced the [`mark`] of `stream`.
     #[must_use]
-    pub fn namesake_of_bucket(&self, account: &AccountName, stream: &str, domain: &str) -> Option<Namesake> {
-        let (table, mut found) = (self.find_account(account)?, None);
-        let [(of_clusters, _), (of_leaves, _)] = marks(stream, domain);
-        table.for_each_match(of_leaves.as_bytes(), |interest| {
-            let (filter, is_of_link) = match interest {
-                Interest::Local(one) => (&one.filter[..], one.owner.leaf.is_some()),
-                Interest::Remote(one) => (&one.filter[..], one.origin != Origin::NONE),
-            };
-            if is_of_link && filter == of_leaves.as_bytes() {
-                found = Some(Namesake::BehindLeafLink);
-            }
-        });
-        table.for_each_match(of_clusters.as_bytes(), |interest| {
+    pub fn cluster_with_bucket(&self, account: &AccountName, stream: &str) -> Option<String> {
+        let (table, subject, mut found) = (self.find_account(account)?, mark(stream), None);
+        table.for_each_match(subject.as_bytes(), |interest| {
             // The queue group tells a cluster's own buckets from those of its leaves.
             if let Interest::Local(one) = interest
                 && let Some(cluster) = one.owner.cluster()
                 && *one.queue == *SERVICE_QUEUE
-                && one.filter[..] == *of_clusters.as_bytes()
+                && one.filter[..] == *subject.as_bytes()
             {
-                found = Some(Namesake::InCluster(cluster.name.clone()));
+                found = Some(cluster.name.clone());
             }
         });
         found

@@ -1,11 +1,10 @@
-//! Buckets whose name a connected JetStream has too. A new one is refused, and one that exists is reported.
+//! Buckets whose name a connected cluster has too. A new one is refused, and one that exists is reported.
 
 use levee_protocol::api::bucket::CONNECTORS_DESCRIPTION;
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 use levee_reports::problemz::{Affected, Problem, kinds};
-use levee_router::buckets::Namesake;
 
 use crate::JetStream;
 
@@ -16,31 +15,24 @@ pub(crate) fn check_new_bucket(
     config: &StreamConfig,
 ) -> Result<(), ApiError> {
     let is_new = || jetstream.nodes.meta().read(|meta| meta.whole_config(account, &config.name).is_none());
-    let Some(namesake) = namesake(jetstream, account, config).filter(|_| is_new()) else { return Ok(()) };
-    let remedy = match namesake {
-        Namesake::InCluster(_) => "use that one through its domain",
-        Namesake::BehindLeafLink => "give each side a `jetstream.domain` of its own",
-    };
+    let Some(cluster) = namesake(jetstream, account, config).filter(|_| is_new()) else { return Ok(()) };
     Err(ApiError::stream_invalid_config(format_args!(
-        "{}: {remedy}, or choose another name",
-        cause(&namesake)
+        "{}: use that one through its domain, or choose another name",
+        cause(&cluster)
     )))
 }
 
-/// Both may have been created at once, while the link was down, or by a restore.
+/// Both may have been created at once, while the clusters were apart, or by a restore.
 pub(super) fn problem(jetstream: &JetStream, stream: &StreamAssignment) -> Option<Problem> {
-    let namesake =
+    let cluster =
         namesake(jetstream, &stream.account, &stream.config).filter(|_| stream.fenced_by.is_none())?;
-    let cause = cause(&namesake);
-    let remote_cluster = match namesake {
-        Namesake::InCluster(name) => Some(name),
-        Namesake::BehindLeafLink => None,
-    };
+    let cause = cause(&cluster);
     let affected = Affected::stream(stream.account.as_str(), stream.config.whole_name());
-    Some(kinds::BUCKET_SHADOWED.of(Affected { remote_cluster, ..affected }, cause))
+    Some(kinds::BUCKET_SHADOWED.of(Affected { remote_cluster: Some(cluster), ..affected }, cause))
 }
 
-fn namesake(jetstream: &JetStream, account: &AccountName, config: &StreamConfig) -> Option<Namesake> {
+/// The other cluster that has such a bucket.
+fn namesake(jetstream: &JetStream, account: &AccountName, config: &StreamConfig) -> Option<String> {
     // Each cluster has connectors of its own. Below feature level 8, their bucket has only the description.
     if config.bucket_kind().is_none()
         || config.is_connector_bucket()
@@ -48,13 +40,9 @@ fn namesake(jetstream: &JetStream, account: &AccountName, config: &StreamConfig)
     {
         return None;
     }
-    jetstream.server.router().namesake_of_bucket(account, config.whole_name(), jetstream.nodes.domain())
+    jetstream.server.router().cluster_with_bucket(account, config.whole_name())
 }
 
-fn cause(namesake: &Namesake) -> String {
-    let place = match namesake {
-        Namesake::InCluster(name) => format!("cluster {name}"),
-        Namesake::BehindLeafLink => "a server behind a leaf link".to_owned(),
-    };
-    format!("{place} has a bucket of this name, and clients cannot tell two such buckets apart")
+fn cause(cluster: &str) -> String {
+    format!("cluster {cluster} has a bucket of this name, and clients cannot tell two such buckets apart")
 }
