@@ -39,8 +39,13 @@ pub fn check_accounts(jetstream: &JetStream, old: Option<&Config>, new: &Config)
     };
     let lines: Vec<String> = streams_of(jetstream, is_orphaned)
         .map(|(account, streams)| {
+            let remedy = if account == AccountName::global() {
+                "configure no accounts"
+            } else {
+                "have the account with JetStream in this server's file"
+            };
             format!(
-                "account {account} would have no JetStream, so clients could not reach {streams}. Either keep the account, or \
+                "account {account} would have no JetStream, so clients could not reach {streams}. Either {remedy}, or \
                  add `removed_accounts: [\"{account}\"]` to the `levee` block until you have deleted its data with `{}` as a \
                  user of the system account",
                 purge_command(account.as_str(), None)

@@ -243,7 +243,8 @@ impl External {
         };
         let (restored_to, began_at, first_seq) =
             extent.map_or((0, 0, 0), |extent| (extent.restored_to, extent.began_at, extent.first_seq));
-        let origin = FetchAnswer { lineage, restored_to, began_at, first_seq, ..start_of(&info, identity, now) };
+        let origin =
+            FetchAnswer { lineage, restored_to, began_at, first_seq, ..start_of(&info, identity, now) };
         if self.source.consumer.is_some() && !origin.identity.is_empty() {
             check_floor(reader, &origin.identity, restored_to, info.ack_floor.stream_seq)?;
         }
