@@ -294,7 +294,7 @@ impl Deliveries {
                 // it.
                 let is_expired =
                     |seq: &&Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
-                let unexpired = working.hands.iter().filter(|seq| !is_expired(seq)).count();
+                let unexpired = working.hands.difference(&working.delayed).filter(|seq| !is_expired(seq)).count();
                 if unexpired > max {
                     return wrong(format!("{unexpired} are in clients' hands, {max} may be"));
                 }
@@ -353,6 +353,12 @@ impl Deliveries {
             }
             AckKind::Nak(delay) if delay.0 > 0 && book.has_option("levee.nak_delay_frees_slot") => {
                 if working.hands.remove(&seq) {
+                    working.delayed.insert(seq);
+                }
+            }
+            // The message still counts for its own lane, so it stays in `hands`.
+            AckKind::Nak(delay) if delay.0 > 0 && book.takes_turns() => {
+                if working.hands.contains(&seq) {
                     working.delayed.insert(seq);
                 }
             }

@@ -45,6 +45,14 @@ pub struct Extensions {
     pub nak_delay_frees_slot: bool,
 }
 
+impl Extensions {
+    /// Whether they include `levee.fair` or `levee.priority`.
+    #[must_use]
+    pub fn takes_turns(&self) -> bool {
+        self.fair.is_some() || !self.priority.is_empty()
+    }
+}
+
 /// Where the key of a message is.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum KeySource {

@@ -48,7 +48,7 @@ pub struct Lane {
 pub enum Wait {
     /// It is paused.
     Resume,
-    /// It has `max_ack_pending` unacked messages.
+    /// It has `max_ack_pending` unacked messages, or each lane with a backlog has.
     Acks,
     /// No pull request waits, or the deliver subject has no subscriber that takes more.
     Workers,

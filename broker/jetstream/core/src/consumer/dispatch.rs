@@ -593,9 +593,6 @@ impl Dispatch {
         self.extensions = config.extensions().unwrap_or_default();
         self.workers.configure(config.disconnect_grace());
         self.slots.extra = config.extra_slots();
-        if !self.extensions.nak_delay_frees_slot {
-            self.ready.append(&mut self.slots.clear());
-        }
         self.filters = ledger.filters.clone();
         if filters_changed {
             let known = ledger.ack_state.delivered.stream;
@@ -606,6 +603,9 @@ impl Dispatch {
             self.backlog.reset();
         }
         self.configure_lanes(filters_changed);
+        if !self.delays_free_slots() {
+            self.ready.append(&mut self.slots.clear());
+        }
         let config = &self.config;
         if config.is_push() && old.is_push() && old.deliver_subject != config.deliver_subject {
             // Redeliver, because no client reads the old subject any more. Messages on their last attempt

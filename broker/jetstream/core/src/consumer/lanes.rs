@@ -39,6 +39,8 @@ pub(crate) struct Lanes {
     backlogged: usize,
     /// The total length of the queues.
     queued: u64,
+    /// Whether the last delivery was a redelivery.
+    pub(crate) has_redelivered: bool,
 }
 
 #[derive(Debug, Default)]
@@ -71,7 +73,8 @@ impl Lane {
     /// Its place among the lanes, if it may deliver. Messages without a key never wait for each other.
     fn place(&self, slot: u32, rule: &Rule) -> Option<Turn> {
         let first = self.queue.first()?;
-        let is_blocked = rule.is_exclusive && self.id.has_key() && self.in_flight > 0;
+        let is_blocked = (rule.is_exclusive && self.id.has_key() && self.in_flight > 0)
+            || rule.in_flight_max.is_some_and(|max| self.in_flight >= max);
         let in_flight = if rule.is_exclusive { 0 } else { self.in_flight };
         let number = if rule.is_oldest_first { first.0 } else { self.turn };
         (!is_blocked).then(|| Turn { level: self.id.level(), in_flight, number, slot })
@@ -158,6 +161,14 @@ impl Lanes {
         let Some(slot) = self.flights.get(&seq).filter(|_| self.rule.is_exclusive) else { return true };
         let lane = &self.slots[*slot as usize];
         lane.in_flight == 1 || !lane.id.has_key() || self.flights.range(..seq).all(|(_, other)| other != slot)
+    }
+
+    /// Whether the [head](Self::head) goes before this redelivery. The two alternate, or a lane whose messages keep failing would
+    /// get every delivery.
+    pub(crate) fn overtakes(&self, redelivery: Seq) -> bool {
+        self.has_redelivered
+            && self.rule.compares_all()
+            && self.turns.first().is_some_and(|turn| self.flights.get(&redelivery) != Some(&turn.slot))
     }
 
     /// Whether further messages need not, or must not, be added now.

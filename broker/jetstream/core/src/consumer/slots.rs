@@ -1,7 +1,7 @@
 //! Unacked messages that do not occupy a `max_ack_pending` slot.
 //!
 //! Dead letters that wait to be stored occupy none, so an unavailable dead-letter subject blocks nothing
-//! else. If the consumer is configured for it, a nak with a delay also frees the slot. After the delay the
+//! else. If the consumer is configured for it, or its lanes take turns, a nak with a delay also frees the slot. After the delay the
 //! message waits for a slot before it is redelivered, so that clients never hold more than `max_ack_pending`
 //! messages.
 //!

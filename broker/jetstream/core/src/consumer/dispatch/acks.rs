@@ -234,7 +234,7 @@ impl Dispatch {
         let backs_off = delay <= Nanos::ZERO && !is_last(&self.config, attempt);
         let delay = if backs_off { self.nak_delay(attempt) } else { delay };
         if delay > Nanos::ZERO {
-            if self.extensions.nak_delay_frees_slot {
+            if self.delays_free_slots() {
                 self.slots.delay(seq);
             }
             self.wait_from(seq, now.plus(delay).plus(Nanos(-wait.0)));

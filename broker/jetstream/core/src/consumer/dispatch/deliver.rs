@@ -2,7 +2,8 @@
 //!
 //! Redeliveries go first, in sequence order, and are not limited by `max_ack_pending`. Next are delayed
 //! messages that released their slot and need a new one, then the lanes if there are any, or else returned
-//! and then new messages. Expired messages are skipped, whether or not a tick has removed them yet.
+//! and then new messages. With `levee.fair` or `levee.priority`, redeliveries alternate with the other lanes.
+//! Expired messages are skipped, whether or not a tick has removed them yet.
 
 use bytes::Bytes;
 use levee_protocol::api::AckPolicy;
@@ -70,6 +71,9 @@ impl Dispatch {
             // The transfer may fail.
             return Ok(Next::Nothing { retry_at: Some(now.plus(CAPACITY_POLL_INTERVAL)) });
         }
+        if self.is_turn_of_lanes() {
+            return self.deliver_from_lanes(sorted, stream, view, interest, now);
+        }
         while let Some(seq) = self.next_ready() {
             if let Some(next) = self.deliver_open(seq, stream, view, interest, now)? {
                 return Ok(next);
@@ -120,6 +124,20 @@ impl Dispatch {
             self.ack_state.num_unacked(),
             self.ack_state.dead.len(),
         )
+    }
+
+    /// Whether a first delivery goes before the redeliveries that are due.
+    fn is_turn_of_lanes(&self) -> bool {
+        self.sorter.as_ref().is_some_and(|sorter| {
+            let redelivery = self.ready.first().or_else(|| self.slots.due().first());
+            redelivery.is_some_and(|seq| sorter.lanes.overtakes(*seq)) && self.room() > 0
+        })
+    }
+
+    /// Whether the delay of a nak frees the message's slot. One lane's retries must not take the slots of all others.
+    pub(super) fn delays_free_slots(&self) -> bool {
+        self.extensions.nak_delay_frees_slot
+            || self.sorter.as_ref().is_some_and(|sorter| sorter.lanes.rule.compares_all())
     }
 
     /// The next redelivery, which needs no `max_ack_pending` slot.
@@ -173,8 +191,11 @@ impl Dispatch {
         };
         self.ready.remove(&seq);
         self.slots.remove(seq);
-        if is_passed && let Some(sorter) = &mut self.sorter {
-            sorter.lanes.deliver_head();
+        if let Some(sorter) = &mut self.sorter {
+            sorter.lanes.has_redelivered = !is_passed;
+            if is_passed {
+                sorter.lanes.deliver_head();
+            }
         }
         Ok(Some(self.sent(stream, to, record, attempt, pending, now)))
     }

@@ -34,8 +34,8 @@ impl Dispatch {
         now: Timestamp,
     ) -> Result<ConsumerLanes, ReadFailed> {
         let pending = self.count_undelivered(stream);
-        let mut report =
-            ConsumerLanes { waits_for: self.waits_for(pending, now), ..ConsumerLanes::default() };
+        let waits_for = self.waits_for(pending, now);
+        let mut report = ConsumerLanes { waits_for, num_unsorted: pending, ..ConsumerLanes::default() };
         let lanes = self.sorter.as_ref().map(|sorter| &sorter.lanes);
         let Some(lanes) = lanes.filter(|lanes| !lanes.rule.is_plain()) else { return Ok(report) };
         report.num_lanes = lanes.num_backlogged();
@@ -49,17 +49,16 @@ impl Dispatch {
 
     fn waits_for(&self, pending: u64, now: Timestamp) -> Option<Wait> {
         let is_first = self.ready.is_empty() && self.slots.due().is_empty();
-        let is_blocked = self.sorter.as_ref().is_some_and(|sorter| {
-            sorter.lanes.rule.is_exclusive
-                && sorter.lanes.num_backlogged() > 0
-                && sorter.lanes.head().is_none()
-        });
+        let is_blocked = self
+            .sorter
+            .as_ref()
+            .is_some_and(|sorter| sorter.lanes.num_backlogged() > 0 && sorter.lanes.head().is_none());
         let reasons = [
             (self.paused_until(now).is_some(), Wait::Resume),
             (is_first && pending == 0, Wait::Messages),
             (self.ready.is_empty() && self.room() == 0, Wait::Acks),
             (self.is_sorting(), Wait::Sorting),
-            (is_first && is_blocked, Wait::Keys),
+            (is_first && is_blocked, if self.extensions.key.is_some() { Wait::Keys } else { Wait::Acks }),
             (!self.has_taker() || self.has_backpressure, Wait::Workers),
         ];
         reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))

@@ -40,6 +40,8 @@ pub(crate) struct Rule {
     /// dispatcher takes many at a time, so one key cannot keep it busy.
     pub(super) is_oldest_first: bool,
     levels: Vec<Filter>,
+    /// The most messages that one lane has in flight. Delayed ones count, so a lane that keeps failing stops by itself.
+    pub(super) in_flight_max: Option<u32>,
 }
 
 impl Rule {
@@ -51,11 +53,14 @@ impl Rule {
                 has_event_keys: config.metadata.contains_key(event_key::CONSUMER_MARK),
                 is_exclusive: true,
                 is_oldest_first: config.durable_name.starts_with(TRIGGER_PREFIX),
-                levels: Vec::new(),
+                ..Self::default()
             },
-            None if has_lanes => Self {
+            None if has_lanes && extensions.takes_turns() => Self {
                 source: extensions.fair.clone(),
                 levels: extensions.priority.clone(),
+                in_flight_max: u32::try_from(config.max_ack_pending)
+                    .ok()
+                    .filter(|max| *max > 0 && !extensions.nak_delay_frees_slot),
                 ..Self::default()
             },
             None => Self::default(),
@@ -68,7 +73,7 @@ impl Rule {
     }
 
     /// Whether the last message of the stream may have to go before all others.
-    pub(super) fn compares_all(&self) -> bool {
+    pub(crate) fn compares_all(&self) -> bool {
         !self.is_exclusive && !self.is_plain()
     }
 

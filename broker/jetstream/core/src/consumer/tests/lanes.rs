@@ -98,6 +98,27 @@ fn a_job_behind_a_flood_is_among_the_next_two_also_under_a_new_leader() {
 }
 
 #[test]
+fn a_key_whose_jobs_fail_takes_neither_all_slots_nor_all_deliveries() {
+    let mut world = World::queue();
+    world.publish_all(&[("c1.bad.2", ""); 9]);
+    world.consumer(ConsumerConfig { max_ack_pending: 3, ..config(&[FAIR]) });
+    for seq in world.take(3) {
+        world.ack(seq, AckKind::Nak(Nanos::from_secs(60)));
+    }
+    assert_eq!(world.largest().1, Some(Wait::Acks));
+    world.publish_all(&[("c1.good.2", ""); 4]);
+
+    assert_eq!(world.take(1), [10]);
+
+    world.ack(10, AckKind::Ack);
+    world.now = world.now.plus(Nanos::from_secs(61));
+    for (expected, answer) in [1, 11, 1, 12].into_iter().zip([AckKind::Nak(Nanos::ZERO), AckKind::Ack].repeat(2)) {
+        assert_eq!(world.take(1), [expected]);
+        world.ack(expected, answer);
+    }
+}
+
+#[test]
 fn a_very_long_backlog_is_delivered_while_it_is_sorted() {
     let mut world = World::flooded(10 * FLOOD, &[FAIR]);
 
