@@ -21,7 +21,7 @@ async def test_the_command_and_the_page_show_the_largest_lanes_and_why_they_wait
 
     output = await until(lambda: printed("2 lanes with a backlog. It waits for a worker"))
     assert [line.split()[:3] for line in output.splitlines()[1:3]] == [["acme", "5", "0"], [MARKUP, "2", "0"]]
-    assert "0 lanes" in await node.levee("lanes", "S", "plain")
+    assert "7 pending messages in no lane" in await node.levee("lanes", "S", "plain")
     assert "consumer not found" in await node.levee("lanes", "S", "missing", expect=1)
 
     await page.goto(node.console + "#/consumers/S/shared")

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use levee_protocol::api::consumer_policy::ConsumerDefaults;
 use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerInfo, DeliverPolicy, SequenceInfo, StreamInfo};
 use levee_protocol::archive::consumer::{Chosen, ConsumerState, Pending, SequencePair};
 use levee_protocol::ids::Seq;
@@ -81,11 +80,8 @@ impl<'a> Locator<'a> {
         Ok(ConsumerState { delivered: position, ack_floor: position, ..ConsumerState::default() })
     }
 
-    /// Whether pending messages may be below the last delivery, as in a Levee consumer with lanes.
     fn has_lanes(&self) -> bool {
-        let options = self.config.in_effect(ConsumerDefaults::of(&self.stream.config).as_ref()).extensions();
-        self.consumer.num_pending > 0
-            && options.is_ok_and(|it| it.key.is_some() || it.fair.is_some() || !it.priority.is_empty())
+        self.consumer.may_have_deferred(&self.stream.config, self.stream.state.last_seq)
     }
 
     /// The best state for a consumer that is idle.
