@@ -239,6 +239,18 @@ async def test_a_record_passes_through_the_source_and_the_sink_unchanged(kafka, 
     assert (tombstone.key(), tombstone.value()) == (b"k", None)
 
 
+async def test_the_sink_keeps_the_order_of_a_stream_whose_consumers_take_turns(kafka, streams, connect):
+    await streams.add(metadata={"levee.consumer.fair": "token:2", "levee.consumer.priority": "in.c"})
+    topic, subjects = kafka.topic(), ["in.a", "in.a", "in.b", "in.c"]
+    for subject in subjects:
+        await streams.js.publish(subject, b"x")
+
+    connect(kafka_sink=sink(kafka, topic))
+
+    records = kafka.consume(topic, lambda records: len(records) == len(subjects))
+    assert [record.key().decode() for record in records] == subjects
+
+
 async def test_the_sink_makes_dead_letters_of_what_kafka_refuses(kafka, streams, connect):
     await streams.add()
     topic = kafka.topic(max_message_bytes=10_000)

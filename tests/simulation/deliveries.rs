@@ -294,7 +294,8 @@ impl Deliveries {
                 // it.
                 let is_expired =
                     |seq: &&Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
-                let unexpired = working.hands.difference(&working.delayed).filter(|seq| !is_expired(seq)).count();
+                let unexpired =
+                    working.hands.difference(&working.delayed).filter(|seq| !is_expired(seq)).count();
                 if unexpired > max {
                     return wrong(format!("{unexpired} are in clients' hands, {max} may be"));
                 }

@@ -339,7 +339,7 @@ api_errors! {
     10226 400 reconfiguration_in_progress() "stream reconfiguration already in progress";
     10227 400 stream_source_header_not_allowed() "message stream source header is not allowed";
     10228 500 source_stalled_on_flow_control(remedy) "stream source consumer stalled on flow control: {remedy}";
-    60001 400 consumer_extension_invalid(err) "{err}";
+    60001 400 consumer_extension_invalid(err) "{err}" => CONSUMER_EXTENSION_INVALID;
     60002 503 publish_outcome_unknown() "publish outcome unknown: the stream's leader was lost, and the message may or may not be stored" => PUBLISH_OUTCOME_UNKNOWN;
     60003 403 system_account_required() "this request is for the system account: connect as a user of the system account or, without accounts, directly as a user without permissions";
     60010 400 feature_level_too_low(feature, needed, level) "{feature} needs feature level {needed} and the cluster is at level {level}; upgrade all servers, then run `levee upgrade finalize`" => FEATURE_LEVEL_TOO_LOW;

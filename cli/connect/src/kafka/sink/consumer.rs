@@ -11,7 +11,7 @@ use bytes::Bytes;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{
-    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, call,
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, call, code,
 };
 use levee_protocol::feed::Lineage;
 use levee_protocol::history::{History, Verdict};
@@ -28,6 +28,8 @@ use crate::raw::{Inbox, ParsingInbox, Received};
 use crate::writer::{ACK_TIMEOUT, BATCH_BYTES_MAX};
 
 const BATCH_MESSAGES_MAX: usize = 1000;
+/// The options that the consumer turns off, because a stream's defaults would otherwise reorder its messages.
+const IN_STREAM_ORDER: [&str; 2] = ["levee.fair", "levee.priority"];
 const PULL_TIMEOUT: Nanos = Nanos::from_secs(1);
 /// A request that the user may not make gets no response.
 const LINEAGE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,8 +104,16 @@ impl<'a> Consumer<'a> {
             max_ack_pending: BATCH_MESSAGES_MAX as i64,
             ..ConsumerConfig::default()
         };
-        let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
-        cx.client.call(call::consumer_create(&request)).await.with_context(what)?;
+        let mut request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
+        request.config.metadata = IN_STREAM_ORDER.map(|key| (key.to_owned(), "none".to_owned())).into();
+        let mut answer = cx.client.call(call::consumer_create(&request)).await;
+        // A server that refuses these options has no such defaults either.
+        let refusals = [code::CONSUMER_EXTENSION_INVALID, code::FEATURE_LEVEL_TOO_LOW];
+        if answer.as_ref().is_err_and(|error| refusals.into_iter().any(|refusal| error.has_code(refusal))) {
+            request.config.metadata.clear();
+            answer = cx.client.call(call::consumer_create(&request)).await;
+        }
+        answer.with_context(what)?;
         cx.ensure_lease()?;
         let created = cx.client.call(call::consumer_reset(stream, name, 0)).await.with_context(what)?.created;
         let saved =

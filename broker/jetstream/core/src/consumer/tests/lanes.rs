@@ -112,7 +112,9 @@ fn a_key_whose_jobs_fail_takes_neither_all_slots_nor_all_deliveries() {
 
     world.ack(10, AckKind::Ack);
     world.now = world.now.plus(Nanos::from_secs(61));
-    for (expected, answer) in [1, 11, 1, 12].into_iter().zip([AckKind::Nak(Nanos::ZERO), AckKind::Ack].repeat(2)) {
+    for (expected, answer) in
+        [1, 11, 1, 12].into_iter().zip([AckKind::Nak(Nanos::ZERO), AckKind::Ack].repeat(2))
+    {
         assert_eq!(world.take(1), [expected]);
         world.ack(expected, answer);
     }
