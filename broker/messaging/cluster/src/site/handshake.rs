@@ -75,9 +75,9 @@ pub(super) async fn initiate(
 ) -> Result<Established, HandshakeError> {
     let quic = secure(connecting).await?;
     let hello = exchange(&quic, async {
-        let (send, recv) = quic.open_bi().await?;
+        let (mut send, recv) = quic.open_bi().await?;
         transport::open_windows(&quic, service);
-        send_hello(links, remote, service, send).await;
+        send_hello(links, remote, service, &mut send).await;
         let hello = receive_hello(recv).await?;
         if hello.site != remote.site {
             let cause = format!("the server belongs to site {:?}, not {:?}", hello.site, remote.site);
@@ -95,8 +95,11 @@ pub(super) async fn initiate(
 /// The listener's side.
 pub(super) async fn respond(links: &Links, connecting: Connecting) -> Result<Established, HandshakeError> {
     let quic = secure(connecting).await?;
+    // Dropping it before a refusal has closed the connection would send an empty hello, which hides the cause from the dialer.
+    let mut response = None;
     let accepted = exchange(&quic, async {
         let (send, recv) = quic.accept_bi().await?;
+        let send = response.insert(send);
         let hello = receive_hello(recv).await?;
         let remote = authenticate(links, &quic, &hello)?;
         transport::open_windows(&quic, hello.service);
@@ -152,7 +155,7 @@ fn has_name(quic: &quinn::Connection, name: &str) -> bool {
     check().is_some()
 }
 
-async fn send_hello(links: &Links, remote: &Remote, service: Service, mut stream: SendStream) {
+async fn send_hello(links: &Links, remote: &Remote, service: Service, stream: &mut SendStream) {
     let hello = Hello {
         service,
         incarnation: links.incarnation,
@@ -162,6 +165,7 @@ async fn send_hello(links: &Links, remote: &Remote, service: Service, mut stream
     };
     // The next read reports a lost connection, with the peer's reason.
     let _ = stream.write_chunk(hello.encode()).await;
+    let _ = stream.finish();
 }
 
 async fn receive_hello(mut stream: RecvStream) -> Result<Hello, HandshakeError> {
