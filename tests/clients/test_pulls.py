@@ -304,6 +304,8 @@ async def test_pulls_outlast_a_restart_of_the_only_replica(servers):
         await pull(client, batch=1) for client in (servers.client, await servers.connect(holder))
     ]
     await servers.shows("num_waiting", 2)
+    # A pull that a leader has had for less than 0.1 s counts as new, and gets 503 if the restart is slow.
+    await asyncio.sleep(0.2)
 
     await stop(holder)
     moved = await servers.client.subscribe(local.subject)
