@@ -43,7 +43,7 @@ async fn create(raw: &mut Raw, config: &Value) -> Result<()> {
 
 /// Sends messages, each with a subject, a header and a payload, without waiting for acks. Returns the error code of each, or 0.
 async fn burst(raw: &mut Raw, messages: &[(&str, &str, &str)]) -> Result<Vec<u64>> {
-    let mut text = format!("SUB acks.* acks\r\nUNSUB acks {}\r\n", messages.len());
+    let mut text = "SUB acks.* acks\r\n".to_owned();
     for (index, (subject, header, payload)) in messages.iter().enumerate() {
         let sizes = format!("{} {}", header.len(), header.len() + payload.len());
         match header.is_empty() {
@@ -59,6 +59,8 @@ async fn burst(raw: &mut Raw, messages: &[(&str, &str, &str)]) -> Result<Vec<u64
         codes[index] =
             serde_json::from_str::<Value>(&ack.payload)?["error"]["err_code"].as_u64().unwrap_or(0);
     }
+    // With a maximum, nats-server may remove the subscription only after it has ignored the next one of that id.
+    raw.send(b"UNSUB acks\r\n").await?;
     Ok(codes)
 }
 
