@@ -11,7 +11,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};

@@ -14,7 +14,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use crate::fixture::{ACCOUNTS, Backups, Ran, bodies, create, publish, stream};

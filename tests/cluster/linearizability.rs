@@ -19,7 +19,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use tokio::time::timeout;
 

@@ -17,7 +17,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::Workload;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use crate::moving::holds;

@@ -8,7 +8,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

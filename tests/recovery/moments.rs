@@ -11,7 +11,7 @@ use levee_tests::cluster::Setup;
 use levee_tests::program::Program;
 use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::site::Site;
 

@@ -25,7 +25,7 @@ use levee_tests::program::Program;
 use levee_tests::skip;
 use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use crate::encryption::readable;

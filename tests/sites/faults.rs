@@ -12,7 +12,7 @@ use levee_tests::checker::{Stored, check};
 use levee_tests::sites::{Faults, Message, Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

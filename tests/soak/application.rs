@@ -1,7 +1,7 @@
 //! The application's streams, consumers, buses and triggers, and what each promises. A seed deals them to the two accounts.
 
 use anyhow::Result;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 

@@ -14,7 +14,7 @@ use levee_tests::power::Disk;
 use levee_tests::program::Program;
 use levee_tests::sites::{Output, Side, accounts_block};
 use levee_tests::tier::ObjectStore;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};

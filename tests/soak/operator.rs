@@ -15,7 +15,7 @@ use levee_tests::client::lead;
 use levee_tests::network;
 use levee_tests::power::Impairment;
 use levee_tests::sites::Side;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::time::sleep;

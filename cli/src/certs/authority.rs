@@ -1,6 +1,7 @@
 //! The certificate authority: creating one, loading one, and signing server certificates. Keys are ECDSA P-256.
 
 use anyhow::{Context as _, ensure};
+use data_encoding::HEXLOWER;
 use levee_runtime::net::certificate::{Certificate, server_uri};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -84,5 +85,5 @@ impl Authority {
 }
 
 fn key_digest(key: &KeyPair) -> String {
-    format!("{:x}", Sha256::digest(key.subject_public_key_info()))
+    HEXLOWER.encode(&Sha256::digest(key.subject_public_key_info()))
 }

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use data_encoding::HEXLOWER;
 use levee_config::{Disk, Source};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
@@ -102,5 +103,5 @@ impl Source for UsedFiles {
 }
 
 fn digest(content: impl AsRef<[u8]>) -> String {
-    format!("{:x}", Sha256::digest(content))
+    HEXLOWER.encode(&Sha256::digest(content))
 }

@@ -6,7 +6,7 @@
 
 use jiff::civil::{Date, DateTime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
-use jiff::{SignedDuration, Zoned};
+use jiff::{SignedDuration, ZonedDateTime};
 
 use crate::api::duration_text::parse_duration;
 use crate::api::error::ApiError;
@@ -157,7 +157,7 @@ impl Cron {
     /// The first time after `after`, in whole seconds.
     fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let start = jiff::Timestamp::from_second(after.0.div_euclid(SECOND) + 1).ok()?;
-        let mut at = Zoned::new(start, self.zone.clone());
+        let mut at = ZonedDateTime::new(start, self.zone.clone());
         let last_year = at.year() + YEARS_MAX;
         while at.year() <= last_year {
             if !has(self.month, at.month()) {
@@ -180,8 +180,8 @@ impl Cron {
         None
     }
 
-    fn midnight(&self, date: Date) -> Option<Zoned> {
-        DateTime::from(date).to_zoned(self.zone.clone()).ok()
+    fn midnight(&self, date: Date) -> Option<ZonedDateTime> {
+        DateTime::from(date).to_zoned_datetime(self.zone.clone()).ok()
     }
 
     fn has_day(&self, date: Date) -> bool {

@@ -12,7 +12,7 @@ use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use futures::FutureExt as _;
 use levee_tests::history::{Action, Operation, Written};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 
 /// Short, so that clients keep sending requests to a server that does not respond.

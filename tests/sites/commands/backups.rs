@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::sites::{Output, Plan, Site, Sites};
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::{Value, json};
 
 use super::{assert_row, failed, results, shows};

@@ -8,7 +8,7 @@ use async_nats::Client;
 use levee_tests::client::api;
 use levee_tests::network;
 use levee_tests::sites::Side;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use super::Operator;

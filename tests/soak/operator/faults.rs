@@ -10,7 +10,7 @@ use levee_tests::disk;
 use levee_tests::power::{Disk, Loss};
 use levee_tests::sites::Side;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 

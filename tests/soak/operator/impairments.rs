@@ -9,7 +9,7 @@ use levee_tests::client::lead;
 use levee_tests::liveness::{self, LOAD_BYTES_PER_SECOND};
 use levee_tests::power::Impairment;
 use levee_tests::sites::Side;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::sites::Side;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use super::Operator;

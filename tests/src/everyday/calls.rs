@@ -1,7 +1,7 @@
 //! The requests that nats.go sends for each call. They are prepared in advance, so that an unoptimized build adds little time.
 
 use anyhow::{Context as _, Result, ensure};
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::{Value, json};
 
 use crate::blocking::{Client, Message, Writer};

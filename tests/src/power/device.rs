@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;

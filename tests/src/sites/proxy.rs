@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use rand::RngExt as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -61,7 +61,7 @@ impl Proxy {
             target,
             network: self.network.subscribe(),
             forwarded_bytes: Arc::clone(&self.forwarded_bytes),
-            random: StdRng::from_os_rng(),
+            random: rand::make_rng(),
             queue: BTreeMap::new(),
             queued: 0,
         };

@@ -155,8 +155,8 @@ fn xml_codes(body: &[u8]) -> impl Iterator<Item = Cow<'_, str>> {
     std::iter::from_fn(move || {
         loop {
             match reader.read_event().ok()? {
-                Event::Start(tag) if tag.local_name().as_ref() == b"Code" => {
-                    return reader.read_text(tag.name()).ok()?.decode().ok();
+                Event::Start(tag) if tag.local_name().as_ref() == "Code" => {
+                    return Some(reader.read_text(tag.name()).ok()?.into_inner());
                 }
                 Event::Eof => return None,
                 _ => {}

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use levee_protocol::history::History;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::{Enumeration, Message};
@@ -79,7 +80,7 @@ fn token(name: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
     match name.len() {
         1..=64 => utf8_percent_encode(name, ESCAPED).to_string(),
-        _ => format!("~{:x}", Sha256::digest(name)),
+        _ => format!("~{}", HEXLOWER.encode(&Sha256::digest(name))),
     }
 }
 

@@ -285,7 +285,7 @@ apis! {
         field("group_id", Text),
         field("producer_id", I64),
         field("producer_epoch", I16),
-        field("generation_id", I32).since(3),
+        field("generation_id_or_member_epoch", I32).since(3),
         field("member_id", Text).since(3),
         field("group_instance_id", Text).since(3),
         field("topics", Structs(&[

@@ -6,6 +6,7 @@ mod site;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use levee_protocol::time::Timestamp;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -65,8 +66,8 @@ impl Certificate {
             dns_names,
             uris,
             not_after: Timestamp(not_after.saturating_mul(1_000_000_000)),
-            digest: format!("{:x}", Sha256::digest(der)),
-            key_digest: format!("{:x}", Sha256::digest(certificate.public_key().raw)),
+            digest: HEXLOWER.encode(&Sha256::digest(der)),
+            key_digest: HEXLOWER.encode(&Sha256::digest(certificate.public_key().raw)),
             der: der.to_vec(),
         })
     }
@@ -118,8 +119,8 @@ mod tests {
         assert_eq!(certificate.dns_names, ["ann.example.com", "*.example.org"]);
         assert_eq!(certificate.uris, ["spiffe://x/ann"]);
         assert_eq!(certificate.not_after.to_string(), "2049-12-31T00:00:00Z");
-        assert_eq!(certificate.digest, format!("{:x}", Sha256::digest(signed.der())));
-        assert_eq!(certificate.key_digest, format!("{:x}", Sha256::digest(key.subject_public_key_info())));
+        assert_eq!(certificate.digest, HEXLOWER.encode(&Sha256::digest(signed.der())));
+        assert_eq!(certificate.key_digest, HEXLOWER.encode(&Sha256::digest(key.subject_public_key_info())));
         assert_eq!(Certificate::read(&signed.der()[1..]), None);
     }
 

@@ -87,7 +87,7 @@ pub(super) fn check_receipt(body: &str) -> Result<(), FalseSuccess> {
 /// Corrects a page of a listing for `object_store`. That takes any document for an empty listing, takes the folder object
 /// `a/` for an object `a`, and fails on a key such as `a//b`. Levee writes no such keys, so they are left out.
 pub(super) fn clean_listing(page: &str) -> Result<String, FalseSuccess> {
-    if elements(page, |name| name.starts_with(b"ListBucket") || name == b"IsTruncated").next().is_none() {
+    if elements(page, |name| name.starts_with("ListBucket") || name == "IsTruncated").next().is_none() {
         return Err(FalseSuccess::NoListing);
     }
     // It would pass for the last page, and a prune would delete the parts of the backups after it.
@@ -97,7 +97,7 @@ pub(super) fn clean_listing(page: &str) -> Result<String, FalseSuccess> {
         return Err(FalseSuccess::PartialListing);
     }
     let (mut cleaned, mut copied) = (String::new(), 0);
-    for entry in elements(page, |name| matches!(name, b"Contents" | b"CommonPrefixes")) {
+    for entry in elements(page, |name| matches!(name, "Contents" | "CommonPrefixes")) {
         if is_foreign(&page[entry.clone()]) {
             cleaned.push_str(&page[copied..entry.start]);
             copied = entry.end;
@@ -125,11 +125,11 @@ fn text(element: &str) -> Option<String> {
 
 /// The first element of this name, with its tags.
 fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
-    Some(&document[elements(document, |found| found == name.as_bytes()).next()?])
+    Some(&document[elements(document, |found| found == name).next()?])
 }
 
 /// Where the elements with a wanted name are, up to the first syntax error.
-fn elements(document: &str, is_wanted: impl Fn(&[u8]) -> bool) -> impl Iterator<Item = Range<usize>> {
+fn elements(document: &str, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = Range<usize>> {
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().allow_dangling_amp = true;

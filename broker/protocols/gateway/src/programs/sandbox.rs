@@ -48,10 +48,10 @@ fn load_time_zones() -> io::Result<()> {
     // files it would open on demand.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..files })?;
-    let _ = jiff::tz::db();
+    let _ = jaq_jiff::tz::db();
     setrlimit(Resource::Nofile, files)?;
     // jiff keeps the zone for five minutes, which is longer than a worker lives.
-    drop(jiff::tz::TimeZone::system());
+    drop(jaq_jiff::tz::TimeZone::system());
     Ok(())
 }
 

@@ -229,7 +229,7 @@ fn check_member(
     cx: &Context,
     request: &TxnOffsetCommitRequest,
 ) -> Result<(), ResponseError> {
-    let (member, generation) = (request.member_id.as_str(), request.generation_id);
+    let (member, generation) = (request.member_id.as_str(), request.generation_id_or_member_epoch);
     if member.is_empty() && generation < 0 {
         Ok(())
     } else if group.is_consumer {

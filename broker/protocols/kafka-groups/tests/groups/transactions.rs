@@ -277,7 +277,9 @@ fn a_member_that_has_lost_its_partitions_commits_no_offsets() {
             text("a")
         };
         let at = |generation| {
-            offset_request(producer, 7).with_member_id(member.clone()).with_generation_id(generation)
+            offset_request(producer, 7)
+                .with_member_id(member.clone())
+                .with_generation_id_or_member_epoch(generation)
         };
 
         assert_eq!(driver.stage(at(0)), Err(IllegalGeneration));

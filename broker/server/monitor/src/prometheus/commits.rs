@@ -64,7 +64,7 @@ pub(super) struct SplitRecorder {
 impl Recorder for SplitRecorder {
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
         if key.name() == NAME {
-            return Histogram::from_arc(Arc::clone(&self.commits));
+            return Histogram::from_arc(self.commits.clone());
         }
         self.others.register_histogram(key, metadata)
     }
