@@ -27,7 +27,8 @@ impl Program {
             Some(path) => Self::at(Path::new(&path)),
             None => {
                 let tests = std::env::current_exe().context("where the tests are")?;
-                let built = tests.ancestors().nth(2).map(|profile| profile.join("levee"));
+                let build = tests.ancestors().find(|dir| dir.ends_with("build"));
+                let built = build.map(|build| build.with_file_name("levee"));
                 let built = built.context("the tests are not in a build directory")?;
                 let program = Self::at(&built).context("build it first, as deploy/test does")?;
                 // As under deploy/test, so that the caches do not depend on the machine.
