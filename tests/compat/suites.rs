@@ -98,6 +98,10 @@ fn build() -> Result<BTreeMap<String, PathBuf>> {
     let place = Path::new(env!("CARGO_TARGET_TMPDIR")).join("async-nats");
     let source = place.join("async-nats");
     let published = published()?;
+    let original = |dir: &Path| fs::read(dir.join("Cargo.toml.orig")).ok();
+    if source.exists() && original(&source) != original(&published) {
+        fs::remove_dir_all(&source).context("remove the copy of another version")?;
+    }
     copy(&published, &source)?;
     let manifest = fs::read_to_string(published.join("Cargo.toml"))?;
     write(&source.join("Cargo.toml"), &adapted(&manifest))?;
