@@ -75,10 +75,6 @@ impl Connect {
             return Ok(());
         }
         Logging::start(&Log { debug: self.debug, format: self.log_format, ..Log::default() })?;
-        // The connectors retry, and their errors lack the path.
-        if let Err(error) = self.connection.without_selected_context().check_tls_files() {
-            tracing::warn!("{error:#}");
-        }
         let runtime = runtime()?;
         let outcome = runtime.block_on(async {
             let (mut terminate, mut interrupt) =

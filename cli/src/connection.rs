@@ -7,6 +7,7 @@ mod diagnosis;
 pub(crate) mod raw;
 pub(crate) mod variables;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -119,8 +120,7 @@ impl Connection {
                 observer.observe(&event);
                 std::future::ready(())
             });
-            let connected = connect_with(options, servers).await.map_err(|error| self.blame_tls_files(error));
-            let client = Client::new(connected?, prefix).with_denials(denials);
+            let client = Client::new(connect_with(options, servers).await?, prefix).with_denials(denials);
             self.confirm_account(&client).await?;
             Ok(client)
         })
@@ -176,6 +176,10 @@ impl Connection {
         let tls = self.tls(&context)?;
         if let Some(authorities) = tls.authorities {
             options = options.add_root_certificates(authorities);
+            // async-nats verifies a discovered address by the host name in the URL. Without one, it would not fail over.
+            if self.servers()?.iter().all(|server| server.host().parse::<IpAddr>().is_ok()) {
+                options = options.verify_discovered_servers_by_ip();
+            }
         }
         if let Some((certificate, key)) = tls.client {
             options = options.add_client_certificate(certificate, key);
@@ -198,21 +202,9 @@ impl Connection {
                 _ => bail!("a client certificate and its private key must be given together"),
             };
         let authorities = file(self.tlsca.as_ref(), &context.ca);
-        Ok(TlsFiles { authorities, client, first: self.tlsfirst || context.tls_first })
-    }
-
-    /// Fails with the path of a TLS file that cannot be opened.
-    pub(crate) fn check_tls_files(&self) -> anyhow::Result<()> {
-        self.tls(&self.load_context()?)?.check()
-    }
-
-    /// Adds to a failure to connect that a TLS file cannot be read, which async-nats reports without the path. It is not
-    /// checked beforehand, because a connection without TLS needs none of the files.
-    fn blame_tls_files(&self, error: anyhow::Error) -> anyhow::Error {
-        match self.check_tls_files() {
-            Ok(()) => error,
-            Err(cause) => error.context(format!("{cause:#}")),
-        }
+        let files = TlsFiles { authorities, client, first: self.tlsfirst || context.tls_first };
+        files.check()?;
+        Ok(files)
     }
 
     /// A user and a password come before a credentials file, and that before an NKey. A token is sent beside any of them.
@@ -256,7 +248,12 @@ struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Fails with the path of the first file that cannot be opened.
+    /// Whether a server without TLS is refused, as async-nats and the `nats` CLI do.
+    fn require_tls(&self) -> bool {
+        self.first || self.authorities.is_some() || self.client.is_some()
+    }
+
+    /// Fails with the path of the first file that cannot be opened, which the errors of async-nats lack.
     fn check(&self) -> anyhow::Result<()> {
         let (certificate, key) = self.client.as_ref().map(|(certificate, key)| (certificate, key)).unzip();
         let files = [

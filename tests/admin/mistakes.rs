@@ -143,3 +143,11 @@ async fn a_client_without_the_authority_is_told_the_flag() -> Result<()> {
     levee(dir, &certificate).await?.refused("read gone.crt (from --tlscert")?;
     levee(dir, &["migrate", "--once", "--from", &url]).await?.refused("with --from-tlsca")
 }
+
+#[tokio::test]
+async fn a_client_with_an_authority_refuses_a_server_without_tls() -> Result<()> {
+    let (secured, plain) = (Secured::start(None, "", "").await?, Cluster::with(Setup::default()).await?);
+    let (authority, url) = (secured.authority().display().to_string(), plain.node(0).url());
+
+    levee(plain.dir(), &["status", "-s", &url, "--tlsca", &authority]).await?.refused("does not use TLS")
+}

@@ -3,7 +3,7 @@
 use async_nats::{ConnectError, ConnectErrorKind};
 
 /// Parts of error messages, in lowercase, and their remedies. async-nats does not expose the errors of rustls as types.
-const REMEDIES: [(&str, &str); 9] = [
+const REMEDIES: [(&str, &str); 10] = [
     (
         "account access denied",
         "--account needs an account that exists, and that `levee { account_access }` on the server grants to this user",
@@ -13,6 +13,10 @@ const REMEDIES: [(&str, &str); 9] = [
         "this port does not use TLS here: use a nats:// URL without --tlsfirst, and check that it is the client port",
     ),
     (
+        "does not offer it",
+        "this port does not use TLS: use a nats:// URL without --tlsca and --tlscert, also in the variables and the context",
+    ),
+    (
         "unknownissuer",
         "the server's certificate is from an unknown authority: pass that authority's certificate with --tlsca",
     ),
@@ -20,7 +24,7 @@ const REMEDIES: [(&str, &str); 9] = [
         "badsignature",
         "another authority issued the server's certificate: pass that authority's certificate with --tlsca",
     ),
-    ("not valid for name", "connect by a name that the server's certificate has"),
+    ("not valid for", "connect by a name that the server's certificate has"),
     ("certificate expired", "renew the server's certificate, or correct this machine's clock"),
     ("certificaterequired", "the server requires a client certificate: pass --tlscert and --tlskey"),
     ("unknownca", "the server does not trust the client certificate: pass one that its `ca_file` has issued"),
@@ -30,7 +34,10 @@ const REMEDIES: [(&str, &str); 9] = [
 /// The error's message, followed by its remedy if one is known.
 #[must_use]
 pub fn with_remedy(error: &ConnectError) -> String {
-    remedy(error).map_or_else(|| error.to_string(), |remedy| format!("{error}; {remedy}"))
+    let text = error.to_string();
+    // async-nats appends advice about its own methods.
+    let symptom = text.split_once("; tls_").map_or(&*text, |(symptom, _)| symptom);
+    remedy(error).map_or_else(|| symptom.to_owned(), |remedy| format!("{symptom}; {remedy}"))
 }
 
 fn remedy(error: &ConnectError) -> Option<&'static str> {

@@ -92,7 +92,7 @@ impl RawClient {
         let Frame::Line(line) = client.frame().await? else { bail!("the server did not send INFO") };
         let info: Info =
             serde_json::from_slice(line.strip_prefix(b"INFO").context("the server did not send INFO")?)?;
-        let is_secure = tls.first || info.tls_required || server.tls_required();
+        let is_secure = tls.require_tls() || info.tls_required || server.tls_required();
         if is_secure && !tls.first {
             client = client.secured(&tls, server).await?;
         }
@@ -130,7 +130,6 @@ impl RawClient {
     }
 
     async fn secured(self, files: &TlsFiles, server: &ServerAddr) -> anyhow::Result<Self> {
-        files.check()?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(match &files.authorities {
             Some(path) => CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?,
