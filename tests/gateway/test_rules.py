@@ -7,7 +7,7 @@ from nats.js.api import ConsumerConfig, RePublish, StreamSource, SubjectTransfor
 from nats.js.errors import APIError
 from support import matrix
 from support.harness import TIMEOUT, event, free_port, until
-from support.mqtt_clients import PUBACK, V3, V5, Raw
+from support.mqtt_clients import DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Raw
 from test_devices import problems
 
 BUS, STREAM, SUBJECT = "/v1/buses/safe", "BUS_safe", "bus.safe.paid"
@@ -27,6 +27,14 @@ def headers(id, type="paid", prefix="ce-"):
 
 def structured(via):
     return event(via, "paid", data=json.loads(data(via)))
+
+
+def files_with(node, text):
+    return [path for path in node.store.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+
+
+def persistent(port, id):
+    return Raw.connected(port, id, flags=0)
 
 
 async def assert_masked_once(node, ways):
@@ -70,9 +78,17 @@ async def test_one_secret_through_every_protocol_is_masked_once_or_refused(start
         device = Raw.connected(mqtt, via.replace(" ", ""), version)
         device.publish("bus/safe/paid", json.dumps(structured(via)).encode(), 1)
         assert device.expect(PUBACK, 1) == b""
+    persistent(mqtt, "other").subscribe("bus/other/#", 2)
+    for via, device in [("qos 2", Raw.connected(mqtt, "clean")), ("session", persistent(mqtt, "kept"))]:
+        device.publish("bus/safe/paid", json.dumps(structured(via)).encode(), 2)
+        device.expect(PUBREC, 1)
+        device.ack(PUBREL, 1)
+        device.expect(PUBCOMP, 1)
     with pytest.raises(AssertionError, match="INVALID_RECORD"):
         record = (SUBJECT, None, headers(3, prefix="ce_"), data("kafka"))
         matrix.Writer(kafka, STREAM, "kafka").write([record])
+    # The streams that follow are given the original.
+    assert files_with(node, "mqtt 5") and not files_with(node, CARD)
 
     await streams.add_stream(name="R", subjects=["r"], republish=RePublish(src="r", dest=SUBJECT))
     await streams.publish("r", data("republish"))
@@ -88,8 +104,39 @@ async def test_one_secret_through_every_protocol_is_masked_once_or_refused(start
     schedule = {"schedule": "@every 1s", "type": "paid", "source": "/shop", "data": data("schedule").decode()}
     await node.create(BUS + "/schedules/s", schedule | {"content_type": "application/json"})
 
-    ways = ["http", "raw http", "nats", "no reply", "forged", "batch", "mqtt 3", "mqtt 5"]
+    ways = ["http", "raw http", "nats", "no reply", "forged", "batch", "mqtt 3", "mqtt 5", "qos 2", "session"]
     await assert_masked_once(node, [*ways, "republish", "source", "dead letter", "schedule"])
+
+
+async def test_qos_2_to_a_masking_bus_stays_exactly_once_for_the_bus_and_for_a_session(start):
+    mqtt = free_port()
+    node = await start(top=f"mqtt {{ listen: '127.0.0.1:{mqtt}', js_api_timeout: '60s' }}")
+    await node.create(BUS, {"transform": MASK})
+    reader, device = persistent(mqtt, "reader"), persistent(mqtt, "device")
+    reader.subscribe("bus/safe/#", 1)
+    reader.close()
+
+    # The transform fails on this one, whose packet id is then free.
+    device.publish("bus/safe/paid", b"1", 2)
+    device.expect(PUBREC, 1)
+    for via in ("first", "second"):
+        for flags in (0, DUP):
+            device.publish("bus/safe/paid", data(via), 2, flags=flags)
+            device.expect(PUBREC, 1)
+        node.kill()
+        node.start()
+        await node.ready()
+        device = persistent(mqtt, "device")
+        device.publish("bus/safe/paid", data(via), 2, flags=DUP)
+        device.expect(PUBREC, 1)
+        device.ack(PUBREL, 1)
+        device.expect(PUBCOMP, 1)
+    device.publish("bus/safe/paid", data("last"), 1)
+    device.expect(PUBACK, 1)
+
+    reader, ways = persistent(mqtt, "reader"), ["first", "second", "last"]
+    assert [reader.message()[2] for _ in ways] == [data(via) for via in ways]
+    assert [json.loads(one["data"])["via"] for one in await node.messages(STREAM)] == ways
 
 
 async def test_a_refusal_says_why_and_is_reported_without_the_secret(node):

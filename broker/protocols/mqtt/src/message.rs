@@ -8,7 +8,8 @@ use levee_router::local_client::Request;
 use crate::headers::{self, Flags};
 use crate::store::{MESSAGES, MSG_ID, RETAINED, Stream, TTL};
 
-/// A will, or a QoS 2 message that awaits its PUBREL. Persisted: never renumber.
+/// A held message, or a QoS 2 message that awaits its PUBREL. Without a subject, it is only the receipt of a QoS 2 message that is
+/// published on arrival. Persisted: never renumber.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Message {
     /// Unique; the streams deduplicate by it.
@@ -22,7 +23,7 @@ pub(crate) struct Message {
     pub(crate) header: Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub(crate) payload: Vec<u8>,
-    /// Whether the streams that confirm it have it.
+    /// Whether the streams that confirm it have it. In a receipt: whether it is published.
     #[prost(bool, tag = "6")]
     pub(crate) is_confirmed: bool,
 }

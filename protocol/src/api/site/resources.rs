@@ -19,6 +19,13 @@ pub const MQTT_RETAINED: &str = "$MQTT_retained";
 /// The stream of the refused messages of MQTT 3.1.1 clients.
 pub const MQTT_REFUSED: &str = "$MQTT_refused";
 
+/// If the stream queues the originals of messages that a bus may mask, a subject that none of its consumers matches.
+#[inline]
+#[must_use]
+pub fn unwanted_subject(stream: &str) -> Option<&'static [u8]> {
+    (stream == MQTT_MESSAGES).then_some(b"$MQTT.unwanted")
+}
+
 /// Copies what has changed in another site, and asks for the result.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]

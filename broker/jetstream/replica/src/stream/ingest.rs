@@ -24,6 +24,7 @@ mod direct;
 pub mod drain;
 pub(super) mod in_flight;
 pub mod internal_publish;
+mod plain;
 pub(crate) mod queue;
 mod refused_chunks;
 pub(crate) mod release;
@@ -40,7 +41,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_broker_core::stream::{Composition, PublishReply, Reply};
-use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch, stored_header};
+use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
 use levee_protocol::time::Timestamp;
@@ -448,11 +449,7 @@ impl Ingest {
         let memory = host.server.storage().buffer_pool();
         // Not the length of the chunks: those have messages of other streams, too, and the block stays for a while.
         let mut block = memory.builder(batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum());
-        for Arrived { batch, .. } in &batches {
-            for item in &batch.items {
-                block.push(batch.subject(item), &stored_header(batch.header(item)), batch.payload(item));
-            }
-        }
+        self.push_plain(&host, replica, &batches, &mut block);
         let block = memory.finish(block, replica.now(host.server.clock()));
         self.propose_block(admitted, &block, BlockSource::Plain(batches));
     }

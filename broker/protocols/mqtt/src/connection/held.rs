@@ -5,7 +5,7 @@
 //!
 //! | queue | write | why it comes first |
 //! |---|---|---|
-//! | [`SESSION`] | a QoS 2 message, under its packet id | a repeated PUBLISH must get the same message id |
+//! | [`SESSION`] | a QoS 2 message or its receipt, under its packet id | a repeated PUBLISH must get the same message id |
 //! | [`STREAMS`] | a copy for each [stream that confirms it](crate::confirm) | the stream may refuse it |
 //! | [`RETAINED`] | the retained message | a new subscription either finds it there, or is in time for its delivery |
 

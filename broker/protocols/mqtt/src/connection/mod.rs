@@ -118,6 +118,8 @@ enum Then {
     Keep(Box<Original>, String),
     /// The next acknowledgment gets this reason code.
     Refuse(u8),
+    /// A QoS 2 message of which the session has a receipt is published or refused.
+    Receipt(u16),
     /// A released QoS 2 message is stored, and the session can drop it.
     Complete(u16),
     /// The window is saved, with the packet ids of the packets that wait for that.
@@ -342,9 +344,12 @@ impl Connection {
         self.advance_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
             let outcome = outcome.map(|response| check_stored(response).map_err(StoreError::from));
-            let completed = match self.complete_write(outcome, then) {
-                Ok(Some((original, cause))) => Box::pin(self.keep(&original, &cause)).await,
-                other => other.map(drop),
+            let completed = match then {
+                Then::Receipt(id) if self.inbound.refusal.is_some() => Box::pin(self.delete_receipt(id)).await,
+                then => match self.complete_write(outcome, then) {
+                    Ok(Some((original, cause))) => Box::pin(self.keep(&original, &cause)).await,
+                    other => other.map(drop),
+                },
             };
             if completed.is_err() {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
@@ -378,6 +383,7 @@ impl Connection {
             Then::Keep(original, cause) => return Ok(Some((original, cause))),
             Then::Refuse(code) => self.inbound.refusal = Some(code),
             Then::Send(ack) => self.send_ack(ack),
+            Then::Receipt(id) => self.complete_receipt(id),
             Then::Complete(id) => self.complete_release(id),
             Then::SendHeld => self.output.saved(),
         }

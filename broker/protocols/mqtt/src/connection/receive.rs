@@ -5,12 +5,16 @@
 //! PUBREL, and deletes it before PUBCOMP. If a server dies between the last two, the next one publishes it again with the
 //! same message id, and the stream drops the duplicate. Any other session publishes at once, and only remembers the
 //! packet id. A stream gets the message before PUBREC in either case, because PUBCOMP cannot carry a refusal.
+//!
+//! A session must not store a message that a bus masks. It stores a *receipt* with the message id instead, and the message is
+//! published before PUBREC. Until then the client has it, and a repeated PUBLISH gets the same id.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
 use levee_frontend::client::{Offered, Wait};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;
 use levee_router::local_client::Request;
@@ -25,6 +29,7 @@ use crate::headers::{self, Flags};
 use crate::message::{self, Message};
 use crate::packet::publish::{Property, Publish};
 use crate::packet::{Ack, Frame, Version, kind, reason};
+use crate::store::StoreError;
 use crate::topic;
 
 /// Unacknowledged publishes that an MQTT 5 client may have.
@@ -54,6 +59,10 @@ enum Exchange {
     Releasing,
     /// Published on arrival.
     Published,
+    /// Published on arrival, with a receipt in the session.
+    Receipted,
+    /// An earlier connection has stored a receipt with this message id, and may not have published the message.
+    Interrupted(String),
 }
 
 /// The parts of the current message.
@@ -66,14 +75,19 @@ struct Buffers {
 
 impl Inbound {
     pub(super) fn with_unreleased(messages: BTreeMap<u16, Message>) -> Self {
-        Self {
-            unreleased_bytes: messages.values().map(Message::encoded_len).sum(),
-            exchanges: messages
-                .into_iter()
-                .map(|(id, one)| (id, Exchange::Unreleased(Box::new(one))))
-                .collect(),
-            ..Self::default()
+        let mut inbound = Self::default();
+        for (id, message) in messages {
+            let exchange = if !message.subject.is_empty() {
+                inbound.unreleased_bytes += message.encoded_len();
+                Exchange::Unreleased(Box::new(message))
+            } else if message.is_confirmed {
+                Exchange::Receipted
+            } else {
+                Exchange::Interrupted(message.id)
+            };
+            inbound.exchanges.insert(id, exchange);
         }
+        inbound
     }
 }
 
@@ -96,7 +110,7 @@ impl Connection {
         } else if publish.qos == 2 {
             self.on_qos2(publish.id, message, &flags)?;
         } else {
-            let code = self.route(message, &flags, None);
+            let code = self.route(message, &flags, None, None);
             if publish.qos == 1 {
                 self.stage(None, Then::Send(Ack { kind: kind::PUBACK, id: publish.id, code }));
             }
@@ -145,15 +159,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Publishes or holds a message, which may be one that the session has `stored`. Returns the reason code of its
-    /// acknowledgment.
+    /// Publishes or holds a message, which may be one that the session has `stored`. Its `receipt` is written first. Returns the
+    /// reason code of its acknowledgment.
     #[inline]
-    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, stored: Option<&Message>) -> u8 {
+    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, stored: Option<&Message>, receipt: Option<Request>) -> u8 {
         if is_internal(message.subject, message.reply) {
             return self.deny(flags.qos, message.subject);
         }
         let wait = match flags.qos {
-            _ if flags.retain || !self.held.is_empty() => Wait::Always,
+            _ if flags.retain || receipt.is_some() || !self.held.is_empty() => Wait::Always,
             0 => Wait::IfTooLarge,
             _ => Wait::ForStreams,
         };
@@ -166,7 +180,7 @@ impl Connection {
                 let retained_write = (flags.retain && !mapped.subject.is_empty())
                     .then(|| message::retained_write(mapped, &held.id, self.account.store.now()));
                 let next = Next::Publish(reservation);
-                self.hold(HeldPublish { message: held, session_write: None, streams, retained_write, next });
+                self.hold(HeldPublish { message: held, session_write: receipt, streams, retained_write, next });
             }
         }
         reason::SUCCESS
@@ -210,6 +224,10 @@ impl Connection {
     fn on_qos2(&mut self, id: u16, message: MessageRef<'_>, flags: &Flags<'_>) -> Result<(), Ending> {
         let pubrec = |code| Then::Send(Ack { kind: kind::PUBREC, id, code });
         if let Some(exchange) = self.inbound.exchanges.remove(&id) {
+            if let Exchange::Interrupted(message_id) = exchange {
+                self.publish_with_receipt(id, &Message::new(message_id, message), flags);
+                return Ok(());
+            }
             if let Exchange::Unreleased(message) = &exchange
                 && !message.is_confirmed
             {
@@ -224,7 +242,7 @@ impl Connection {
             return Err(Ending::violation(reason::RECEIVE_MAXIMUM_EXCEEDED, text));
         }
         if !self.is_persistent() {
-            let code = self.route(message, flags, None);
+            let code = self.route(message, flags, None, None);
             if code == reason::SUCCESS {
                 self.inbound.exchanges.insert(id, Exchange::Published);
             }
@@ -243,12 +261,43 @@ impl Connection {
             ));
         }
         let message = Box::new(Message::new(self.next_message_id(), message));
+        // A server of 0.7.0 would take a receipt for a message.
+        let has_receipts = (self.account.store.parts.level)().is_some_and(|level| level >= FeatureLevel::V8);
+        if has_receipts && self.is_for_transform(&message.subject) {
+            self.publish_with_receipt(id, &message, flags);
+            return Ok(());
+        }
         let write = self.session.state_write(&id.to_string(), message.encode_to_vec());
         self.inbound.unreleased_bytes += write.payload.len();
         self.store_unreleased(id, &message, Some(write));
         self.inbound.exchanges.insert(id, Exchange::Unreleased(message));
         self.stage(None, pubrec(reason::SUCCESS));
         Ok(())
+    }
+
+    fn publish_with_receipt(&mut self, id: u16, message: &Message, flags: &Flags<'_>) {
+        let receipt = Message { id: message.id.clone(), ..Message::default() };
+        let write = self.session.state_write(&id.to_string(), receipt.encode_to_vec());
+        let code = self.route(message.borrowed(), flags, Some(message), Some(write));
+        if code != reason::SUCCESS {
+            self.stage(None, Then::Refuse(code));
+        }
+        self.inbound.exchanges.insert(id, Exchange::Receipted);
+        self.stage(None, Then::Receipt(id));
+        self.stage(None, Then::Send(Ack::success(kind::PUBREC, id)));
+    }
+
+    /// Stores that a message is published. PUBREC need not wait for that, because a client that gets it repeats nothing.
+    pub(super) fn complete_receipt(&mut self, id: u16) {
+        let receipt = Message { is_confirmed: true, ..Message::default() };
+        let write = self.session.state_write(&id.to_string(), receipt.encode_to_vec());
+        self.writes.stage(Some(write), Then::Nothing);
+    }
+
+    /// PUBREC waits for this after a refusal, or the next message with the packet id could get the refused one's message id.
+    pub(super) async fn delete_receipt(&mut self, id: u16) -> Result<(), StoreError> {
+        self.inbound.exchanges.remove(&id);
+        self.account.store.write(self.session.state_write(&id.to_string(), Vec::new())).await.map(drop)
     }
 
     /// Stages the writes that a PUBREC waits for. The session needs none for a PUBLISH that is repeated.
@@ -281,10 +330,14 @@ impl Connection {
             None => self.stage(None, pubcomp(reason::PACKET_ID_NOT_FOUND)),
             Some(Exchange::Published) => self.stage(None, pubcomp(reason::SUCCESS)),
             Some(Exchange::Releasing) => drop(self.inbound.exchanges.insert(id, Exchange::Releasing)),
+            Some(Exchange::Receipted | Exchange::Interrupted(_)) => {
+                self.inbound.exchanges.insert(id, Exchange::Releasing);
+                self.stage(None, Then::Complete(id));
+            }
             Some(Exchange::Unreleased(message)) => {
                 self.inbound.unreleased_bytes -= message.encoded_len();
                 self.inbound.exchanges.insert(id, Exchange::Releasing);
-                self.route(message.borrowed(), &Flags::parse(&message.header), Some(&*message));
+                self.route(message.borrowed(), &Flags::parse(&message.header), Some(&*message), None);
                 self.stage(None, Then::Complete(id));
             }
         }

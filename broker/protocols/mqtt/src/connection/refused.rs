@@ -64,6 +64,7 @@ impl Connection {
     /// Stores a refused message, in pieces that a NATS client can read. One that a transform should have masked leaves one record
     /// without its payload.
     pub(super) async fn keep(&mut self, original: &Original, cause: &str) -> Result<(), StoreError> {
+        // A message that is too large is refused without the verdict of its bus.
         let is_withheld = original.is_unmasked || self.is_for_transform(&original.subject);
         if is_withheld && original.offset > 0 {
             return Ok(());
@@ -88,8 +89,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether a bus with a transform captures a subject. A message that is too large is refused without that bus's verdict.
-    fn is_for_transform(&mut self, subject: &[u8]) -> bool {
+    /// Whether a bus with a transform captures a subject.
+    pub(super) fn is_for_transform(&mut self, subject: &[u8]) -> bool {
         let (streams, store) = (self.client.confirming_streams(subject), &self.account.store);
         let services = store.router().services();
         services.transforms(&store.account, subject)
