@@ -188,9 +188,11 @@ async def test_a_token_endpoint_has_the_guards_of_a_sink(node, sink):
     for url in (node.url, "bus:orders", sink.url.replace("//", "//user:pw@")):
         assert await refused_at(node, with_oauth2(sink, token_url=url)) == "/auth/oauth2/token_url"
     read = (await node.create(TRIGGER, with_oauth2(sink))).body
-    assert read == with_oauth2(sink, client_secret="[redacted]")
+    masked = read["auth"]["oauth2"]["token_url"]
+    assert masked.startswith(sink.url + "/[redacted ")
+    assert read == with_oauth2(sink, token_url=masked, client_secret="[redacted]")
     await node.request("PUT", TRIGGER, read, expect=200)
-    read["auth"]["oauth2"]["token_url"] += "/other"
+    read["auth"]["oauth2"]["token_url"] = sink.url + "/other"
     assert await refused_at(node, read) == "/auth/oauth2/client_secret"
 
     await node.send(event(1))

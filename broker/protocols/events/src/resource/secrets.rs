@@ -20,8 +20,9 @@ const SECRETS: [&str; 9] = [
     "/secrets",
 ];
 
-/// The sinks of a trigger. If one is a URL, all after its origin is a secret.
-pub const SINKS: [&str; 2] = ["/sink", "/delivery/deadLetterSink"];
+/// What a trigger calls. If one is a URL, all after its origin is a secret.
+pub const SINKS: [&str; 3] = ["/sink", "/delivery/deadLetterSink", TOKEN_URL];
+const TOKEN_URL: &str = "/auth/oauth2/token_url";
 /// How the placeholder in a URL begins. Its space makes the URL invalid, so a server that does not know it stores no such sink.
 const URL_PLACEHOLDER: &str = "/[redacted ";
 
@@ -83,21 +84,23 @@ pub fn redacted(spec: &Value) -> Value {
 pub fn restore(spec: &mut Value, stored: Option<&Value>) -> Result<(), Invalid> {
     // Whether the first is the second, or what clients read of it.
     let stands_for = |shown: &Value, sink: &Value| shown == sink || masked_url(sink).as_ref() == Some(shown);
+    let is_same_sink = |stored: &Value, spec: &Value| stands_for(&stored["sink"], &spec["sink"]);
     for pointer in SINKS {
+        // The token that the endpoint issues goes to the sink, which is restored first.
+        let stored = stored.filter(|stored| pointer != TOKEN_URL || is_same_sink(stored, spec));
         let Some(sink) = spec.pointer_mut(pointer).filter(|sink| origin_if_masked(sink).is_some()) else {
             continue;
         };
         let kept = stored.and_then(|stored| stored.pointer(pointer)).filter(|kept| stands_for(sink, kept));
         let Some(kept) = kept else {
-            let detail = "its placeholder keeps the path and query of a stored URL, and there is no such URL";
+            let detail = "its placeholder keeps the path and query of a stored URL, and there is no such URL for this sink";
             return Err(Invalid { pointer: pointer.to_owned(), detail: detail.to_owned() });
         };
         sink.clone_from(kept);
     }
-    let token_url = |spec: &Value| spec.pointer("/auth/oauth2/token_url").cloned();
     let stored = stored.filter(|stored| {
-        stands_for(&stored["sink"], &spec["sink"])
-            && token_url(stored).zip(token_url(spec)).is_none_or(|(old, new)| old == new)
+        is_same_sink(stored, spec)
+            && stored.pointer(TOKEN_URL).zip(spec.pointer(TOKEN_URL)).is_none_or(|(old, new)| stands_for(old, new))
     });
     for pointer in SECRETS {
         // A placeholder stands for the secret at its position, which at the end of a rotation is usually the old one.
@@ -167,5 +170,19 @@ mod tests {
             written("https://a.example/hooks/hush?code=new".to_owned()),
             Err("/auth/bearer".to_owned())
         );
+    }
+
+    #[test]
+    fn a_token_url_is_masked_and_is_kept_only_for_its_sink() {
+        let oauth2 = json!({"token_url": "https://t.example/token?key=hush", "client_secret": "hush"});
+        let stored = json!({"sink": "https://a.example", "auth": {"oauth2": oauth2}});
+        let mut read = redacted(&stored);
+        assert!(!read.to_string().contains("hush"));
+        let mut moved = read.clone();
+        moved["sink"] = "https://b.example".into();
+        moved["auth"]["oauth2"]["client_secret"] = "own".into();
+
+        assert_eq!((restore(&mut read, Some(&stored)), read), (Ok(()), stored.clone()));
+        assert_eq!(restore(&mut moved, Some(&stored)).unwrap_err().pointer, TOKEN_URL);
     }
 }
