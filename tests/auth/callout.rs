@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use async_nats::{Client, ConnectOptions, Subscriber};
 use futures::StreamExt as _;
-use levee_tests::cluster::Node;
+use levee_tests::cluster::{Cluster, Node, Setup};
 use levee_tests::ports::Port;
 use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -140,6 +140,31 @@ async fn a_service_on_another_server_places_clients_with_encrypted_requests() ->
     if cluster.program().is_levee() {
         cluster.reload(0, &[], "Reloaded server").await?;
         assert!(errors_of(&mut ann, "").await?.is_empty(), "a reload does not ask the service again");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_deny_entry_with_the_own_domain_holds_in_a_response_and_in_the_file() -> Result<()> {
+    let (issuer, denied) = (KeyPair::new_account(), "$JS.hub.API.STREAM.DELETE.>");
+    let restricted = format!("user: ops, permissions {{ publish {{ deny: \"{denied}\" }} }}");
+    let extra = config(&issuer, "allowed_accounts: [APP]").replace("user: ops", &restricted);
+    let setup = Setup { extra, jetstream: "domain: hub".to_owned(), started: 0, ..Setup::default() };
+    let mut cluster = Cluster::with(setup).await?;
+    cluster.start(0)?;
+    let node = cluster.node(0);
+    node.logs("the start", PATIENCE, "Server is ready").await?;
+    let mut service = Service::connect(node, service_user(), None).await?;
+    let claims = json!({ "aud": "APP", "nats": { "pub": { "deny": [denied] } } });
+    let issued = service.login(node, json!({}), |request| accept(request, &issuer, &issuer, &claims)).await?;
+
+    for mut client in [issued, login(node, json!({ "user": "ops", "pass": "pw" }), None).await?] {
+        for (subject, errors) in
+            [("hub.API.STREAM.DELETE.S", 1), ("API.STREAM.DELETE.S", 1), ("hub.API.INFO", 0)]
+        {
+            let found = errors_of(&mut client, &format!("PUB $JS.{subject} 0\r\n\r\n")).await?;
+            assert_eq!(found.len(), errors, "{subject}");
+        }
     }
     Ok(())
 }

@@ -22,6 +22,7 @@ mod tests;
 use std::fmt;
 
 use self::partitions::{holds_for_either, widened};
+use crate::api::call::SUBJECT_START;
 use crate::subject::{self, Filter, Trie};
 use crate::time::Nanos;
 
@@ -47,6 +48,31 @@ pub struct PublishGrant {
     pub allow: Vec<Filter>,
     /// Denied subjects. Takes precedence over `allow`.
     pub deny: Vec<Filter>,
+}
+
+impl PublishGrant {
+    /// Makes the deny entries that name a server's own JetStream domain hold, because the server checks its clients' requests
+    /// without that domain. An entry with a wildcard in the domain's place is left to other domains.
+    pub fn deny_without_domain(&mut self, domain: &str) {
+        let plain: Vec<String> =
+            self.deny.iter().flat_map(|rule| without_domain(rule.as_str(), domain)).collect();
+        for filter in plain.iter().filter_map(|text| Filter::parse(text).ok()) {
+            if !self.deny.contains(&filter) {
+                self.deny.push(filter);
+            }
+        }
+    }
+}
+
+/// The filters for the same requests and writes to buckets, if `filter` names the domain.
+fn without_domain(filter: &str, domain: &str) -> Vec<String> {
+    let rest = filter.strip_prefix("$JS.").and_then(|rest| rest.strip_prefix(domain));
+    match rest.and_then(|rest| if rest == ".>" { Some(">") } else { rest.strip_prefix(".API.") }) {
+        None => Vec::new(),
+        Some(">") => [SUBJECT_START, "$KV.", "$OBJ."].map(|start| format!("{start}>")).into(),
+        Some(write) if write.starts_with("$KV.") || write.starts_with("$OBJ.") => vec![write.to_owned()],
+        Some(call) => vec![format!("{SUBJECT_START}{call}")],
+    }
 }
 
 /// Subscribe permissions.

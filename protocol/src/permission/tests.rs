@@ -316,3 +316,17 @@ proptest! {
         prop_assert_eq!(some.may_subscribe(wanted.as_bytes(), queue.as_bytes()), expected);
     }
 }
+
+#[test]
+fn a_deny_entry_with_the_own_domain_also_denies_the_form_without_it() {
+    let added = |rule: &str| {
+        let mut grant = PublishGrant { allow: Vec::new(), deny: vec![filter(rule)] };
+        grant.deny_without_domain("hub");
+        grant.deny[1..].iter().map(Filter::as_str).collect::<Vec<_>>().join(" ")
+    };
+
+    assert_eq!(added("$JS.hub.API.STREAM.DELETE.>"), "$JS.API.STREAM.DELETE.>");
+    assert_eq!(added("$JS.hub.API.$KV.B.>"), "$KV.B.>");
+    assert_eq!(["$JS.hub.>", "$JS.hub.API.>"].map(added), ["$JS.API.> $KV.> $OBJ.>"; 2]);
+    assert_eq!(["$JS.*.API.>", "$JS.hub2.API.>", "hub"].map(added), [""; 3]);
+}

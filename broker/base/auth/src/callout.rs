@@ -32,6 +32,7 @@ pub struct CalloutAuth {
     /// The accounts that the service may name.
     accounts: BTreeSet<AccountName>,
     timeout: Duration,
+    domain: Option<String>,
 }
 
 impl CalloutAuth {
@@ -40,7 +41,8 @@ impl CalloutAuth {
     pub fn of(config: &Config) -> Option<Self> {
         let settings = config.auth_callout.clone()?;
         let accounts = Accounts::of(config).names().cloned().collect();
-        Some(Self { settings, accounts, timeout: config.auth_timeout })
+        let domain = config.jetstream_domain().map(str::to_owned);
+        Some(Self { settings, accounts, timeout: config.auth_timeout, domain })
     }
 
     /// Asks the service.
@@ -68,7 +70,7 @@ impl CalloutAuth {
         let account = AccountName::parse(&user.audience).ok().filter(|name| self.accounts.contains(name));
         let account =
             account.ok_or_else(|| failed(format_args!("there is no account {:?}", user.audience)))?;
-        issued.identity(account, now).map(|identity| self.restrict(identity))
+        issued.identity(account, self.domain.as_deref(), now).map(|identity| self.restrict(identity))
     }
 
     /// Keeps a client of the callout account from posing as a server.

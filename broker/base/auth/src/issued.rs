@@ -54,8 +54,13 @@ impl Issued {
         Ok(())
     }
 
-    /// The user's identity in `account` at this time.
-    pub(super) fn identity(&self, account: AccountName, now: Timestamp) -> Result<Identity, Rejection> {
+    /// The user's identity in `account` at this time, on a server of this JetStream domain.
+    pub(super) fn identity(
+        &self,
+        account: AccountName,
+        domain: Option<&str>,
+        now: Timestamp,
+    ) -> Result<Identity, Rejection> {
         let user = &self.user;
         if let Some(account) = &self.account {
             self.check_chain(account, now)?;
@@ -70,8 +75,11 @@ impl Issued {
         let of_account = self.account.as_ref().and_then(|account| account.token.expiry());
         let ends = [(user.expiry(), false), (window_end, false), (of_account, true)];
         let ends = ends.into_iter().filter_map(|(at, is_account)| Some(Expiry { at: at?, is_account }));
-        let grant =
+        let mut grant =
             self.grant().map_err(|error| Rejection::Other(format!("invalid permissions: {error}")))?;
+        if let Some((grant, domain)) = grant.as_mut().zip(domain) {
+            grant.publish.deny_without_domain(domain);
+        }
         let name = if self.is_from_callout && !user.name.is_empty() { &user.name } else { &user.subject };
         Ok(Identity {
             account,

@@ -19,6 +19,7 @@ pub struct OperatorAuth {
     /// The only accounts that may connect; all if empty.
     pinned_accounts: BTreeSet<String>,
     callout_timeout: Duration,
+    domain: Option<String>,
 }
 
 impl OperatorAuth {
@@ -31,7 +32,8 @@ impl OperatorAuth {
             pinned_accounts.insert(config.system_account().to_string());
         }
         let default_sentinel = operator.default_sentinel.clone();
-        Some(Self { default_sentinel, pinned_accounts, callout_timeout: config.auth_timeout })
+        let domain = config.jetstream_domain().map(str::to_owned);
+        Some(Self { default_sentinel, pinned_accounts, callout_timeout: config.auth_timeout, domain })
     }
 
     /// Checks a client's JWT and signature, and asks the account's callout service if it has one.
@@ -47,7 +49,7 @@ impl OperatorAuth {
         if !issued.restrictions().bearer_token {
             nkey::verify(&issued.user.subject, &given)?;
         }
-        let identity = identity(&issued, &account, external.now())?;
+        let identity = self.identity(&issued, &account, external.now())?;
         issued.admit(&given.client)?;
         let exempt = &account.token.claims.authorization.auth_users;
         if exempt.is_empty() || exempt.contains(&issued.user.subject) {
@@ -69,7 +71,7 @@ impl OperatorAuth {
             return Ok(before.clone());
         }
         let current = Issued { account: Some(Arc::clone(&account)), ..issued.clone() };
-        let identity = identity(&current, &account, external.now())?;
+        let identity = self.identity(&current, &account, external.now())?;
         // The login was checked against the old template, which may have waived the signature.
         if current.template() != issued.template() {
             return Err(Rejection::other("the scope of the user's signing key has changed"));
@@ -128,16 +130,17 @@ impl OperatorAuth {
         let target = self.resolve(external, &user).await?;
         let issued = Issued { user, account: Some(Arc::clone(&target)), is_from_callout: true };
         issued.admit(&given.client)?;
-        identity(&issued, &target, external.now())
+        self.identity(&issued, &target, external.now())
     }
-}
 
-pub(super) fn identity(
-    issued: &Issued,
-    account: &AccountToken,
-    now: Timestamp,
-) -> Result<Identity, Rejection> {
-    let identity = issued.identity(account.key.clone(), now)?;
-    let has_callout = !account.token.claims.authorization.auth_users.is_empty();
-    Ok(if has_callout { callout::deny_requests(identity) } else { identity })
+    pub(super) fn identity(
+        &self,
+        issued: &Issued,
+        account: &AccountToken,
+        now: Timestamp,
+    ) -> Result<Identity, Rejection> {
+        let identity = issued.identity(account.key.clone(), self.domain.as_deref(), now)?;
+        let has_callout = !account.token.claims.authorization.auth_users.is_empty();
+        Ok(if has_callout { callout::deny_requests(identity) } else { identity })
+    }
 }

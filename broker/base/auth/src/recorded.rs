@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::account_access::AccountAccess;
 use crate::users::TOKEN_USER;
-use crate::{CalloutAuth, ClientDetails, ExternalAuth, Identity, Issued, OperatorAuth, Rejection, operator};
+use crate::{CalloutAuth, ClientDetails, ExternalAuth, Identity, Issued, OperatorAuth, Rejection};
 
 /// How a user logged in. The names are stored.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -170,7 +170,7 @@ impl RecordedUsers {
             }
         };
         let issued = Issued { user: (**claims).clone(), account: Some(Arc::clone(&known)), is_from_callout };
-        let identity = operator::identity(&issued, &known, now)?;
+        let identity = operator.identity(&issued, &known, now)?;
         let until = identity.expires.map(|expiry| expiry.at);
         Ok(Standing { identity: Some(identity), until, account: Some(known) })
     }

@@ -1,30 +1,36 @@
 //! Subjects in users' permissions that do not apply as they are written.
 
-use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::ids::AccountName;
-use levee_protocol::subject::{Filter, collides, is_subset};
+use levee_protocol::subject::Filter;
 
 use crate::account_hash::AccountHashes;
 use crate::{Authorization, Config, ConfigError, Login};
 
 impl Config {
-    /// Replaces `{{account-hash()}}` in users' deny lists. In an allow list, that would grant what a release has refused.
+    /// This server's JetStream domain, if the configuration names one.
+    #[must_use]
+    pub fn jetstream_domain(&self) -> Option<&str> {
+        self.jetstream.as_ref()?.domain.as_deref()
+    }
+
+    /// Replaces `{{account-hash()}}` in users' deny lists, and makes entries with this server's domain hold. In an allow list, either
+    /// would grant what a release has refused.
     pub(crate) fn expand_denied(&mut self) {
-        let global = AccountName::global();
+        let (global, domain) = (AccountName::global(), self.jetstream_domain().map(str::to_owned));
+        let domain = domain.as_deref();
         match &mut self.authorization {
-            Authorization::User(login) => expand_denied(std::slice::from_mut(login), &global),
-            Authorization::Users(logins) => expand_denied(logins, &global),
+            Authorization::User(login) => expand_denied(std::slice::from_mut(login), &global, domain),
+            Authorization::Users(logins) => expand_denied(logins, &global, domain),
             Authorization::Open | Authorization::Token(_) => {}
         }
         for account in &mut self.accounts {
-            expand_denied(&mut account.users, &account.name);
+            expand_denied(&mut account.users, &account.name, domain);
         }
     }
 
     /// Refuses a subject in users' permissions that would have no effect: one that still has a function, which only JWT templates
-    /// expand, or a denied one with this server's own domain.
+    /// expand.
     pub(crate) fn check_permissions(&self) -> Result<(), ConfigError> {
-        let domain = self.jetstream.as_ref().and_then(|jetstream| jetstream.domain.as_deref());
         for (login, account) in self.logins() {
             let Some(grant) = &login.permissions else { continue };
             let subscribed = grant.subscribe.allow.iter().chain(&grant.subscribe.deny);
@@ -36,18 +42,12 @@ impl Config {
                      only in a deny list; write the value, or a wildcard"
                 )));
             }
-            if let Some((filter, plain)) = domain.and_then(|domain| idle_denial(login, domain)) {
-                return Err(ConfigError::Invalid(format!(
-                    "denying {filter:?} in account {account} would have no effect on clients, because this server checks \
-                     requests for its own domain without the domain: also deny {plain:?}, or remove the entry"
-                )));
-            }
         }
         Ok(())
     }
 }
 
-fn expand_denied(logins: &mut [Login], account: &AccountName) {
+fn expand_denied(logins: &mut [Login], account: &AccountName, domain: Option<&str>) {
     let hashes = AccountHashes::of(account.as_str());
     for grant in logins.iter_mut().filter_map(|login| login.permissions.as_mut()) {
         let subscribed = grant.subscribe.deny.iter_mut().map(|one| &mut one.filter);
@@ -58,28 +58,10 @@ fn expand_denied(logins: &mut [Login], account: &AccountName) {
                 *filter = expanded;
             }
         }
+        if let Some(domain) = domain {
+            grant.publish.deny_without_domain(domain);
+        }
     }
-}
-
-/// A denied subject with the server's own domain, and its form without the domain, if the user may publish on that.
-fn idle_denial<'a>(login: &'a Login, domain: &str) -> Option<(&'a str, String)> {
-    // A leaf link's messages are checked with the domain.
-    let is_client = login.connection_types.standard || login.connection_types.websocket;
-    let rules = &login.permissions.as_ref().filter(|_| is_client)?.publish;
-    rules.deny.iter().map(Filter::as_str).find_map(|filter| {
-        let plain = without_domain(filter, domain)?;
-        let is_allowed = rules.allow.is_empty()
-            || rules.allow.iter().any(|rule| collides(plain.as_bytes(), rule.as_bytes()));
-        let is_denied = rules.deny.iter().any(|rule| is_subset(plain.as_bytes(), rule.as_bytes()));
-        (is_allowed && !is_denied).then_some((filter, plain))
-    })
-}
-
-fn without_domain(filter: &str, domain: &str) -> Option<String> {
-    let rest = filter.strip_prefix("$JS.")?.strip_prefix(domain)?;
-    let call = if rest == ".>" { ">" } else { rest.strip_prefix(".API.")? };
-    let is_write = call.starts_with("$KV.") || call.starts_with("$OBJ.");
-    Some(if is_write { call.to_owned() } else { format!("{SUBJECT_START}{call}") })
 }
 
 fn has_function(subject: &str) -> bool {
@@ -104,12 +86,8 @@ mod tests {
                 Some("list the user there"),
             ),
             ("token: t, default_permissions { publish: a }".to_owned(), Some("list the user there")),
-            (user("deny: '$JS.hub.API.STREAM.DELETE.>'"), Some("also deny \"$JS.API.STREAM.DELETE.>\"")),
-            (user("deny: '$JS.hub.API.$KV.B.>'"), Some("also deny \"$KV.B.>\"")),
-            (user("deny: '$JS.hub.>'"), Some("also deny \"$JS.API.>\"")),
-            (user("deny: ['$JS.hub.API.STREAM.DELETE.>', '$JS.API.STREAM.>']"), None),
-            (user("allow: orders, deny: '$JS.hub.API.>'"), None),
-            (user("deny: ['$JS.*.API.>', '$JS.hub2.API.>']"), None),
+            (user("deny: 'a.{{name()}}'"), Some("would have no effect")),
+            (user("deny: '$JS.hub.API.STREAM.DELETE.>'"), None),
         ] {
             let text = format!("jetstream {{ domain: hub }}\nauthorization {{ {authorization} }}");
             let flags = Flags::parse(vec!["-c".to_owned(), "c".to_owned()]).unwrap();

@@ -100,7 +100,10 @@ pub fn restore(spec: &mut Value, stored: Option<&Value>) -> Result<(), Invalid> 
     }
     let stored = stored.filter(|stored| {
         is_same_sink(stored, spec)
-            && stored.pointer(TOKEN_URL).zip(spec.pointer(TOKEN_URL)).is_none_or(|(old, new)| stands_for(old, new))
+            && stored
+                .pointer(TOKEN_URL)
+                .zip(spec.pointer(TOKEN_URL))
+                .is_none_or(|(old, new)| stands_for(old, new))
     });
     for pointer in SECRETS {
         // A placeholder stands for the secret at its position, which at the end of a rotation is usually the old one.

@@ -345,7 +345,9 @@ impl Connection {
         while let Some((outcome, then)) = self.writes.take_done() {
             let outcome = outcome.map(|response| check_stored(response).map_err(StoreError::from));
             let completed = match then {
-                Then::Receipt(id) if self.inbound.refusal.is_some() => Box::pin(self.delete_receipt(id)).await,
+                Then::Receipt(id) if self.inbound.refusal.is_some() => {
+                    Box::pin(self.delete_receipt(id)).await
+                }
                 then => match self.complete_write(outcome, then) {
                     Ok(Some((original, cause))) => Box::pin(self.keep(&original, &cause)).await,
                     other => other.map(drop),

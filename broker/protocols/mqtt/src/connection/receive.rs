@@ -162,7 +162,13 @@ impl Connection {
     /// Publishes or holds a message, which may be one that the session has `stored`. Its `receipt` is written first. Returns the
     /// reason code of its acknowledgment.
     #[inline]
-    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, stored: Option<&Message>, receipt: Option<Request>) -> u8 {
+    fn route(
+        &mut self,
+        message: MessageRef<'_>,
+        flags: &Flags<'_>,
+        stored: Option<&Message>,
+        receipt: Option<Request>,
+    ) -> u8 {
         if is_internal(message.subject, message.reply) {
             return self.deny(flags.qos, message.subject);
         }
@@ -180,7 +186,13 @@ impl Connection {
                 let retained_write = (flags.retain && !mapped.subject.is_empty())
                     .then(|| message::retained_write(mapped, &held.id, self.account.store.now()));
                 let next = Next::Publish(reservation);
-                self.hold(HeldPublish { message: held, session_write: receipt, streams, retained_write, next });
+                self.hold(HeldPublish {
+                    message: held,
+                    session_write: receipt,
+                    streams,
+                    retained_write,
+                    next,
+                });
             }
         }
         reason::SUCCESS
