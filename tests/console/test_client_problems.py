@@ -109,7 +109,7 @@ async def test_a_source_reports_what_it_missed_while_it_was_full(node, nats):
     assert f"{lost['MATCHING']} for stream MATCHING" in (await causes(node, UNREAD))["S"]
 
 
-async def test_triggers_and_kafka_groups_are_named_if_they_are_behind(start, nats, sink):
+async def test_kafka_groups_are_named_if_they_are_behind(start, nats):
     address = f"127.0.0.1:{free_port()}"
     node = await start(levee=f"kafka {{ listen: '{address}' }}")
     client = await nats(node)
@@ -124,20 +124,8 @@ async def test_triggers_and_kafka_groups_are_named_if_they_are_behind(start, nat
     await node.api.jetstream("STREAM.PURGE.purged")
     await publish(client, "capped", 6)
 
-    await node.create("/v1/buses/orders")
-    await node.create("/v1/buses/orders/triggers/overrun", {"sink": sink.url})
-    stream = (await node.send(event(0)))["stream"]
-
-    await sink.wait(1)
-    await update(node, stream, max_msgs=5)
-    await node.send([event(number) for number in range(1, 9)])
-
-    await expect_counts(node, "consumer_unread_removed", {"trigger:orders:overrun": 3})
     await expect_counts(node, "kafka_group_unread_removed", {"capped": 4})
-    expected = {
-        ("capped", "its limits have removed unread messages: 4 for Kafka group late"),
-        (stream, "its limits have removed unread messages: 3 for trigger overrun of bus orders"),
-    }
+    expected = {("capped", "its limits have removed unread messages: 4 for Kafka group late")}
 
     async def are_listed():
         return await listed(node, UNREAD) == expected

@@ -2,7 +2,6 @@
 
 import asyncio
 import collections
-import re
 
 import pytest
 from aiohttp import web
@@ -294,60 +293,84 @@ async def test_a_redrive_of_invalid_letters_leaves_slots_for_valid_events(node, 
     await until(are_dead_again)
 
 
-async def problems(node):
-    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
-        return {
-            one["kind"]: one["cause"] for one in (await response.json())["problems"] if one.get("trigger")
-        }
-
-
 async def limit_bus(node, **limits):
     streams = (await node.nats()).jetstream(timeout=60)
     await streams.update_stream((await streams.stream_info("BUS_orders")).config.evolve(**limits))
 
 
-async def removed(node):
-    found = re.search(r"removed (\d+) of its events", (await node.status("t")).get("warning", ""))
-    return int(found[1]) if found else 0
+async def dead_ids(node, count):
+    return sorted(int(letter["headers"]["ce-id"]) for letter in await node.messages("DEAD_orders", count))
 
 
-@pytest.mark.parametrize(
-    ("delivery", "limit"),
-    [(HOLD, {"max_age": 0.1, "duplicate_window": 0.1}), (LONG_BACKOFF, {"max_msgs": 1})],
-    ids=["held", "in a backoff"],
-)
-async def test_events_that_a_limit_removes_at_once_are_saved_or_counted(node, sink, delivery, limit):
-    sink.respond = lambda _: 500
-    await node.create(TRIGGER, {"sink": sink.url, "delivery": delivery})
-    await node.send([event(n) for n in range(200)])
-    await consumer_has(node, lambda info, _: info["num_ack_pending"] == 200)
+async def bus_shrinks_to(node, count):
+    streams = (await node.nats()).jetstream(timeout=60)
 
-    await limit_bus(node, **limit)
+    async def has_shrunk():
+        return (await streams.stream_info("BUS_orders")).state.messages == count
 
-    async def add_up():
-        return len(await node.messages("DEAD_orders")) + await removed(node) == 200
-
-    await until(add_up)
-    if count := await removed(node):
-        assert f"removed {count} of its events" in (await problems(node))["unread_messages_removed"]
-        metrics = await node.metrics()
-        assert re.search(rf'levee_trigger_events_total{{.*result="removed".*}} {count}\n', metrics)
+    # A stream's timer also wakes by itself after a minute.
+    await until(has_shrunk, timeout=45)
 
 
-async def test_a_limit_per_subject_counts_an_unread_event_and_saves_a_held_one(node, sink):
-    sink.respond = lambda delivery: 204 if delivery.id == "0" else 401
-    await limit_bus(node, max_msgs_per_subject=1)
+@pytest.mark.parametrize("limit", ["max_msgs", "max_msgs_per_subject"])
+async def test_a_burst_beyond_a_limit_loses_no_event_of_a_failing_or_a_working_trigger(node, sink, limit):
+    sink.respond = lambda delivery: 204 if delivery.path == "/up" else 401
+    await limit_bus(node, **{limit: 30})
     await node.create(TRIGGER, {"sink": sink.url})
+    await node.create(TRIGGER + "up", {"sink": sink.url + "/up"})
+    await node.create(TRIGGER + "idle", {"sink": sink.url, "filters": [{"exact": {"type": "other"}}]})
+
+    await node.send([event(n) for n in range(400)])
+
+    await bus_shrinks_to(node, 30)
+    assert await dead_ids(node, 370) == list(range(370))
+    await until(lambda: len(ids(sink.at("/up"))) == 400)
+    failed = len(sink.received)
+    sink.respond = lambda _: 204
+    await until(lambda: ids(sink.received[failed:]) == set(range(370, 400)))
+
+
+async def test_a_downtime_beyond_max_age_loses_no_held_event(node, sink):
+    sink.respond = lambda _: 401
+    await limit_bus(node, max_age=2, duplicate_window=1)
+    await node.create(TRIGGER, {"sink": sink.url})
+    await node.send([event(n) for n in range(10)])
+
+    node.kill()
+    await asyncio.sleep(2)
+    node.start()
+    await node.ready()
+
+    await bus_shrinks_to(node, 0)
+    assert await dead_ids(node, 10) == list(range(10))
+
+
+async def test_a_failing_trigger_saves_all_expired_events_of_one_key(node, sink):
+    sink.respond = lambda _: 401
+    streams = (await node.nats()).jetstream(timeout=60)
+    await limit_bus(node, allow_msg_ttl=True)
+    await node.create(TRIGGER, {"sink": sink.url, "order": "key"})
+
+    for n in range(100):
+        headers = {f"ce-{name}": value for name, value in event(n, partitionkey="k").items()}
+        await streams.publish("bus.orders.order", b"", headers=headers | {"Nats-TTL": "1s"})
+
+    assert await dead_ids(node, 100) == list(range(100))
+    await bus_shrinks_to(node, 0)
+
+
+async def test_a_limit_does_not_wait_for_messages_on_subjects_that_a_trigger_does_not_read(node, sink):
+    streams = (await node.nats()).jetstream(timeout=60)
+    subjects = (await streams.stream_info("BUS_orders")).config.subjects
+    await node.create(TRIGGER, {"sink": sink.url})
+    await limit_bus(node, max_msgs=1, subjects=[*subjects, "other"])
     await node.send(event(0))
-    await finish(node)
+    await sink.wait(1)
 
-    await node.send([event(1), event(2)])
-    await until(lambda: is_holding(node))
-    await node.send(event(3))
+    for _ in range(5):
+        await streams.publish("other", b"")
 
-    await until(lambda: removed(node))
-    assert [letter["headers"]["ce-id"] for letter in await node.messages("DEAD_orders", 1)] == ["2"]
-    assert await removed(node) == 1
+    await bus_shrinks_to(node, 1)
 
 
 @pytest.mark.parametrize("state", ["paused", "suspended"])
@@ -355,7 +378,7 @@ async def test_a_trigger_that_delivers_nothing_saves_its_events_from_a_limit(nod
     async def is_stopped():
         return (await node.status("t"))["state"] == state
 
-    await limit_bus(node, max_msgs=20)
+    await limit_bus(node, max_msgs=10)
     await node.create(TRIGGER, {"sink": sink.url})
     if state == "paused":
         pause = b'{"pause_until": "2100-01-01T00:00:00Z"}'
@@ -366,14 +389,15 @@ async def test_a_trigger_that_delivers_nothing_saves_its_events_from_a_limit(nod
 
     await node.send([event(n) for n in range(20)])
 
-    letters = await node.messages("DEAD_orders", 10)
-    assert sorted(int(letter["headers"]["ce-id"]) for letter in letters) == list(range(10))
+    assert await dead_ids(node, 10) == list(range(10))
+    await bus_shrinks_to(node, 10)
     assert not sink.received
     await node.reload()
     await node.request("PUT", TRIGGER, {"sink": sink.url}, expect=200)
     assert ids(await sink.wait(10)) == set(range(10, 20))
 
 
+@pytest.mark.slow
 async def test_a_slow_trigger_saves_the_events_that_it_cannot_deliver_in_time(node, sink):
     released = asyncio.Event()
 
@@ -382,7 +406,7 @@ async def test_a_slow_trigger_saves_the_events_that_it_cannot_deliver_in_time(no
         return 204
 
     sink.respond = respond
-    await limit_bus(node, max_age=6, duplicate_window=1)
+    await limit_bus(node, max_age=1, duplicate_window=1)
     await node.create(TRIGGER, {"sink": sink.url, "max_in_flight": 1, "delivery": {"timeout": "10m"}})
 
     await node.send([event(n) for n in range(5)])
@@ -398,7 +422,7 @@ async def test_a_slow_trigger_saves_the_events_that_it_cannot_deliver_in_time(no
     ids=["rejected", "in a backoff", "paused"],
 )
 @pytest.mark.parametrize(
-    ("limit", "saved"), [({"max_msgs": 800}, 300), ({"max_age": 60}, 700)], ids=["max_msgs", "max_age"]
+    ("limit", "saved"), [({"max_msgs": 400}, 300), ({"max_age": 5}, 700)], ids=["max_msgs", "max_age"]
 )
 @pytest.mark.slow
 async def test_held_events_become_dead_letters_before_a_limit_removes_them(node, sink, respond, limit, saved):
@@ -410,8 +434,7 @@ async def test_held_events_become_dead_letters_before_a_limit_removes_them(node,
 
     await node.send([event(n) for n in range(700)])
 
-    letters = await node.messages("DEAD_orders", saved)
-    assert sorted(int(letter["headers"]["ce-id"]) for letter in letters) == list(range(saved))
+    assert await dead_ids(node, saved) == list(range(saved))
 
 
 async def test_a_backlog_near_a_limit_is_delivered_to_a_sink_that_works(node, sink):

@@ -118,6 +118,8 @@ rules! {
     V7 purges_at_once;
     /// Purges and deletes were not logged.
     V7 logs_removals;
+    /// Limits removed the messages that a trigger had not finished.
+    V8 limits_wait_for_triggers;
 
     // Consumers.
 

@@ -93,8 +93,6 @@ pub(crate) struct TriggerMetrics {
     pub(crate) dropped: Counter,
     pub(crate) retried: Counter,
     pub(crate) dead_lettered: Counter,
-    /// Events that the stream's limits removed after the dispatcher had got them.
-    pub(crate) removed: Counter,
     pub(crate) in_flight: Summand,
     pub(crate) lag: Summand,
     /// Events whose subject the author may not read.
@@ -112,7 +110,6 @@ impl TriggerMetrics {
             dropped: events("dropped"),
             retried: events("retried"),
             dead_lettered: events("dead_lettered"),
-            removed: events("removed"),
             in_flight: Summand::of(scope.gauge(IN_FLIGHT)),
             lag: Summand::of(scope.gauge(LAG)),
             withheld: events("withheld"),

@@ -19,6 +19,7 @@
 //! | [`ledger`] | the replicated half, and its on-disk format |
 //! | [`settle`] | the ack state that both halves keep: delivered, unacked, settled, and their transitions |
 //! | `set` | the ledgers of one stream, with their counts and an index of their filters |
+//! | `trigger_positions` | how far each trigger is, for the limits that wait for it |
 //! | `rows` | what a checkpoint writes of them: a whole ledger, or only its progress |
 //! | [`start`] | the start position of each deliver policy |
 //! | `archived` | ack state in an archive |
@@ -68,6 +69,7 @@ mod slots;
 pub(crate) mod span;
 mod start;
 mod tracking;
+mod trigger_positions;
 pub mod update;
 mod waiting;
 

@@ -18,6 +18,7 @@ use levee_protocol::subject::{Filter, Filters, Trie};
 use crate::consumer::Ledger;
 use crate::consumer::ledger::Settled;
 use crate::consumer::rows::{LedgerRows, ProgressContext, StoredProgress};
+use crate::consumer::trigger_positions::TriggerPositions;
 use crate::invariants::{Checked, may_scan, require};
 use crate::old_rules::Rules;
 use crate::rows::StateRow;
@@ -42,6 +43,7 @@ pub(crate) struct Consumers {
     /// Built on the first lookup. With limits retention, only evictions look it up.
     by_filter: OnceLock<Box<ByFilter>>,
     rows: LedgerRows,
+    trigger_positions: TriggerPositions,
     /// A promotion could not restore some consumer, which counts as needing every message.
     pub(crate) has_stranded: bool,
 }
@@ -63,6 +65,7 @@ impl Consumers {
         self.remove(&name);
         self.index(&ledger);
         self.rows.changed(&name);
+        self.trigger_positions.note_change(&name);
         self.ledgers.insert(name, ledger);
     }
 
@@ -71,11 +74,13 @@ impl Consumers {
         let ledger = self.ledgers.remove(name)?;
         self.unindex(&ledger);
         self.rows.changed(name);
+        self.trigger_positions.note_change(name);
         Some(ledger)
     }
 
     /// A consumer whose ack state is to be changed. Its filters and its type must only change through `update`.
     pub(crate) fn get_mut(&mut self, name: &ConsumerName) -> Option<&mut Ledger> {
+        self.trigger_positions.note_change(name);
         self.ledgers.get_mut(name).inspect(|_| self.rows.changed(name))
     }
 
@@ -87,6 +92,7 @@ impl Consumers {
     ) -> Option<Settled> {
         let ledger = self.ledgers.get_mut(&report.name)?;
         self.rows.progressed(report, context);
+        self.trigger_positions.note_change(&report.name);
         Some(ledger.apply_progress(report, context.now, context.first_live, context.retention))
     }
 
@@ -113,6 +119,24 @@ impl Consumers {
     /// How many of those belong to triggers and schedules.
     pub(crate) fn count_triggers(&self) -> usize {
         self.triggers
+    }
+
+    /// Takes the changes of the triggers' ledgers. Returns the first sequence that one of them has not finished.
+    #[inline]
+    pub(crate) fn update_trigger_positions(&mut self) -> Option<Seq> {
+        self.trigger_positions.update(&self.ledgers);
+        self.trigger_positions.iter().next().map(|(seq, _)| *seq)
+    }
+
+    /// The trigger that is at that sequence.
+    pub(crate) fn slowest_trigger(&self) -> Option<&ConsumerName> {
+        self.trigger_positions.iter().next().map(|(_, name)| name)
+    }
+
+    /// Whether a trigger has yet to finish or to pass a message.
+    pub(crate) fn trigger_needs(&self, seq: Seq) -> bool {
+        let mut behind = self.trigger_positions.iter().take_while(|(first, _)| *first <= seq);
+        behind.any(|(_, name)| self.ledgers.get(name).is_some_and(|ledger| ledger.needs_if_wanted(seq)))
     }
 
     /// The number of consumers for which [`only_copies`] holds.

@@ -4,7 +4,6 @@
 
 mod copies;
 mod evictions;
-mod triggers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,7 +14,6 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use self::copies::Copies;
 pub(crate) use self::evictions::Evictions;
-use self::triggers::Dispatchers;
 use super::{Event, StreamMachine};
 use crate::consumer::Consumers;
 
@@ -35,8 +33,7 @@ pub struct Loss {
     pub reader: String,
     /// Which of the two it is.
     pub is_consumer: bool,
-    /// A lower bound for the messages that `max_msgs`, `max_bytes` or `max_age` removed before they were sent to it. For a
-    /// trigger, `max_msgs_per_subject` and TTLs count too.
+    /// A lower bound for the messages that `max_msgs`, `max_bytes` or `max_age` removed before they were sent to it.
     pub unread: LossCount,
     /// The messages that became dead letters.
     pub dead_letters: LossCount,
@@ -71,7 +68,6 @@ pub(super) struct Losses {
     /// Only those that may have lost something.
     consumers: BTreeMap<ConsumerName, ConsumerLosses>,
     copies: Copies,
-    dispatchers: Dispatchers,
     /// See [`StreamMachine::last_evicted`].
     last_evicted: Range<u64>,
     /// How many more times a reader may be compared with an evicted message.
@@ -155,7 +151,6 @@ impl Losses {
         for event in events {
             if let Event::ConsumerDeleted { name, .. } = event {
                 self.consumers.remove(name);
-                self.dispatchers.remove(name);
             }
         }
     }

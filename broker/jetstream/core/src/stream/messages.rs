@@ -18,10 +18,11 @@ use levee_protocol::time::Timestamp;
 
 use super::reads::Reads;
 use super::retention::sweep::Sweeps;
+use super::retention::triggers::TriggerHold;
 use super::topic::{LogStart, TimeIndex};
-use super::transactions::Transactions;
+use super::transactions::{Hold, Transactions};
 use super::view::ReadFailed;
-use crate::consumer::RemovedSubjects;
+use crate::consumer::{Consumers, RemovedSubjects};
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::index::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
@@ -48,6 +49,8 @@ pub(crate) struct Messages {
     pub(crate) subjects: SubjectIndex,
     /// The messages that are not committed yet.
     pub(crate) transactions: Transactions,
+    /// The messages that the limits leave to triggers.
+    pub(crate) triggers: TriggerHold,
     /// The oldest messages, whose contents are in the object store.
     pub(crate) tier: Manifest,
     /// The removals that proceed in steps.
@@ -95,6 +98,7 @@ impl Default for Messages {
             deleted: DeletedSet::default(),
             subjects: SubjectIndex::default(),
             transactions: Transactions::default(),
+            triggers: TriggerHold::default(),
             tier: Manifest::default(),
             sweeps: Sweeps::default(),
             bloom_filters: SubjectBloomFilters::default(),
@@ -158,6 +162,8 @@ pub(crate) struct Appended {
     pub(crate) subject: u32,
     /// The subject's previous last sequence, or 0 if it had none.
     pub(crate) before: u64,
+    /// The stored bytes of that message.
+    pub(crate) before_bytes: u32,
     /// The subject's previous message, if it had exactly one.
     pub(crate) only_before: Option<IndexedMessage>,
 }
@@ -165,6 +171,25 @@ pub(crate) struct Appended {
 impl Messages {
     pub(super) fn is_live(&self, seq: u64) -> bool {
         self.count > 0 && self.first <= seq && seq <= self.last && !self.deleted.contains(seq)
+    }
+
+    /// When a limit may remove a message that is due from `due` on. `None` while a trigger or an open transaction holds it.
+    #[inline]
+    pub(crate) fn postponed(&self, hold: Hold, seq: u64, due: Timestamp) -> Option<Timestamp> {
+        self.transactions.postponed(hold, seq, due).filter(|_| !self.triggers.covers(seq))
+    }
+
+    /// Whether the stream-wide limits must spare a message at `now`.
+    #[inline]
+    pub(crate) fn is_held(&self, hold: Hold, seq: u64, now: Timestamp) -> bool {
+        self.postponed(hold, seq, now) != Some(now)
+    }
+
+    /// Whether a message stays although its TTL has ended. TTLs end in any order, so an earlier message of a trigger holds no other.
+    #[inline]
+    pub(crate) fn outlives_ttl(&self, consumers: &Consumers, seq: u64, now: Timestamp) -> bool {
+        self.transactions.is_held(Hold::Brief, seq, now)
+            || (self.triggers.covers(seq) && self.is_live(seq) && consumers.trigger_needs(Seq(seq)))
     }
 
     /// The first live sequence not below `from`.
@@ -267,7 +292,7 @@ impl Messages {
         self.times.append(self.first, seq, record);
         let held = IndexedMessage { seq, bytes: indexed_bytes(bytes) };
         let (subject, before, only_before) = self.subjects.stored(record.subject, held, self.keep_history);
-        Appended { seq, subject, before, only_before }
+        Appended { seq, subject, before: before.seq, before_bytes: before.bytes, only_before }
     }
 
     /// Marks all sequences up to `last` as assigned, without messages.

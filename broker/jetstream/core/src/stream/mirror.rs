@@ -383,7 +383,7 @@ impl StreamMachine {
             rolls_up,
             batch_effects: None,
         };
-        limits.may_have_capacity(&self.messages, &wanted)
+        !self.messages.triggers.is_overfull() && limits.may_have_capacity(&self.messages, &wanted)
     }
 
     /// The stream's current fill level and configuration revision.

@@ -15,7 +15,7 @@
 //! | `index/` | the subject index, with lookup by leading tokens and by prefix; removed sequences |
 //! | `subject_spans/` | the sequences of each subject in ranges of the stream, which a replica derives to save reads |
 //! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters, schedules and objects |
-//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps and lost messages |
+//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges, sweeps, lost messages and the wait for triggers |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
 //! | `site_commands`, `site_queries` | how the state machine calls those rules |
@@ -108,6 +108,7 @@ pub use publish::objects::ObjectChunks;
 pub use reads::tallied::WantedTally;
 pub use retention::growth::Growth;
 pub(crate) use retention::purge::SEQ_MAX;
+pub use retention::triggers::Due;
 pub use site::{LateArrivals, Site};
 pub use state::Loading;
 pub use stored::Stored;
@@ -230,6 +231,11 @@ impl StreamMachine {
         }
         self.site_mut().settle_size_limits(&mut outcome);
         self.note_overfull();
+        let held_from = self.messages.triggers.from;
+        self.update_trigger_hold();
+        if self.messages.triggers.from != held_from {
+            outcome.events.push(Event::TriggersMoved);
+        }
         self.losses.drop_deleted(&outcome.events);
         self.site_mut().note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
@@ -412,7 +418,10 @@ impl StreamMachine {
         let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
         let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
         let forgotten = self.window.empty_at(settings.duplicate_window);
-        aged.into_iter().chain(shrinks).chain(expired).chain(scheduled).chain(forgotten).min()
+        let surplus = self.messages.triggers.released_surplus();
+        let surplus =
+            surplus.map(|_| if self.left_some_due { self.ticked } else { self.ticked.plus(TICK_INTERVAL) });
+        aged.into_iter().chain(surplus).chain(shrinks).chain(expired).chain(scheduled).chain(forgotten).min()
     }
 
     /// Whether ticks are still removing the excess over a lowered limit.
@@ -426,7 +435,7 @@ impl StreamMachine {
         if !self.settings.as_ref()?.limits.are_exceeded(&self.messages) {
             return None;
         }
-        self.messages.transactions.postponed(Hold::Brief, self.messages.first, Timestamp::ZERO)
+        self.messages.postponed(Hold::Brief, self.messages.first, Timestamp::ZERO)
     }
 
     /// Whether the last tick removed a full chunk or a part of an abort or a sweep, so that more may be due.
@@ -480,6 +489,8 @@ impl StreamMachine {
             events.extend(late);
             events.extend(self.unpark_consumers(&settings, log_index, view)?);
         }
+        // The limits below must spare what the consumers of a promotion need.
+        self.update_trigger_hold();
         if let Some(unreached) = unreached {
             self.carry_out(unreached.forget_unconfirmed());
             self.site_mut().abandon_cut(unreached, &settings, &reads, &mut removals)?;
@@ -592,10 +603,11 @@ impl StreamMachine {
         self.enforce(settings, &reads, &mut removals)?;
         let was_sweeping = self.is_sweeping();
         self.advance_sweep(settings, u64::MAX, &reads, &mut removals)?;
+        let has_surplus = self.remove_released_surplus(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
         self.schedules.sweep(&self.messages);
         let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
-        self.left_some_due = removals.is_chunk_full() || is_aborting || was_sweeping;
+        self.left_some_due = removals.is_chunk_full() || is_aborting || was_sweeping || has_surplus;
         Ok(Outcome::removed(removals, Reply::None))
     }
 

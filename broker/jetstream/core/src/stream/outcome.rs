@@ -214,4 +214,6 @@ pub enum Event {
     TransactionEnded,
     /// The last stable sequence has passed messages that were held back.
     Released,
+    /// The limits wait for triggers from another sequence on, so a tick may be due.
+    TriggersMoved,
 }

@@ -220,6 +220,21 @@ struct StateValue {
     /// Feature level 7.
     #[prost(uint64, tag = "51")]
     replacements_kept: u64,
+    /// Feature level 8.
+    #[prost(uint64, optional, tag = "60")]
+    surplus_from: Option<u64>,
+    /// Feature level 8.
+    #[prost(uint64, optional, tag = "61")]
+    delayed_seq: Option<u64>,
+    /// Feature level 8.
+    #[prost(sint64, optional, tag = "62")]
+    delayed_since: Option<i64>,
+    /// Feature level 8.
+    #[prost(uint64, tag = "63")]
+    surplus_count: u64,
+    /// Feature level 8.
+    #[prost(uint64, tag = "64")]
+    surplus_bytes: u64,
 }
 
 impl StreamMachine {
@@ -317,6 +332,10 @@ impl StreamMachine {
         messages.transactions.holds.released_at = Timestamp(state.released_at);
         messages.transactions.holds.released_to = state.released_to;
         messages.transactions.holds.overfull_since = state.overfull_since.map(Timestamp);
+        messages.triggers.surplus_from = state.surplus_from;
+        messages.triggers.surplus.count = state.surplus_count;
+        messages.triggers.surplus.bytes = state.surplus_bytes;
+        messages.triggers.delayed = state.delayed_seq.zip(state.delayed_since.map(Timestamp));
         messages.sweeps.load(state.sweeps)?;
         messages.count = state.count;
         messages.bytes = state.bytes;
@@ -387,6 +406,11 @@ impl StreamMachine {
             restored_to: self.restored_to,
             possible_loss: self.possible_loss,
             replacements_kept: self.replacements.kept,
+            surplus_from: self.messages.triggers.surplus_from,
+            surplus_count: self.messages.triggers.surplus.count,
+            surplus_bytes: self.messages.triggers.surplus.bytes,
+            delayed_seq: self.messages.triggers.delayed.map(|(seq, _)| seq),
+            delayed_since: self.messages.triggers.delayed.map(|(_, since)| since.0),
             revision: self.revision,
             sweeps: self.messages.sweeps.stored(),
             expiries_sweep_from: self.expiries.sweep_from,
@@ -496,6 +520,7 @@ impl Loading {
         }
         machine.site_mut().note_stranded();
         machine.check_counts()?;
+        machine.update_trigger_hold();
         Ok(machine)
     }
 }

@@ -239,6 +239,7 @@ impl<H: Host> Consumers<H> {
                 Event::Released => self.listeners.released(),
                 Event::Configured
                 | Event::TransactionEnded
+                | Event::TriggersMoved
                 | Event::Appended { .. }
                 | Event::Removed { .. }
                 | Event::ObjectDropped(_) => {}

@@ -99,7 +99,7 @@ pub struct DeliverySpec {
 pub enum OnOutage {
     /// They use up their retries.
     DeadLetter,
-    /// They wait, and the trigger probes the sink. An event becomes a dead letter if it is itself to blame, or near a limit of its stream.
+    /// They wait, and the trigger probes the sink. An event becomes a dead letter if it is itself to blame, or past a limit of its stream.
     Hold,
 }
 

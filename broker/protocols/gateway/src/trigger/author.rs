@@ -30,6 +30,8 @@ struct Approval {
     /// `None` if it is no longer a user.
     author: Option<Arc<Author>>,
     is_suspended: bool,
+    /// Otherwise it is suspended, and skips the events for which a limit waits.
+    is_reader: bool,
 }
 
 /// The dispatcher's side of [`watch_author`].
@@ -60,17 +62,18 @@ impl Mandate {
         })
     }
 
-    /// Whether the trigger is suspended, and may still save its events in the bus's dead-letter stream.
+    /// Whether the trigger is suspended, and may still finish the events for which a limit waits.
     pub(super) fn may_only_save(&self, route: &Arc<Route>) -> bool {
         self.approval
             .as_ref()
             .is_some_and(|approval| approval.is_suspended && Arc::ptr_eq(&approval.route, route))
     }
 
-    /// Whether the author's subscribe permissions deny a subject.
+    /// Whether the author may not read a subject.
     pub(super) fn withholds(&self, subject: &str) -> bool {
         let client = self.approval.as_ref().and_then(|approval| approval.author.as_ref()?.client.as_ref());
-        client.is_some_and(|client| client.is_denied(subject.as_bytes()))
+        self.approval.as_ref().is_some_and(|approval| !approval.is_reader)
+            || client.is_some_and(|client| client.is_denied(subject.as_bytes()))
     }
 
     /// Waits for the next check. Cancel safe.
@@ -128,12 +131,12 @@ pub(super) async fn watch_author(
             Ok(author) => Some(author),
             Err(_) => access.author(account, &route.trigger).await.ok(),
         };
-        // Dead letters must not bring the events to an author who may no longer read the bus.
+        // Dead letters must not bring the events to an author who may no longer read the bus, nor may that user stop the bus.
         let client = author.as_ref().and_then(|author| author.client.as_ref()).filter(|_| is_suspended);
-        let is_reader = route.trigger.excess.is_none()
-            && client.is_none_or(|client| may_read(client, &route.bus.value, &route.consumer).is_ok());
-        let approval = Approval { route: Arc::clone(&route), author, is_suspended };
-        progress.approval.0.send_replace(is_reader.then_some(approval));
+        let is_reader =
+            client.is_none_or(|client| may_read(client, &route.bus.value, &route.consumer).is_ok());
+        let approval = Approval { route: Arc::clone(&route), author, is_suspended, is_reader };
+        progress.approval.0.send_replace(route.trigger.excess.is_none().then_some(approval));
         let pause = async {
             if is_suspended
                 && let Ok(info) =

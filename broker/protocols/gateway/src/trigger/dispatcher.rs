@@ -92,7 +92,7 @@ pub(super) async fn run(
         in_flight,
         inherited: BTreeSet::new(),
         expiry: Expiry::default(),
-        is_near_limit: false,
+        pulls_to_save: false,
         is_paused: false,
         attempts,
         is_movable: true,
@@ -132,8 +132,8 @@ struct Dispatcher {
     /// The events that the last dispatcher left in a backoff, until they come again.
     inherited: BTreeSet<u64>,
     expiry: Expiry,
-    /// Whether the events that it has not read yet may be in danger, as of the last check.
-    is_near_limit: bool,
+    /// Whether a limit may wait for events that it does not have in memory, as of the last check.
+    pulls_to_save: bool,
     /// Whether the consumer was paused at the last check, and has not resumed.
     is_paused: bool,
     attempts: Attempts,
@@ -313,7 +313,7 @@ impl Dispatcher {
     }
 
     fn pull(&mut self, reserved: Permit) {
-        if let Some(wait) = self.attempts.pause().filter(|_| !self.is_near_limit) {
+        if let Some(wait) = self.attempts.pause().filter(|_| !self.pulls_to_save) {
             return self.pulls.pause(wait.min(RETRY_INTERVAL));
         }
         let payload = self.pulls.open(reserved, self.is_paused && self.expiry.has_limits);
@@ -356,6 +356,9 @@ impl Dispatcher {
         };
         let is_wanted = is_match != Ok(false);
         if is_wanted {
+            if self.expiry.awaited.is_some() && HeaderBlock(&message.header).get("Nats-TTL").is_some() {
+                self.expiry.check_ttl(&self.gateway, route, seq);
+            }
             // Most deliveries of a held event are no attempts, so only this dispatcher's own count is known.
             let untried = || {
                 if route.holds {

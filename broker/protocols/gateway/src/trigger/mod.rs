@@ -9,7 +9,7 @@
 //! | [`author`] | suspends a trigger while its author has no access, or its sink is forbidden |
 //! | [`dispatcher`] | pulls, filters and acknowledges, and saves events from the limits |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
-//! | [`expiry`] | the events that the stream's limits remove before their delivery, or are about to |
+//! | [`expiry`] | the events for which the stream's limits wait |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`returns`] | wakes a trigger for the events that are sent again |
 //! | [`selection`] | applies the filter to an event |
@@ -53,7 +53,7 @@ pub(crate) mod webhook;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_events::dispatch::Rules;
@@ -161,8 +161,6 @@ struct Route {
     consumer: String,
     /// Notified while the consumer has returned events.
     returned: tokio::sync::Notify,
-    /// The scanner has found no match before this sequence. The stream counts what its limits remove from there on.
-    scanned: Arc<AtomicU64>,
     /// The partition that the dispatcher reads, if the stream has any.
     partition: Option<u32>,
     /// The name of that partition, or of the stream.
@@ -196,7 +194,6 @@ impl Route {
             holds: rules.spec.delivery.on_outage != Some(OnOutage::DeadLetter),
             consumer: consumer::name(&bus.value, &key.2),
             returned: tokio::sync::Notify::new(),
-            scanned: Arc::default(),
             partition,
             devices: devices::Devices::default(),
             stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),

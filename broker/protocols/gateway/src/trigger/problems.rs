@@ -1,13 +1,12 @@
 //! The problems of the triggers and schedules that run on this server or on none, and of hooks, for the server's list.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 
-use super::status::Progress;
 use super::{Route, buses, consumer, groups, status};
 use crate::catalog::BusNode;
 use crate::gateway::Gateway;
@@ -47,30 +46,7 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             .then(|| kind.of(affected, cause))
     });
     let schedules = gateway.schedule_problems.lock().clone();
-    problems
-        .chain(of_limits(&running))
-        .chain(schedules)
-        .chain(without_dispatcher(gateway))
-        .chain(suspended_hooks(gateway))
-        .collect()
-}
-
-/// The events that streams' limits have removed, for all of a trigger's partitions together.
-fn of_limits(running: &[(Arc<Route>, Arc<Progress>)]) -> Vec<Problem> {
-    let mut triggers = BTreeMap::new();
-    for (route, progress) in running {
-        let (_, removed) = triggers.entry((&route.account, &route.consumer)).or_insert((route, 0));
-        *removed += progress.removed();
-    }
-    let mut found = Vec::new();
-    for (route, removed) in triggers.into_values() {
-        if removed > 0 {
-            let trigger = affected(&route.account, &route.bus.value.name, route.name());
-            let affected = Affected { stream: Some(route.bus.value.rules.stream.clone()), ..trigger };
-            found.push(kinds::UNREAD_MESSAGES_REMOVED.of(affected, status::removal_notice(removed)));
-        }
-    }
-    found
+    problems.chain(schedules).chain(without_dispatcher(gateway)).chain(suspended_hooks(gateway)).collect()
 }
 
 /// A schedule is listed as a trigger, by the name that its consumer has.

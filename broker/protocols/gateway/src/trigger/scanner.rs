@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use levee_events::budget::{Budget, Exhausted};
@@ -27,6 +26,10 @@ use crate::read::page::{Page, RETRY_INTERVAL, Source};
 const WAIT: Duration = Duration::from_secs(2);
 /// The pause after a page that woke no trigger, so that a busy stream is scanned in batches.
 const PACE: Duration = Duration::from_millis(5);
+/// While a limit waits for parked triggers, each records its position this often.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+/// With many triggers, the interval is this much for each, which bounds their log entries.
+const RECORD_SPACING: Duration = Duration::from_millis(3);
 
 type Streams = HashMap<(AccountName, String), Arc<Inbox>>;
 
@@ -43,11 +46,14 @@ struct Inbox {
 
 struct Parked {
     route: Arc<Route>,
+    /// The position of its consumer.
+    from: u64,
     /// No message before this one matches.
     next: u64,
     /// Otherwise every message wakes it.
     applies_filter: bool,
-    until: Instant,
+    since: Instant,
+    timeout: Duration,
     wake: oneshot::Sender<Found>,
 }
 
@@ -96,7 +102,6 @@ pub(super) async fn wait(
     timeout: Duration,
 ) -> Found {
     let (wake, woken) = oneshot::channel();
-    route.scanned.store(if applies_filter { next } else { 0 }, Ordering::Relaxed);
     {
         let Scanners(streams) = &gateway.triggers.scanners;
         let mut locked = streams.lock();
@@ -114,9 +119,11 @@ pub(super) async fn wait(
         );
         inbox.parked.lock().push(Parked {
             route: Arc::clone(route),
+            from: next,
             next,
             applies_filter,
-            until: clock::monotonic() + timeout,
+            since: clock::monotonic(),
+            timeout,
             wake,
         });
         inbox.added.notify_one();
@@ -131,8 +138,13 @@ async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
     // The triggers up to this position have had their turn.
     let mut served = u64::MAX;
     loop {
-        let now = clock::monotonic();
-        for trigger in parked.extract_if(.., |trigger| trigger.until <= now || trigger.wake.is_closed()) {
+        let (now, interval) = (clock::monotonic(), record_interval(&gateway, &source, &parked));
+        let has_ended = |trigger: &mut Parked| {
+            let timeout =
+                if trigger.next > trigger.from { trigger.timeout.min(interval) } else { trigger.timeout };
+            trigger.since + timeout <= now || trigger.wake.is_closed()
+        };
+        for trigger in parked.extract_if(.., has_ended) {
             let _ = trigger.wake.send(Found { seq: trigger.next, is_match: false });
         }
         let first = {
@@ -176,6 +188,23 @@ async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
             tokio::time::sleep(PACE).await;
         } else {
             tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// How soon the parked triggers must record what they have skipped. The stream's limits know only the positions of their consumers.
+fn record_interval(gateway: &Gateway, source: &Source, parked: &[Parked]) -> Duration {
+    let (jetstream, now) = (&gateway.jetstream, gateway.sessions.now());
+    let group = jetstream.server.directory().group(&source.account, &source.stream);
+    let awaited = group.and_then(|group| jetstream.host.local_leader(group)).and_then(|led| {
+        led.replica
+            .read(|machine, _| Some((machine.awaited_trigger_position(now)?, machine.urges_triggers())))
+    });
+    match awaited.filter(|(seq, _)| parked.iter().any(|trigger| trigger.from <= seq.0)) {
+        None => Duration::MAX,
+        Some((_, true)) => Duration::ZERO,
+        Some((_, false)) => {
+            RECORD_INTERVAL.max(RECORD_SPACING * u32::try_from(parked.len()).unwrap_or(u32::MAX))
         }
     }
 }
@@ -243,12 +272,7 @@ impl Evaluation for Pass {
             Ok(false)
         };
         while let Some(trigger) = self.waiting.last_mut() {
-            let has_match = advance(trigger)?;
-            // Otherwise its consumer gets every message.
-            if trigger.applies_filter {
-                trigger.route.scanned.store(trigger.next, Ordering::Relaxed);
-            }
-            if has_match {
+            if advance(trigger)? {
                 self.has_woken |= self.waiting.pop().is_some_and(Parked::wake);
             } else {
                 self.done.extend(self.waiting.pop());

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::{CHECK_INTERVAL, Key, Route, consumer, dispatcher, expiry, webhook};
+use super::{CHECK_INTERVAL, Key, Route, consumer, dispatcher, webhook};
 use crate::access::author::{TAKE_OVER, UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
@@ -30,9 +30,6 @@ const FAILING_AFTER: u64 = 3;
 /// It is also failing after this time, and that of one attempt, without progress. A parked one reports well within it.
 const STALLED_AFTER: Duration = dispatcher::PARKED_MAX.saturating_mul(2);
 
-/// How long removed events are reported.
-const REMOVAL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
-
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
@@ -44,7 +41,7 @@ pub(crate) struct Status {
     /// Why it is suspended or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// What needs attention besides, such as events that its stream's limits have removed.
+    /// What needs attention besides, such as an author whose permissions are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
     /// How it fails, if it makes no progress, its sink keeps refusing a held event, or an event has become a dead letter or several
@@ -91,8 +88,6 @@ pub(super) struct Progress {
     has_dead_letter: AtomicBool,
     /// When the last event became a dead letter, in the clock's ticks; 0 if none has.
     dead_letter_at: AtomicU64,
-    /// The events that the stream's limits have removed from the dispatcher, and when they last did, in the clock's ticks.
-    removed: Mutex<(u64, u64)>,
     /// The last call of [`Self::advance`], in the clock's ticks.
     advanced_at: AtomicU64,
     pub(super) approval: Approvals,
@@ -114,7 +109,6 @@ impl Progress {
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
             dead_letter_at: AtomicU64::new(0),
-            removed: Mutex::default(),
             advanced_at: AtomicU64::new(clock::ticks()),
             approval: Approvals::default(),
             suspension: Mutex::default(),
@@ -168,25 +162,6 @@ impl Progress {
         (at > 0).then(|| clock::since(at))
     }
 
-    /// Counts events that the stream's limits have removed from the dispatcher.
-    pub(super) fn count_removed(&self, count: u64) {
-        if count == 0 {
-            return;
-        }
-        self.metrics.removed.increment(count);
-        let before = self.removed();
-        *self.removed.lock() = (before + count, clock::ticks());
-        if before == 0 {
-            tracing::warn!("{}: {}", self.label, removal_notice(count));
-        }
-    }
-
-    /// The events that the stream's limits have removed, unless that ended long ago.
-    pub(super) fn removed(&self) -> u64 {
-        let (count, at) = *self.removed.lock();
-        if clock::since(at) < REMOVAL_AGE_MAX { count } else { 0 }
-    }
-
     /// Whether several attempts in a row have failed.
     pub(super) fn keeps_failing(&self) -> bool {
         self.failures.load(Ordering::Relaxed) >= FAILING_AFTER
@@ -231,10 +206,6 @@ impl Progress {
     }
 }
 
-pub(super) fn removal_notice(count: u64) -> String {
-    format!("its stream's limits have removed {count} of its events before their delivery")
-}
-
 /// The field names are part of the protocol between servers.
 #[derive(Deserialize, Serialize)]
 struct Report {
@@ -244,7 +215,6 @@ struct Report {
     last_error: Option<LastError>,
     suspension: Option<String>,
     failing: Option<String>,
-    removed: u64,
 }
 
 /// Asks a server about a trigger. It responds with nothing if it does not run it.
@@ -261,21 +231,13 @@ pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
 }
 
 async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
-    // Copied, so that no stream is read under the lock of the dispatchers.
-    let dispatchers: Vec<_> = {
-        let running = gateway.triggers.running.lock();
-        let own = running.iter().filter(|((of, _), _)| *of == key);
-        own.map(|(_, one)| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
-    };
-    dispatchers
-        .iter()
-        .map(|(route, progress)| Report::of(&gateway, route, progress))
-        .reduce(Report::merge)
-        .map(Json)
+    let running = gateway.triggers.running.lock();
+    let own = running.iter().filter(|((of, _), _)| *of == key);
+    own.map(|(_, one)| Report::of(&one.route.borrow(), &one.progress)).reduce(Report::merge).map(Json)
 }
 
 impl Report {
-    fn of(gateway: &Gateway, route: &Route, progress: &Progress) -> Self {
+    fn of(route: &Route, progress: &Progress) -> Self {
         let last_error = progress.last_error.lock().clone();
         let (in_flight, is_parked) =
             (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
@@ -286,7 +248,6 @@ impl Report {
             last_error,
             suspension: progress.suspension(),
             failing: progress.failing(route),
-            removed: progress.removed() + expiry::unread(gateway, route).unwrap_or(0),
         }
     }
 
@@ -300,7 +261,6 @@ impl Report {
             last_error: errors.max_by(|one, other| one.time.cmp(&other.time)),
             suspension: self.suspension.or(other.suspension),
             failing: self.failing.or(other.failing),
-            removed: self.removed + other.removed,
         }
     }
 }
@@ -379,14 +339,10 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
         _ => "waiting",
     };
     let is_idle = state == "running" && report.as_ref().is_some_and(|report| report.is_parked);
-    let warnings = [
-        warning.filter(|_| reason.is_none()),
-        report.as_ref().filter(|report| report.removed > 0).map(|report| removal_notice(report.removed)),
-    ];
     Status {
         state: state.to_owned(),
         author,
-        warning: warnings.into_iter().flatten().reduce(|first, second| format!("{first}; {second}")),
+        warning: warning.filter(|_| reason.is_none()),
         reason: failure.map(|failure| failure.to_string()).or(reason),
         failing: report.as_ref().and_then(|report| report.failing.clone()),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),

@@ -103,6 +103,14 @@ impl Dispatch {
         self.paused_until(now).filter(|_| !is_exempt())
     }
 
+    /// Moves past messages that it will not deliver. A trigger reports that, because the stream's limits wait for its ledger.
+    pub(super) fn pass(&mut self, last: Seq) {
+        if last > self.ack_state.delivered.stream && self.config.durable_name.starts_with(TRIGGER_PREFIX) {
+            self.progress.through(last);
+        }
+        self.ack_state.advance(last);
+    }
+
     /// Ends the poll, so that the stream can apply entries before the next one.
     pub(super) fn yield_now(&mut self, now: Timestamp) -> Next {
         self.has_yielded = true;
@@ -213,7 +221,7 @@ impl Dispatch {
             let reading = ReadContext { stream, view, filters: &self.filters };
             let Some(record) = self.backlog.peek(appetite, reading, &self.ack_state)?.cloned() else {
                 if let Some(last) = self.backlog.take_rest() {
-                    self.ack_state.advance(last);
+                    self.pass(last);
                 }
                 self.end_one_shots();
                 return Ok(Next::Nothing { retry_at: None });
@@ -222,7 +230,7 @@ impl Dispatch {
                 break record;
             }
             self.backlog.take();
-            self.ack_state.advance(record.seq);
+            self.pass(record.seq);
             skipped += 1;
             if skipped == EXPIRED_MAX.get() {
                 return Ok(self.yield_now(now));

@@ -331,7 +331,7 @@ impl Dispatch {
             let reading = ReadContext { stream, view, filters: &self.filters };
             let Some(record) = self.backlog.peek(u64::MAX, reading, &self.ack_state)? else {
                 if let Some(last) = self.backlog.take_rest() {
-                    self.ack_state.advance(last);
+                    self.pass(last);
                 }
                 return Ok(Sorted::Enough);
             };

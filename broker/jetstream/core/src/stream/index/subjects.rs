@@ -343,13 +343,13 @@ impl SubjectIndex {
     }
 
     /// Indexes the stream's newest message. Returns the position of the subject's entry, the subject's
-    /// previous last sequence (0 if none), and its previous message if it had exactly one.
+    /// previous last message (sequence 0 if none), and the same if it had exactly one.
     pub(crate) fn stored(
         &mut self,
         subject: &[u8],
         message: IndexedMessage,
         keep_history: bool,
-    ) -> (u32, u64, Option<IndexedMessage>) {
+    ) -> (u32, IndexedMessage, Option<IndexedMessage>) {
         let position = match self.entries.get(self.newest as usize) {
             // Consecutive messages often have the same subject.
             Some(entry) if entry.count > 0 && *entry.text == *subject => self.newest,
@@ -359,7 +359,7 @@ impl SubjectIndex {
         let entry = &mut self.entries[position as usize];
         self.tallies.before_change(position, entry);
         let only_before = entry.only();
-        let before = entry.last;
+        let before = IndexedMessage { seq: entry.last, bytes: entry.last_bytes };
         entry.flags &= !LAST_IS_REMOVED;
         entry.count += 1;
         entry.last = message.seq;

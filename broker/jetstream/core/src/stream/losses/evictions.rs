@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
+use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::triggers::{Dispatchers, is_trigger};
 use super::{ConsumerLosses, Losses};
 use crate::consumer::{Consumers, Ledger};
-use crate::stream::messages::{Appended, Messages, Removals};
+use crate::stream::messages::{Messages, Removals};
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::{ReadFailed, StreamMachine};
@@ -50,68 +50,13 @@ impl StreamMachine {
         evictions.count_run();
         Ok(())
     }
-
-    /// Enforces `max_msgs_per_subject` after a message was stored.
-    #[inline]
-    pub(in crate::stream) fn evict_of_subject(
-        &mut self,
-        settings: &Settings,
-        (appended, subject): (&Appended, &[u8]),
-        reads: &Reads<'_>,
-        removals: &mut Removals,
-    ) -> Result<(), ReadFailed> {
-        let before = removals.count;
-        settings.limits.enforce_subject(&mut self.messages, appended, reads, removals)?;
-        if removals.count > before
-            && !self.losses.dispatchers.is_empty()
-            && let Some(&(_, seq)) = removals.runs.last()
-            && !self.messages.is_purged(seq, subject)
-        {
-            self.losses.note_single(&self.consumers, seq, subject, self.clock);
-        }
-        Ok(())
-    }
 }
 
 impl Losses {
-    /// Takes a message that its TTL or `max_msgs_per_subject` has removed. Other readers expect that, so only triggers lose it.
-    pub(in crate::stream) fn note_single(
-        &mut self,
-        consumers: &Consumers,
-        seq: u64,
-        subject: &[u8],
-        now: Timestamp,
-    ) {
-        if self.dispatchers.is_empty() {
-            return;
-        }
-        self.refill(now);
-        self.checks_left += CHECKS_PER_MESSAGE;
-        if self.checks_left > 0 {
-            self.check_consumers(consumers, is_trigger, seq, subject, now);
-        }
-    }
-
     fn refill(&mut self, now: Timestamp) {
         if now >= self.refilled_at.plus(Nanos::from_secs(1)) {
             (self.checks_left, self.refilled_at) = (CHECKS_PER_SECOND, now);
         }
-    }
-
-    fn check_consumers(
-        &mut self,
-        consumers: &Consumers,
-        is_concerned: impl Fn(&Ledger) -> bool,
-        seq: u64,
-        subject: &[u8],
-        now: Timestamp,
-    ) {
-        consumers.for_each_candidate(subject, |ledger| {
-            self.checks_left -= 1;
-            if is_concerned(ledger) && has_lost(&mut self.dispatchers, ledger, Seq(seq), subject, now) {
-                note_possible_loss(&mut self.consumers, &ledger.name, seq..seq + 1, now);
-            }
-        });
     }
 }
 
@@ -140,9 +85,8 @@ impl Evictions<'_> {
         }
         for ledger in self.consumers.values() {
             let Some(needed) = ledger.needs_all_from().filter(|from| from.0 < run.end) else { continue };
-            let watched = watched_from(&mut self.losses.dispatchers, ledger, self.now);
-            let from = watched.map_or(run.end, |from| from.max(needed.0).max(run.start));
-            if from < run.end {
+            if is_watched(ledger, self.now) {
+                let from = needed.0.max(run.start);
                 note_possible_loss(&mut self.losses.consumers, &ledger.name, from..run.end, self.now);
             }
         }
@@ -157,7 +101,12 @@ impl Evictions<'_> {
             return;
         }
         losses.checks_left -= losses.copies.note_evicted(seq, subject) as i64;
-        losses.check_consumers(self.consumers, |_| true, seq, subject, now);
+        self.consumers.for_each_candidate(subject, |ledger| {
+            losses.checks_left -= 1;
+            if has_lost(ledger, Seq(seq), subject, now) {
+                note_possible_loss(&mut losses.consumers, &ledger.name, seq..seq + 1, now);
+            }
+        });
     }
 
     /// Takes all messages but the newest, before a lowered limit drops them without reading them.
@@ -165,9 +114,7 @@ impl Evictions<'_> {
         let (end, now) = (messages.start_of_newest(keep, messages.last), self.now);
         let consumers = self.consumers;
         let is_selective = consumers.values().any(|ledger| {
-            let watched = watched_from(&mut self.losses.dispatchers, ledger, now);
-            watched.is_some_and(|from| from.max(ledger.first_needed().0) < end)
-                && ledger.needs_all_from().is_none()
+            is_watched(ledger, now) && ledger.first_needed().0 < end && ledger.needs_all_from().is_none()
         });
         let has_gaps = messages.live_within(messages.first, end - 1) < end - messages.first;
         let needs_sample = has_gaps || self.losses.copies.has_filtered() || is_selective;
@@ -205,28 +152,20 @@ fn runs_end(losses: &mut Losses, consumers: &Consumers) -> u64 {
     consumers.values().filter(is_selective).map(|ledger| ledger.first_needed().0).min().unwrap_or(u64::MAX)
 }
 
-fn has_lost(
-    dispatchers: &mut Dispatchers,
-    ledger: &Ledger,
-    seq: Seq,
-    subject: &[u8],
-    now: Timestamp,
-) -> bool {
+fn has_lost(ledger: &Ledger, seq: Seq, subject: &[u8], now: Timestamp) -> bool {
     let state = &ledger.ack_state;
-    if seq > state.delivered.stream || state.deferred.contains(seq) {
-        return watched_from(dispatchers, ledger, now).is_some_and(|from| seq.0 >= from)
-            && ledger.needs(seq, subject);
-    }
-    is_trigger(ledger) && dispatchers.has_left(ledger, seq, now)
+    (seq > state.delivered.stream || state.deferred.contains(seq))
+        && is_watched(ledger, now)
+        && ledger.needs(seq, subject)
 }
 
-/// The sequence from which the consumer is meant to get every message that its ledger needs, if that is known.
-fn watched_from(dispatchers: &mut Dispatchers, ledger: &Ledger, now: Timestamp) -> Option<u64> {
+/// Whether the consumer is meant to get every message that its ledger needs. An idle trigger reads ahead of its ledger.
+fn is_watched(ledger: &Ledger, now: Timestamp) -> bool {
     let config = &ledger.config;
-    if is_trigger(ledger) {
-        return dispatchers.unread_from(ledger, now);
+    if ledger.name.as_str().starts_with(TRIGGER_PREFIX) {
+        return !ledger.ack_state.unacked.is_empty() || ledger.paused_until(now).is_some();
     }
-    (!(config.durable_name.is_empty() || config.direct || config.sourcing)).then_some(0)
+    !(config.durable_name.is_empty() || config.direct || config.sourcing)
 }
 
 fn note_possible_loss(

@@ -26,9 +26,13 @@ impl Messages {
 
     /// A lower bound for the time at which `max_age` next removes a message. `None` if that takes another command.
     pub(crate) fn next_aged_at(&self, age: Nanos) -> Option<Timestamp> {
-        let (seq, time) =
-            if self.exempt.is_empty() { (self.first, self.first_time) } else { (self.aged, self.aged_time) };
-        self.transactions.postponed(Hold::Age, seq, time.plus(age)).filter(|_| self.count > 0)
+        let (seq, time) = self.next_to_age();
+        self.postponed(Hold::Age, seq, time.plus(age)).filter(|_| self.count > 0)
+    }
+
+    /// Lower bounds for the sequence and the timestamp of that message.
+    pub(crate) fn next_to_age(&self) -> (u64, Timestamp) {
+        if self.exempt.is_empty() { (self.first, self.first_time) } else { (self.aged, self.aged_time) }
     }
 
     /// Evicts one chunk of messages older than `age`, from the head up to the first younger one, skipping
@@ -56,7 +60,7 @@ impl Messages {
                     _ => return ControlFlow::Break(()),
                 }
                 if record.timestamp.plus(age) > now
-                    || self.transactions.is_held(Hold::Age, seq, now)
+                    || self.is_held(Hold::Age, seq, now)
                     || removals.is_chunk_full()
                 {
                     stays = Some(record.timestamp);
@@ -88,11 +92,10 @@ impl Messages {
     }
 
     /// Removes the live messages in `due`, which is ascending, up to one chunk. Returns the number of entries
-    /// processed. `observe` gets the sequence and subject of each message that is not purged.
+    /// processed.
     pub(crate) fn expire(
         &mut self,
         due: &[u64],
-        mut observe: impl FnMut(u64, &[u8]),
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<usize, ReadFailed> {
@@ -105,9 +108,6 @@ impl Messages {
                     Some(wanted) if seq < wanted => return ControlFlow::Continue(()),
                     Some(wanted) if seq == wanted => {}
                     _ => return ControlFlow::Break(()),
-                }
-                if !self.is_purged(seq, record.subject) {
-                    observe(seq, record.subject);
                 }
                 self.expire_record(seq, &record, removals);
                 done = self.skip_removed(due, done + 1);

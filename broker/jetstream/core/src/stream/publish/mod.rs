@@ -402,7 +402,7 @@ impl StreamMachine {
                 self.pending_markers.remove(record.subject);
             }
             match rollup {
-                None => self.evict_of_subject(settings, (&appended, record.subject), reads, removals)?,
+                None => settings.limits.enforce_subject(&mut self.messages, &appended, reads, removals)?,
                 Some(Scope::Stream) => self.messages.remove_below(appended.seq, reads, removals)?,
                 Some(Scope::Subject) => match appended.only_before {
                     Some(before) => self.messages.remove_indexed(appended.subject, before, removals),

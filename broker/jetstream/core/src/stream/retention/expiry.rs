@@ -21,7 +21,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::old_rules::Rules;
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::messages::Messages;
-use crate::stream::transactions::{Hold, Transactions};
+use crate::stream::transactions::Hold;
 use crate::threshold::Threshold;
 
 /// Messages that no request meets are removed up to this much later than they expire.
@@ -102,11 +102,10 @@ impl Expiries {
         due_at(*number, next.map_or(slot.lead_max, |next| next.lead)) <= now
     }
 
-    /// Like [`Self::due`], after moving the due messages that a transaction holds back to the slot in which they may be free.
-    fn removable(&mut self, transactions: &Transactions, now: Timestamp) -> Option<Vec<u64>> {
+    /// Like [`Self::due`], after moving the due messages that are held back to the slot in which they may be free.
+    fn removable(&mut self, is_held: impl Fn(u64) -> bool, now: Timestamp) -> Option<Vec<u64>> {
         let due = self.due(now)?;
-        let is_held = |seq: u64| transactions.is_held(Hold::Brief, seq, now);
-        if !transactions.holds_any(Hold::Brief, now) || !due.iter().copied().any(is_held) {
+        if !due.iter().any(|seq| is_held(*seq)) {
             return Some(due);
         }
         let number = *self.slots.first_key_value()?.0;
@@ -125,6 +124,12 @@ impl Expiries {
     /// The newest message of the slot to which a tick at that time has moved the held ones.
     pub(crate) fn last_postponed(&self, ticked: Timestamp) -> Option<u64> {
         self.slots.get(&slot_of(Hold::next_end(ticked)))?.entries.last().map(|entry| entry.seq)
+    }
+
+    /// Whether a message is in that slot.
+    pub(crate) fn is_postponed(&self, seq: u64, ticked: Timestamp) -> bool {
+        let end = Hold::next_end(ticked);
+        self.is_due(seq, end, end, end)
     }
 
     /// A slot, all of whose rows the next checkpoint replaces.

@@ -48,13 +48,17 @@ impl StreamMachine {
         if rolls_up {
             return Some(entry.last_bytes);
         }
+        // While messages wait for triggers, a new one frees nothing, and the subject's list may be very long.
+        let limit = limit.filter(|_| self.messages.triggers.surplus_from.is_none());
         // Not the oldest, which a message in flight may replace first.
         limit.filter(|limit| entry.count >= *limit).and_then(|_| entry.smallest_bytes())
     }
 
     fn growth(&self, count: u64, bytes: u64) -> Growth {
         let messages = &self.messages;
-        let evicts = !messages.sweeps.suspend_size_limits() && messages.transactions.totals().open == 0;
+        let evicts = !messages.sweeps.suspend_size_limits()
+            && messages.transactions.totals().open == 0
+            && !messages.triggers.covers(messages.first);
         let settings = self.settings.as_ref().filter(|_| evicts);
         let (max_msgs, ceiling) = settings.map(|settings| settings.limits.evicting()).unwrap_or_default();
         let excess = |size: u64, max: Option<u64>| max.map_or(0, |max| size.saturating_sub(max));

@@ -7,6 +7,7 @@ use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::purge::remove_all_but_newest;
+use super::triggers::Size;
 use crate::stream::index::subjects::HISTORY_MAX;
 use crate::stream::losses::Evictions;
 use crate::stream::messages::{Appended, Messages, REMOVAL_CHUNK_BYTES, REMOVAL_CHUNK_COUNT, Removals};
@@ -138,10 +139,9 @@ impl Limits {
     /// Whether `max_msgs` or `max_bytes` would refuse a message that replaces none.
     pub(crate) fn lack_room(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> bool {
         let (count, bytes) = wanted.batch_effects.map_or((0, 0), |ahead| (ahead.count, ahead.bytes));
+        let size = messages.without_surplus();
         self.discard == DiscardPolicy::New
-            && self
-                .exceeded_by(messages.count + count + 1, || messages.bytes + bytes + wanted.bytes)
-                .is_some()
+            && self.exceeded_by(size.count + count + 1, || size.bytes + bytes + wanted.bytes).is_some()
     }
 
     /// The position of a message's subject, if that is at a limit which refuses messages.
@@ -154,14 +154,14 @@ impl Limits {
 
     /// Whether the current command has taken the stream beyond a limit that evicts, or further beyond it.
     pub(crate) fn are_outgrown(&self, messages: &Messages) -> bool {
-        let open = messages.transactions.totals();
-        let exceeds = |max: Option<u64>, open: u64, size: u64, before: u64| {
-            max.is_some_and(|max| size > max.saturating_add(open).max(before))
+        let extra = messages.uncounted();
+        let exceeds = |max: Option<u64>, extra: u64, size: u64, before: u64| {
+            max.is_some_and(|max| size > max.saturating_add(extra).max(before))
         };
         self.discard == DiscardPolicy::Old
             && !messages.sweeps.suspend_size_limits()
-            && (exceeds(self.max_msgs, open.count, messages.count, messages.count_before)
-                || exceeds(self.max_bytes, open.bytes, messages.bytes, messages.bytes_before))
+            && (exceeds(self.max_msgs, extra.count, messages.count, messages.count_before)
+                || exceeds(self.max_bytes, extra.bytes, messages.bytes, messages.bytes_before))
     }
 
     fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
@@ -183,10 +183,11 @@ impl Limits {
         if at_limit.is_some() && self.discard_new_per_subject && !rolls_up {
             return full("maximum messages per subject exceeded");
         }
-        if at_limit.is_none() && self.max_msgs.is_some_and(|max| messages.count + count >= max) {
+        let size = messages.without_surplus();
+        if at_limit.is_none() && self.max_msgs.is_some_and(|max| size.count + count >= max) {
             return full("maximum messages exceeded");
         }
-        if self.max_bytes.is_some_and(|max| messages.bytes + stored + bytes > max) {
+        if self.max_bytes.is_some_and(|max| size.bytes + stored + bytes > max) {
             // A subject's oldest message frees capacity only once: for the first message of the batch that
             // evicts one.
             let is_first = |subject| self.per_subject == Some(messages.subjects.at(subject).count + own);
@@ -208,7 +209,11 @@ impl Limits {
         if limit == 1
             && let Some(before) = appended.only_before
         {
-            messages.remove_indexed(appended.subject, before, removals);
+            if messages.triggers.spares_surplus(before.seq) {
+                messages.triggers.surplus.add(before.bytes);
+            } else {
+                messages.remove_indexed(appended.subject, before, removals);
+            }
             return Ok(());
         }
         while messages.subjects.at(appended.subject).count > limit {
@@ -219,18 +224,32 @@ impl Limits {
                     break;
                 }
             }
-            let oldest = messages.oldest_of(appended.subject, reads)?;
-            messages.remove_indexed(appended.subject, oldest, removals);
+            // The first test saves the search for a subject that already waits.
+            let first = messages.subjects.at(appended.subject).first;
+            if messages.triggers.surplus_from.is_none_or(|from| from > first) {
+                let oldest = messages.oldest_of(appended.subject, reads)?;
+                if !messages.triggers.spares_surplus(oldest.seq) {
+                    messages.remove_indexed(appended.subject, oldest, removals);
+                    continue;
+                }
+            }
+            // Without a list, the previous message stands in for the one that has become surplus. With a limit of one, it is that one.
+            let entry = messages.subjects.at(appended.subject);
+            let position = usize::try_from(entry.count - limit - 1).unwrap_or(usize::MAX);
+            let listed = entry.history.as_ref().and_then(|history| history.get(position));
+            let bytes = listed.map_or(appended.before_bytes, |held| held.bytes);
+            messages.triggers.surplus.add(bytes);
+            break;
         }
         Ok(())
     }
 
     /// Whether the stream exceeds its stream-wide limits, as it does while a lowered limit is being enforced.
     pub(crate) fn are_exceeded(&self, messages: &Messages) -> bool {
-        let open = messages.transactions.totals();
-        let bytes = || messages.bytes.saturating_sub(open.bytes);
+        let extra = messages.uncounted();
+        let bytes = || messages.bytes.saturating_sub(extra.bytes);
         self.discard == DiscardPolicy::Old
-            && self.exceeded_by(messages.count.saturating_sub(open.count), bytes).is_some()
+            && self.exceeded_by(messages.count.saturating_sub(extra.count), bytes).is_some()
     }
 
     /// The name of a stream-wide limit that so many messages exceed.
@@ -268,10 +287,9 @@ impl Limits {
         evictions: &mut Evictions<'_>,
     ) -> Result<(), ReadFailed> {
         let bounded = self.discard == DiscardPolicy::Old && !messages.sweeps.suspend_size_limits();
-        // Records count from their commit on, since an abort could not bring back what they had evicted.
-        let open = messages.transactions.totals();
-        let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(open.count);
-        let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(open.bytes);
+        let extra = messages.uncounted();
+        let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(extra.count);
+        let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(extra.bytes);
         let mut max_age = self.max_age;
         if let Some(age) = max_age
             && (messages.leaves_markers || !messages.exempt.is_empty())
@@ -285,7 +303,8 @@ impl Limits {
         let most_leave = messages.count_before > max_msgs
             && !messages.sweeps.has_removals()
             && messages.count / 2 >= max_msgs
-            && !messages.transactions.holds_any(Hold::Brief, now);
+            && !messages.transactions.holds_any(Hold::Brief, now)
+            && !messages.triggers.covers(messages.last);
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT.get());
         if most_leave
             && max_msgs <= REMOVAL_CHUNK_COUNT.get()
@@ -307,7 +326,7 @@ impl Limits {
             let is_large = exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before);
             let is_old = !is_portion && max_age.is_some_and(|age| first_time.plus(age) <= now);
-            let is_free = |hold| !messages.transactions.is_held(hold, messages.first, now);
+            let is_free = |hold| !messages.is_held(hold, messages.first, now);
             (is_large && is_free(Hold::Brief)) || (is_old && is_free(Hold::Age))
         };
         messages.evict_observed(&mut over, |seq, subject| evictions.note(seq, subject), reads, removals)
@@ -338,6 +357,23 @@ impl Limits {
     /// Counts one message off its subject's [`surplus`](Self::surplus). False if none is left.
     pub(crate) fn take_surplus(surplus: &mut BTreeMap<Box<[u8]>, u64>, subject: &[u8]) -> bool {
         surplus.get_mut(subject).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
+    }
+}
+
+impl Messages {
+    /// What evicts no other message. Records count from their commit on, since an abort could not bring back what they had evicted.
+    /// The surplus of subjects would be gone without the triggers.
+    #[inline]
+    fn uncounted(&self) -> Size {
+        let (open, surplus) = (self.transactions.totals(), self.triggers.surplus);
+        Size { count: open.count + surplus.count, bytes: open.bytes + surplus.bytes }
+    }
+
+    /// What takes room under discard policy `new`.
+    #[inline]
+    fn without_surplus(&self) -> Size {
+        let Size { count, bytes } = self.triggers.surplus;
+        Size { count: self.count.saturating_sub(count), bytes: self.bytes.saturating_sub(bytes) }
     }
 }
 

@@ -7,6 +7,7 @@ mod lost;
 pub(crate) mod markers;
 pub(crate) mod purge;
 pub(crate) mod sweep;
+pub(crate) mod triggers;
 
 use levee_protocol::api::{ConsumerConfig, RetentionPolicy};
 use levee_protocol::feature_level::FeatureLevel;

@@ -137,7 +137,8 @@ impl SiteMut<'_> {
                 | Event::Removed { .. }
                 | Event::ObjectDropped(_)
                 | Event::TransactionEnded
-                | Event::Released => {}
+                | Event::Released
+                | Event::TriggersMoved => {}
             }
             if matches!(event, Event::ConsumerDeleted { config, .. } if is_carried(config, self.level))
                 || matches!(event, Event::ConsumerUpdated { name } if self.read().carried_consumer(name).is_none())

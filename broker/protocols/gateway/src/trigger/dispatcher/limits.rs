@@ -1,9 +1,9 @@
-//! Makes dead letters of the events that a stream's limits would remove, and counts those for which that is too late.
+//! Makes dead letters of the events for which a stream's limits wait.
 //!
-//! | the trigger | saves |
+//! | the trigger | saves an event that is due |
 //! |---|---|
-//! | is stopped: paused, suspended, or holding its events | those past half of a limit, and the removed ones that it has in memory |
-//! | delivers | those that are about to be removed, if they fail or keep later ones from being read |
+//! | is stopped: paused, suspended, or holding its events | at once |
+//! | delivers | if it fails, or has not had its turn after a grace period |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use super::{Dispatcher, Ended};
 use crate::trigger::consumer;
 use crate::trigger::deliver::Delivery;
 
-/// How many events near a limit become dead letters at a time, besides `max_in_flight`.
+/// How many events past a limit become dead letters at a time, besides `max_in_flight`.
 const SAVING_MAX: usize = 64;
 
 impl Dispatcher {
-    /// Forgets and counts the events that the stream has removed, and finds out which it will remove soon.
+    /// Forgets the events that the stream has removed, and finds out which are due.
     pub(super) fn check_limits(&mut self) {
         let events = self.attempts.returned().chain(self.inherited.iter().chain(self.held.keys()).copied());
         let Some(mut gone) = self.expiry.survey(&self.gateway, &self.route, events.collect()) else { return };
@@ -28,12 +28,11 @@ impl Dispatcher {
         if self.is_paused {
             self.progress.advance();
         }
-        // An event in memory is still delivered or saved. A stop has no time limit, so it ends the events that a user has deleted.
-        let (is_stopped, may_save) = (self.is_stopped(), self.may_pull());
-        let is_kept = |seq: &u64| may_save && (!is_stopped || self.expiry.removed.contains(seq));
-        let dropped: BTreeSet<u64> = self.waiting.seqs().filter(|seq| !is_kept(seq)).collect();
+        // An event in memory is still delivered. A stop has no time limit, so it ends the events that a user has deleted.
+        let is_stopped = self.is_stopped();
+        let drops_waiting = is_stopped || !self.may_pull();
+        let dropped: BTreeSet<u64> = self.waiting.seqs().filter(|_| drops_waiting).collect();
         gone.retain(|seq| !self.held.contains_key(seq) || dropped.contains(seq));
-        self.progress.count_removed(gone.intersection(&self.expiry.removed).count() as u64);
         self.waiting.remove(&gone);
         for seq in gone {
             self.held.remove(&seq);
@@ -41,46 +40,40 @@ impl Dispatcher {
             self.attempts.forget(seq);
         }
 
-        self.is_near_limit = self.expiry.has_limits
-            && if is_stopped {
-                // Without any event, only a pull can show how old the next one is, also during a pause of the sink.
-                let oldest = self.in_memory().chain(self.attempts.returned_with_times().next()).min();
-                oldest.is_none_or(|(seq, time)| self.expiry.half.covers(seq, time))
-            } else {
-                self.in_memory().max().is_some_and(|(seq, time)| self.expiry.imminent.covers(seq, time))
-            };
+        // Without any event, only a pull can show whether the next one is due, also during a pause of the sink.
+        let may_be_due = {
+            let mut known = self.in_memory().chain(self.attempts.returned_with_times()).peekable();
+            known.peek().is_none() || known.any(|(seq, time)| self.expiry.due.covers(seq, time))
+        };
+        self.pulls_to_save = is_stopped && self.expiry.awaited.is_some() && may_be_due;
     }
 
-    /// Ends the delays of the events near a limit, which could outlast them.
+    /// Ends the delays of the events that are due.
     pub(super) fn recall_expiring(&mut self) {
-        let (is_stopped, stuck) = (self.is_stopped(), self.waiting.stuck());
-        let expiring = self.attempts.returned_with_times().filter(|(seq, time)| {
-            let horizon =
-                if is_stopped || stuck == Some(*seq) { self.expiry.half } else { self.expiry.imminent };
-            horizon.covers(*seq, *time)
-        });
-        let seqs: Vec<u64> = expiring.map(|(seq, _)| seq).collect();
+        let due =
+            self.attempts.returned_with_times().filter(|(seq, time)| self.expiry.due.covers(*seq, *time));
+        // The times of inherited events are unknown.
+        let is_awaited = self.expiry.awaited.is_some_and(|seq| self.inherited.contains(&seq.0));
+        let inherited = self.inherited.iter().copied().filter(|_| is_awaited);
+        let seqs: Vec<u64> = due.map(|(seq, _)| seq).chain(inherited).collect();
         for seq in seqs {
             self.recall(seq);
         }
     }
 
-    /// Makes dead letters of the waiting events that are in danger.
+    /// Makes dead letters of the waiting events that cannot be delivered in time.
     pub(super) fn save_expiring(&mut self) {
-        if !self.expiry.has_limits || self.waiting.is_empty() {
+        if self.expiry.awaited.is_none() || self.waiting.is_empty() || !self.may_pull() {
             return;
         }
-        let (is_stopped, stuck, is_behind) = (self.is_stopped(), self.waiting.stuck(), self.is_near_limit);
-        if !(is_stopped || stuck.is_some() || is_behind) || !self.may_pull() {
-            return;
-        }
+        let (is_stopped, stuck) = (self.is_stopped(), self.waiting.stuck());
         while !self.is_busy_saving() {
             let expiry = &self.expiry;
             let is_due = |one: &Delivery| {
                 if is_stopped || stuck == Some(one.seq) {
-                    expiry.half.covers(one.seq, one.time) || expiry.removed.contains(&one.seq)
+                    expiry.due.covers(one.seq, one.time)
                 } else {
-                    is_behind && expiry.imminent.covers(one.seq, one.time)
+                    expiry.is_too_late(one.seq, one.time)
                 }
             };
             let Some(delivery) = self.waiting.pop_if(is_due) else { return };

@@ -8,7 +8,6 @@ use crate::stream::messages::Removals;
 use crate::stream::publish::Offered;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
-use crate::stream::transactions::Hold;
 use crate::stream::{ReadFailed, StreamMachine};
 
 /// The most messages that one write removes beyond the chunk. It covers the longest history of a key.
@@ -22,29 +21,28 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        let (may_hold, now) = (self.may_outlive_ttl(), self.clock);
         while !settings.ignores_time()
             && !self.messages.sweeps.suspend_expiry()
             && !removals.is_chunk_full()
-            && let Some(due) = self.expiries.removable(&self.messages.transactions, self.clock)
+            && let Some(due) = self
+                .expiries
+                .removable(|seq| may_hold && self.messages.outlives_ttl(&self.consumers, seq, now), now)
         {
-            let observe =
-                |seq, subject: &[u8]| self.losses.note_single(&self.consumers, seq, subject, self.clock);
-            let processed = self.messages.expire(&due, observe, reads, removals)?;
+            let processed = self.messages.expire(&due, reads, removals)?;
             self.expiries.mark_expired(processed);
         }
         Ok(())
     }
 
-    /// Does that for a block. While a transaction holds messages, it is left to ticks, whose time tells where those were moved.
+    /// Does that for a block. While messages may be held, it is left to ticks, whose time tells where those were moved.
     pub(in crate::stream) fn expire_before_block(
         &mut self,
         settings: &Settings,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        if !self.level.expires_before_a_write()
-            || self.messages.transactions.holds_any(Hold::Brief, self.clock)
-        {
+        if !self.level.expires_before_a_write() || self.may_outlive_ttl() {
             return Ok(());
         }
         self.expire_by_ttl(settings, reads, removals)
@@ -65,9 +63,7 @@ impl StreamMachine {
             || config.discard_new_per_subject;
         if !is_conditional
             || !self.level.expires_before_a_write()
-            || !(removals.is_chunk_full()
-                || self.messages.sweeps.suspend_expiry()
-                || self.messages.transactions.holds_any(Hold::Brief, self.clock))
+            || !(removals.is_chunk_full() || self.messages.sweeps.suspend_expiry() || self.may_outlive_ttl())
         {
             return Ok(true);
         }
@@ -81,8 +77,10 @@ impl StreamMachine {
                 if removed == OUT_OF_TURN_MAX {
                     return Ok(false);
                 }
-                if let Some(subject) = self.subject_over_limit(settings, last, reads)? {
-                    let oldest = self.messages.oldest_of(subject, reads)?;
+                if let Some(subject) = self.subject_over_limit(settings, last, reads)?
+                    && let oldest = self.messages.oldest_of(subject, reads)?
+                    && !self.messages.triggers.covers(oldest.seq)
+                {
                     self.messages.remove_indexed(subject, oldest, removals);
                 } else {
                     self.messages.expire_one(last, reads, removals)?;
@@ -117,8 +115,7 @@ impl StreamMachine {
         }
         let (stored_at, _) = self.messages.time_and_bytes(seq, reads)?;
         Ok(self.is_past_max_age(seq, stored_at, now)
-            || (self.expiries.is_due(seq, stored_at, now, now)
-                && !self.messages.transactions.is_held(Hold::Brief, seq, now)))
+            || (self.expiries.is_due(seq, stored_at, now, now) && !self.outlives_ttl(seq, now)))
     }
 }
 

@@ -89,7 +89,7 @@ impl StreamMachine {
     pub(super) fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
         self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
             && !self.messages.exempt.contains(seq)
-            && !self.messages.transactions.is_held(Hold::Age, seq, now)
+            && !self.messages.is_held(Hold::Age, seq, now)
     }
 
     fn is_past_ttl(&self, seq: u64, record: &RecordRef<'_>, now: Timestamp) -> bool {
@@ -105,8 +105,7 @@ impl StreamMachine {
         let minimum = self.settings.as_ref().and_then(|settings| settings.ttl_min());
         let spans = [Some(ttl), minimum.filter(|minimum| *minimum > ttl)].into_iter().flatten();
         let mut ends = spans.map(|span| record.timestamp.plus(span));
-        ends.any(|end| self.expiries.is_due(seq, end, end, now))
-            && !self.messages.transactions.is_held(Hold::Brief, seq, now)
+        ends.any(|end| self.expiries.is_due(seq, end, end, now)) && !self.outlives_ttl(seq, now)
     }
 
     pub(super) fn max_age(&self) -> Option<Nanos> {

@@ -12,7 +12,7 @@ use crate::stream::state::Settings;
 use crate::stream::view::ReadFailed;
 
 impl StreamMachine {
-    /// Under discard policy `new`, returns the error for a message that does not fit.
+    /// Returns the error for a message that does not fit.
     pub(in crate::stream) fn check_capacity(
         &mut self,
         settings: &Settings,
@@ -20,6 +20,9 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<Option<ApiError>, ReadFailed> {
+        if let Some(error) = self.trigger_refusal() {
+            return Ok(Some(error));
+        }
         let limits = &settings.limits;
         if self.messages.has_purges() {
             self.reclaim(settings, |messages| limits.lack_room(messages, wanted), reads, removals)?;

@@ -100,9 +100,13 @@ impl StreamMachine {
                 }
                 for (subject, held) in found {
                     // A subject over its limit has no earlier message: `Limits::enforce_subject` sees to that.
-                    if messages.subjects.at(subject).count > limit {
+                    let is_over = messages.subjects.at(subject).count > limit;
+                    if is_over && !messages.triggers.spares_surplus(held.seq) {
                         messages.remove_oldest(subject, held, removals);
                     } else {
+                        if is_over {
+                            messages.triggers.surplus.add(held.bytes);
+                        }
                         messages.subjects.relist(subject, held, messages.keep_history);
                     }
                 }
@@ -111,6 +115,32 @@ impl StreamMachine {
         };
         sweep.next = reached + 1;
         Ok(())
+    }
+
+    /// Removes a step of the messages that `max_msgs_per_subject` has spared for triggers which have finished them since. Returns
+    /// whether more are due. Sweeps go first, because they may have yet to remove earlier messages of a subject.
+    pub(in crate::stream) fn remove_released_surplus(
+        &mut self,
+        settings: &Settings,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<bool, ReadFailed> {
+        let from = self.messages.triggers.released_surplus().filter(|_| !self.is_sweeping());
+        let Some((from, limit)) = from.zip(settings.limits.per_subject) else { return Ok(false) };
+        let messages = &mut self.messages;
+        let (first, count) = (messages.next_live(from).unwrap_or(messages.last + 1), messages.step_max());
+        let end = seq_after(messages, first, count).min(messages.triggers.from.unwrap_or(u64::MAX));
+        let run = (first, messages.last.min(end.saturating_sub(1)));
+        for (subject, held) in messages.find(&Sought::default(), |_| true, run, count, reads)? {
+            if messages.subjects.at(subject).count > limit {
+                messages.triggers.surplus.remove(held.bytes);
+                messages.remove_oldest(subject, held, removals);
+            }
+        }
+        messages.resolve_bounds(reads)?;
+        messages.triggers.surplus_from =
+            Some(end).filter(|end| *end <= messages.last && messages.history_max() > limit);
+        Ok(messages.triggers.released_surplus().is_some())
     }
 }
 
