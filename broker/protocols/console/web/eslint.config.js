@@ -7,11 +7,8 @@ const MARKUP = "/^(dangerouslySetInnerHTML|innerHTML|outerHTML|insertAdjacentHTM
 
 export default typescript.config(js.configs.recommended, {
   files: ["src/**/*.{ts,tsx}"],
-  extends: [
-    typescript.configs.strictTypeChecked,
-    hooks.configs["recommended-latest"],
-    a11y.flatConfigs.recommended,
-  ],
+  extends: [typescript.configs.strictTypeChecked, a11y.flatConfigs.recommended],
+  plugins: { "react-hooks": hooks },
   languageOptions: { parserOptions: { projectService: true } },
   rules: {
     eqeqeq: "error",
@@ -24,6 +21,9 @@ export default typescript.config(js.configs.recommended, {
     ],
     "@typescript-eslint/no-confusing-void-expression": ["error", { ignoreArrowShorthand: true }],
     "@typescript-eslint/restrict-template-expressions": ["error", { allowNumber: true }],
+    // The plugin's other rules are those of React's compiler, which Preact does not have.
+    "react-hooks/exhaustive-deps": "error",
+    "react-hooks/rules-of-hooks": "error",
     // A region that scrolls needs the focus to be scrolled by keyboard.
     "jsx-a11y/no-noninteractive-tabindex": ["error", { roles: ["region"] }],
   },

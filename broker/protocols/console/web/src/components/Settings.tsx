@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 
-import { type OptionDefinition, useSession } from "../api/session";
+import { useSession } from "../api/session";
 import { bytes, count } from "../lib/format";
 import { type Int, isObject, toJson } from "../lib/json";
 import { replaceParams, useRoute } from "../lib/router";
@@ -97,7 +97,7 @@ export function fieldSettings(
 
 /** Finds the title of an option in the server's table. */
 export function useOptionLabel(scope: "stream" | "consumer"): (key: string) => string | undefined {
-  const options: OptionDefinition[] = useSession().options[scope];
+  const options = useSession().options[scope];
   return (wanted) => options.find(({ key }) => key === wanted)?.label;
 }
 
