@@ -75,8 +75,7 @@ func publish(ctx context.Context, js jetstream.JetStream, order int) error {
 }
 
 func isTemporary(err error) bool {
-	var refusal *jetstream.APIError
-	if errors.As(err, &refusal) {
+	if refusal, ok := errors.AsType[*jetstream.APIError](err); ok {
 		return refusal.Code == 503 // Includes 60002.
 	}
 	return errors.Is(err, jetstream.ErrNoStreamResponse) || errors.Is(err, context.DeadlineExceeded)

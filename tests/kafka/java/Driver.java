@@ -123,6 +123,7 @@ public final class Driver {
     }
 
     /** Adds an offset of the first partition to the transaction, from outside the group. */
+    @SuppressWarnings("removal") // The replacement needs a member of the group.
     private void sendOffset(String group, String topic, long offset) {
         var offsets = Map.of(new TopicPartition(topic, 0), new OffsetAndMetadata(offset));
         producer.sendOffsetsToTransaction(offsets, new ConsumerGroupMetadata(group));

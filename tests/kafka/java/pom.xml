@@ -6,7 +6,9 @@
   <version>0</version>
   <packaging>pom</packaging>
   <properties>
+    <!-- The tools and the tests contain the broker, so they get the version of the reference in tests/connect/kafka. -->
     <kafka.version>4.1.2</kafka.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
   <dependencies>
     <dependency>
@@ -16,13 +18,21 @@
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>${slf4j.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>${slf4j.version}</version>
     </dependency>
   </dependencies>
   <profiles>
     <profile>
       <id>clients</id>
+      <properties>
+        <kafka.version>4.4.0</kafka.version>
+      </properties>
       <!-- Enough of the tools for kafka-transactions.sh. -->
       <dependencies>
         <dependency>
@@ -39,7 +49,7 @@
         <dependency>
           <groupId>net.sourceforge.argparse4j</groupId>
           <artifactId>argparse4j</artifactId>
-          <version>0.7.0</version>
+          <version>0.9.0</version>
         </dependency>
       </dependencies>
     </profile>
@@ -49,7 +59,13 @@
         <dependency>
           <groupId>io.nats</groupId>
           <artifactId>jnats</artifactId>
-          <version>2.25.3</version>
+          <version>2.27.0</version>
+        </dependency>
+        <!-- The latest release, in place of the one that jnats names. -->
+        <dependency>
+          <groupId>org.bouncycastle</groupId>
+          <artifactId>bcprov-lts8on</artifactId>
+          <version>2.73.14</version>
         </dependency>
       </dependencies>
     </profile>

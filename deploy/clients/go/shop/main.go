@@ -66,8 +66,7 @@ func retry(write func() error) error {
 }
 
 func isTemporary(err error) bool {
-	var refusal *jetstream.APIError
-	if errors.As(err, &refusal) {
+	if refusal, ok := errors.AsType[*jetstream.APIError](err); ok {
 		return refusal.Code == 503 // Includes 60002.
 	}
 	return errors.Is(err, jetstream.ErrNoStreamResponse) || errors.Is(err, nats.ErrNoResponders) ||
