@@ -23,7 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests make network namespaces, FUSE mounts and loop devices.
       options: --privileged --init --volume /dev:/dev
     steps:
