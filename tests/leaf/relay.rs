@@ -96,7 +96,7 @@ impl State {
                 self.pace(count).await;
             }
             let spend = |left: u64| left.checked_sub(count as u64);
-            if self.budget.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend).is_err() {
+            if self.budget.try_update(Ordering::SeqCst, Ordering::SeqCst, spend).is_err() {
                 self.is_cut.send_replace(true);
                 return;
             }

@@ -179,7 +179,7 @@ fn lock<T>(shared: &Shared<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 async fn put_keys(bucket: Store, puts: Shared<Vec<Put>>) {
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let (key, sent) = (format!("key{number}"), Instant::now());
         if let Ok(Ok(revision)) =
             tokio::time::timeout(PUT_TIMEOUT, bucket.put(&key, key.clone().into())).await

@@ -257,6 +257,7 @@ async fn greet(sites: &Sites, certificate: &Certificate, hello: &[u8]) -> Result
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(sites.certificates.ca_file())?)?;
     let chain = vec![CertificateDer::from_pem_file(&files.certificate)?];
+    #[expect(deprecated, reason = "the server uses ring too")]
     let mut tls =
         rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -135,7 +135,7 @@ impl RawClient {
             Some(path) => CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?,
             None => rustls_native_certs::load_native_certs().certs,
         });
-        let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let builder = levee_runtime::net::authorities::client_builder(roots.into());
         let config = match &files.client {
             Some((certificate, key)) => builder.with_client_auth_cert(
                 CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?,

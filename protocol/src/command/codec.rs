@@ -226,7 +226,8 @@ impl StreamCommand {
             }
             number::SKIP_LOST => {
                 let SkipLostBody { now, bounds } = message(body)?;
-                let ranges = bounds.chunks_exact(2).map(|range| (Seq(range[0]), Seq(range[1]))).collect();
+                let ranges =
+                    bounds.as_chunks().0.iter().map(|&[first, last]| (Seq(first), Seq(last))).collect();
                 Ok(Self::SkipLost { now: Timestamp(now), ranges })
             }
             number::SKIP_UNSYNCED => {

@@ -13,9 +13,9 @@ pub struct Runs {
 impl Runs {
     /// The runs as inclusive pairs. Ends early where a malformed encoding overflows.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.deltas.chunks_exact(2).scan(0_u64, |end, pair| {
-            let first = end.checked_add(pair[0])?;
-            let last = first.checked_add(pair[1])?;
+        self.deltas.as_chunks().0.iter().scan(0_u64, |end, &[gap, length]| {
+            let first = end.checked_add(gap)?;
+            let last = first.checked_add(length)?;
             *end = last.checked_add(1)?;
             Some((first, last))
         })

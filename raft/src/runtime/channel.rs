@@ -127,7 +127,7 @@ impl<T> Clone for WeakSender<T> {
 impl<T: OptionalSend> MpscWeakSender<Channels, T> for WeakSender<T> {
     fn upgrade(&self) -> Option<Sender<T>> {
         let more = |senders: usize| (senders > 0).then_some(senders + 1);
-        self.0.senders.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok()?;
+        self.0.senders.try_update(Ordering::AcqRel, Ordering::Acquire, more).ok()?;
         Some(Sender(Arc::clone(&self.0)))
     }
 }

@@ -228,7 +228,7 @@ fn an_interrupted_import_is_discarded_once_the_log_has_grown() {
     for order in ["drop, append", "append, drop", "append, crash"] {
         let disk = MemoryDisk::new();
         let (source, target) = behind(&disk, 1, 20);
-        let import = Some(transfer(&source, &target, 6)).filter(|_| order != "drop, append");
+        let import = (order != "drop, append").then_some(transfer(&source, &target, 6));
         assert!(blocks(disk.table_bytes(Table::Blocks)) > 5);
 
         append(&target.log, vec![inline(1, b"from another leader")]).unwrap();

@@ -57,8 +57,13 @@ impl FileKind {
                 return Ok(vec![(file, middle)]);
             }
         };
-        let pieces: Vec<String> =
-            marker.as_bytes().chunks_exact(PIECE).map(String::from_utf8_lossy).map(Into::into).collect();
+        let pieces: Vec<String> = marker
+            .as_bytes()
+            .as_chunks::<PIECE>()
+            .0
+            .iter()
+            .map(|piece| String::from_utf8_lossy(piece).into())
+            .collect();
         let pieces = regex::bytes::Regex::new(&pieces.join("|"))?;
         let locate = |(file, _): (PathBuf, u64)| {
             file.extension().filter(|found| *found == extension)?;

@@ -1053,7 +1053,7 @@ fn an_incomplete_or_contradictory_gateway_is_refused() {
         ),
         ("gateway { name: a, port: 7222, authorization { token: t } }", "does not support tokens"),
     ] {
-        let error = load(text, &[]).unwrap_err().to_string();
+        let error = load(text, &[]).unwrap_err();
         assert!(error.contains(cause), "{text}: {error}");
     }
 }

@@ -430,7 +430,7 @@ impl Share {
         }
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let found = self.count.found.load(Ordering::Acquire);
-        let taken = self.count.taken.fetch_update(Ordering::AcqRel, Ordering::Relaxed, |taken| {
+        let taken = self.count.taken.try_update(Ordering::AcqRel, Ordering::Relaxed, |taken| {
             taken.checked_add(bytes).filter(|taken| found.saturating_add(*taken) <= self.max)
         });
         // A block that exceeds the whole quota says nothing about the usage.
@@ -564,7 +564,7 @@ impl Quota {
     pub async fn watch(&self, server: &Server, replicas: &impl LocalReplicas) {
         let (mut led, mut was_full) = (UsageByStream::new(), Full::default());
         let (mut written, mut quiet) = (0, 0);
-        for round in 0_u32.. {
+        for round in (0..=u32::MAX).cycle() {
             // Every change in usage involves a write, synced or not.
             let written_now = server.storage().written_bytes();
             quiet = if written == written_now { quiet + 1 } else { 0 };

@@ -53,9 +53,9 @@ impl Peers {
     /// Waits until every peer has processed what this node has sent so far, which includes its interest. A peer that is
     /// gone, or does not answer in time, is left out.
     pub async fn flush(&self, timeout: Duration) {
-        let nodes: Vec<NodeId> = self.state.lock().peers.keys().copied().collect();
-        let reachable = nodes.into_iter().filter(|node| self.is_connected(*node));
-        join_all(reachable.map(|node| self.call(node, Echo, (), timeout))).await;
+        let mut nodes: Vec<NodeId> = self.state.lock().peers.keys().copied().collect();
+        nodes.retain(|node| self.is_connected(*node));
+        join_all(nodes.into_iter().map(|node| self.call(node, Echo, (), timeout))).await;
     }
 
     async fn measure_round_trip(&self, node: NodeId) {

@@ -24,8 +24,8 @@ impl Group {
         let mut partitions_left = PARTITIONS_MAX;
         let of_classic = classic.members.iter().map(|(id, member)| {
             // Other kinds of groups, such as Connect's, assign other things.
-            let (mut partitions, _) = Some(&member.assignment[..])
-                .filter(|_| classic.protocol_type == payload::CONSUMER)
+            let (mut partitions, _) = (classic.protocol_type == payload::CONSUMER)
+                .then_some(&member.assignment[..])
                 .and_then(payload::assigned)
                 .unwrap_or_default();
             partitions.truncate(partitions_left);

@@ -97,7 +97,7 @@ pub(crate) async fn provide(
         }
         let has_same_rules = pushing.as_ref().is_none_or(|old| old.rules() == Some(rules));
         let is_takeover = pulled.is_none() && pushing.is_some();
-        match adapt(store, pulled, wanted, Some(rules).filter(|_| has_same_rules)).await {
+        match adapt(store, pulled, wanted, has_same_rules.then_some(rules)).await {
             // The account may have no room for a further consumer.
             Err(StoreError::Refused(_)) if is_takeover => {}
             adapted => {

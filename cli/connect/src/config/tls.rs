@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
+use levee_runtime::net::authorities::client_builder;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -37,7 +38,7 @@ impl Tls {
             Some(path) => certificates(path)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = client_builder(roots.into());
         let (Some(certificate), Some(key)) = (&self.cert_file, &self.key_file) else {
             return Ok(builder.with_no_client_auth());
         };

@@ -119,7 +119,7 @@ impl OperatorDraft {
             let operator = operator_token(&operator, source).map_err(|message| in_file(at, message))?;
             let OperatorClaims { signing_keys, system_account, strict_signing_key_usage: is_strict, .. } =
                 operator.claims;
-            let own = Some(operator.subject).filter(|_| !is_strict);
+            let own = (!is_strict).then_some(operator.subject);
             trust.0.extend(signing_keys.into_iter().chain(own).map(|key| (key, is_strict)));
             system_accounts.extend(AccountName::parse(&system_account).ok());
         }

@@ -7,7 +7,7 @@ use levee_protocol::time::Timestamp;
 use levee_runtime::net::certificate::Certificate;
 use levee_runtime::net::tls::cipher_suite_name;
 use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
@@ -134,7 +134,7 @@ impl Tls {
 
     /// The offered suites and groups. TLS 1.3 suites are not configurable, as in nats-server.
     pub(super) fn provider(&self) -> CryptoProvider {
-        let mut provider = ring::default_provider();
+        let mut provider = levee_runtime::net::authorities::provider();
         if let Some(names) = &self.cipher_suites {
             provider
                 .cipher_suites

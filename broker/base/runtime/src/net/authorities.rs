@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, LazyLock};
 
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::WantsClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 
 /// The authorities of the operating system, read once. Certificates that cannot be parsed are left out.
 #[must_use]
@@ -18,9 +20,21 @@ pub fn system() -> Arc<RootCertStore> {
 /// The settings of a client that trusts `authorities` and has no certificate of its own.
 #[must_use]
 pub fn client_config(authorities: Arc<RootCertStore>) -> ClientConfig {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    client_builder(authorities).with_no_client_auth()
+}
+
+/// The same before the choice of a certificate.
+#[must_use]
+pub fn client_builder(authorities: Arc<RootCertStore>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .with_root_certificates(authorities)
-        .with_no_client_auth()
+}
+
+/// The algorithms of TLS, with the default suites and groups.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but all of our cryptography is ring's")]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }

@@ -45,7 +45,7 @@ impl Descriptor {
 
     fn take_within(limit: usize, sessions: usize) -> Option<Self> {
         let add = |held: usize| (sessions + held < limit).then_some(held + 1);
-        HELD.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok().map(|_| Self(()))
+        HELD.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok().map(|_| Self(()))
     }
 }
 

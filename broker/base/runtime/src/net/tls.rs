@@ -330,7 +330,6 @@ impl io::Write for Socket<'_> {
 mod tests {
     use std::time::Duration;
 
-    use rustls::crypto::ring;
     use rustls::pki_types::ServerName;
     use rustls::version::{TLS12, TLS13};
     use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
@@ -346,7 +345,7 @@ mod tests {
 
     /// A client, and the server's halves of its connection.
     async fn pair(version: &'static SupportedProtocolVersion) -> (TlsStream<TcpStream>, ReadHalf, WriteHalf) {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::net::authorities::provider());
         let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()

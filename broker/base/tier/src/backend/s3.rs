@@ -120,6 +120,10 @@ fn builder(settings: &Settings, environment: Environment<'_>) -> Result<AmazonS3
         uploads = uploads.tls_certs_merge(authorities(&path, reqwest::Certificate::from_pem_bundle)?);
     }
     // reqwest uses the process's provider. An error says that there is one already.
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but all of our cryptography is ring's"
+    )]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let uploads = uploads
         .build()

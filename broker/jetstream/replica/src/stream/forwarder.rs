@@ -244,7 +244,7 @@ impl Forwarder {
             self.wake.notify_one();
         }
         let leader_has_room = match route {
-            Some(Route::Local(ingest)) => ingest.proceed(Some(from.cid).filter(|_| !by_node)),
+            Some(Route::Local(ingest)) => ingest.proceed((!by_node).then_some(from.cid)),
             Some(Route::Peer(node)) => self.peers.wait_for_drain([node]),
             None => None,
         };

@@ -65,7 +65,7 @@ impl ConnectionQuota {
     pub(crate) fn take(&self, account: &AccountName) -> Result<Option<ConnectionPermit>, Full> {
         let Some(quota) = self.accounts.read().get(account).cloned() else { return Ok(None) };
         let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
-        let taken = quota.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
+        let taken = quota.taken.try_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
             (taken + elsewhere < quota.max.load(Ordering::Relaxed)).then_some(taken + 1)
         });
         match taken {

@@ -106,7 +106,7 @@ pub(super) async fn run(gateway: Arc<ClusterGateway>) {
         Forward::EarlyInterest,
         Arc::new(move |_, frame| on_early_interest(&weak, frame).unwrap_or(())),
     );
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let url = gateway.gate.is_open().then(|| gateway.advertised.to_string());
         let report = Report { url, clusters: gateway.reachable_clusters() };
         let frame = serde_json::to_vec(&report).expect("names are strings");

@@ -113,6 +113,7 @@ impl ClusterGateway {
             };
             (view, cluster.outbound.clone())
         });
+        #[expect(clippy::needless_collect, reason = "ends the borrow of the lock")]
         let clusters: Vec<_> = clusters.collect();
         // The interest may be large, and inbound connections need this lock.
         drop(state);

@@ -280,7 +280,7 @@ impl PendingReply {
     /// False if the request had ended by `now`.
     fn set_deadline(&self, now: u64, next: u64) -> bool {
         let renew = |deadline: u64| (now < deadline).then_some(next);
-        self.deadline.fetch_update(Ordering::Relaxed, Ordering::Relaxed, renew).is_ok()
+        self.deadline.try_update(Ordering::Relaxed, Ordering::Relaxed, renew).is_ok()
     }
 
     fn bytes(&self) -> usize {

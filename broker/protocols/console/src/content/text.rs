@@ -69,7 +69,7 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
         b't' => '\t',
         same @ (b'"' | b'\\' | b'/') => char::from(same),
         _ => {
-            let units = bytes.chunks_exact(UNIT_BYTES).take(2).map_while(code_unit);
+            let units = bytes.as_chunks().0.iter().take(2).map_while(code_unit);
             let char = char::decode_utf16(units).next()?.ok()?;
             return Some((char, char.len_utf16() * UNIT_BYTES));
         }
@@ -80,7 +80,7 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
 /// The length of `\uXXXX`.
 const UNIT_BYTES: usize = 6;
 
-fn code_unit(escape: &[u8]) -> Option<u16> {
+fn code_unit(escape: &[u8; UNIT_BYTES]) -> Option<u16> {
     let digits = escape.strip_prefix(b"\\u").filter(|digits| digits.iter().all(u8::is_ascii_hexdigit))?;
     u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }

@@ -186,7 +186,7 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
             .filter(|chain| !chain.is_empty())
             .ok_or_else(|| Invalid::new("expected certificates in PEM"))
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(authorities::provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_safe_default_protocol_versions().map_err(Invalid::new)?;
     let builder = match &auth.ca {

@@ -39,7 +39,7 @@ pub(super) async fn send_heartbeats(system: Arc<System>) {
 
 /// Publishes the connection counts of accounts until dropped.
 pub(super) async fn send_connection_counts(system: Arc<System>) {
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         tokio::time::sleep(COUNTS_INTERVAL).await;
         let mut accounts = std::mem::take(&mut *system.changed_accounts.lock());
         if round % COUNTS_REPEAT_AFTER == 0 {
