@@ -67,7 +67,8 @@ impl<'a> Locator<'a> {
     /// A state that skips no pending message, even if the consumer is in use.
     pub(super) async fn rewound(&self) -> anyhow::Result<ConsumerState> {
         let ConsumerInfo { delivered, ack_floor, num_ack_pending, num_pending, .. } = self.consumer;
-        let mut position = pair(if *num_ack_pending > 0 || self.has_lanes() { ack_floor } else { delivered });
+        let mut position =
+            pair(if *num_ack_pending > 0 || self.has_deferred() { ack_floor } else { delivered });
         // Before the first ack, the floor can be 0 although the consumer started later. In a cluster of nats-server 2.10, so can
         // the last delivery before there is one.
         if position.stream_seq.0 == 0 {
@@ -80,17 +81,21 @@ impl<'a> Locator<'a> {
         Ok(ConsumerState { delivered: position, ack_floor: position, ..ConsumerState::default() })
     }
 
-    fn has_lanes(&self) -> bool {
-        self.consumer.may_have_deferred(&self.stream.config, self.stream.state.last_seq)
+    /// Whether pending messages may be below the last delivery. Levee 0.7.0 does not count those of a keyed consumer.
+    fn has_deferred(&self) -> bool {
+        self.consumer.num_deferred > 0
+            || (self.consumer.num_pending > 0 && self.config.extensions().is_ok_and(|it| it.key.is_some()))
     }
 
     /// The best state for a consumer that is idle.
     pub(super) async fn resumption(&mut self) -> anyhow::Result<Resumption> {
         let (mut state, pending) = (self.rewound().await?, self.consumer.num_ack_pending);
-        if self.has_lanes() {
-            let deliveries =
-                self.consumer.delivered.consumer_seq.saturating_sub(state.ack_floor.consumer_seq);
-            return Ok(Resumption { state, repeats: deliveries.saturating_sub(pending), may_skip: false });
+        if self.has_deferred() {
+            // Lanes deliver out of order, so any earlier delivery may have been of a message after the floor.
+            let ConsumerInfo { delivered, num_deferred, .. } = self.consumer;
+            let span = delivered.stream_seq.0.saturating_sub(state.ack_floor.stream_seq.0);
+            let sent = span.saturating_sub(*num_deferred).min(delivered.consumer_seq);
+            return Ok(Resumption { state, repeats: sent.saturating_sub(pending), may_skip: false });
         }
         if pending == 0 {
             return Ok(Resumption::exact(state));

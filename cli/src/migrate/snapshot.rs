@@ -56,6 +56,7 @@ pub(super) async fn states(
     let snapshot = Snapshot::request(source, &stream.config.name).await?;
     let mut states = if is_archive { snapshot.read_archive().await? } else { snapshot.read_files().await? };
     states.retain(|name, state| {
+        let state = state.lanes.as_ref().map_or(&*state, |lanes| &lanes.state);
         consumers.iter().any(|listed| {
             listed.name == *name
                 && listed.delivered.consumer_seq == state.delivered.consumer_seq

@@ -4,8 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::compiled_once::compiled_once;
 use crate::api::consumer_config::ConsumerConfig;
-use crate::api::consumer_policy::ConsumerDefaults;
-use crate::api::stream_config::{StreamConfig, is_false, is_zero};
+use crate::api::stream_config::{is_false, is_zero};
 use crate::api::stream_info::ClusterInfo;
 use crate::ids::Seq;
 use crate::time::{Nanos, Timestamp};
@@ -35,6 +34,9 @@ pub struct ConsumerInfo {
     pub num_waiting: u64,
     /// Matching messages not delivered yet.
     pub num_pending: u64,
+    /// Those of them that are below the last delivery, because they wait in lanes or were returned. An extension of Levee.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub num_deferred: u64,
     /// The leader and its followers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
@@ -55,20 +57,6 @@ pub struct ConsumerInfo {
 }
 
 compiled_once!(ConsumerInfo);
-
-impl ConsumerInfo {
-    /// Whether pending messages may be below the last delivery, because they wait in lanes. They still do after the options are
-    /// removed, which shows in a count that the rest of the stream cannot explain.
-    #[must_use]
-    pub fn may_have_deferred(&self, stream: &StreamConfig, last_seq: Seq) -> bool {
-        let has_lanes = |config: &ConsumerConfig| {
-            let options = config.in_effect(ConsumerDefaults::of(stream).as_ref()).extensions();
-            options.is_ok_and(|options| options.key.is_some() || options.takes_turns())
-        };
-        self.num_pending > last_seq.0.saturating_sub(self.delivered.stream_seq.0)
-            || (self.num_pending > 0 && self.config.as_ref().is_some_and(has_lanes))
-    }
-}
 
 /// A position in a consumer and in its stream.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -99,24 +87,5 @@ pub struct PriorityGroupState {
 impl Default for PriorityGroupState {
     fn default() -> Self {
         Self { group: String::new(), pinned_client_id: String::new(), pinned_ts: Timestamp::ZERO }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deferred_messages_show_in_the_options_or_in_the_count() {
-        let delivered = SequenceInfo { stream_seq: Seq(90), ..SequenceInfo::default() };
-        let config = Some(ConsumerConfig::default());
-        let mut info = ConsumerInfo { config, delivered, num_pending: 10, ..ConsumerInfo::default() };
-        let stream = StreamConfig::default();
-        assert!(!info.may_have_deferred(&stream, Seq(100)));
-        assert!(info.may_have_deferred(&stream, Seq(99)));
-
-        info.config.as_mut().unwrap().metadata.insert("levee.fair".into(), "token:2".into());
-
-        assert!(info.may_have_deferred(&stream, Seq(100)));
     }
 }

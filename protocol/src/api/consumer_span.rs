@@ -152,6 +152,7 @@ impl ConsumerInfo {
         self.num_ack_pending += part.num_ack_pending;
         self.num_redelivered += part.num_redelivered;
         self.num_pending += part.num_pending;
+        self.num_deferred += part.num_deferred;
         // One request waits in several partitions.
         self.num_waiting = self.num_waiting.max(part.num_waiting);
         self.push_bound |= part.push_bound;

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use async_nats::{Client, Request};
 use levee_tests::client::api_ok;
+use levee_tests::cluster::Cluster;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -76,6 +77,27 @@ async fn consumers_get_neither_finished_messages_nor_those_before_their_start() 
     for (stream, name, _, _, expected) in cases {
         assert_eq!(remaining(&target, stream, name).await?, expected, "{name}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backlog_in_lanes_is_neither_skipped_nor_repeated() -> Result<()> {
+    let (old, new) = (Cluster::one().await?, Cluster::one().await?);
+    let (source, target) = (old.client(0).await?, new.client(0).await?);
+    create(&source, json!({"name": "S", "subjects": ["S.>"]})).await?;
+    for (id, subject) in ["S.big", "S.big", "S.big", "S.small"].into_iter().enumerate() {
+        publish(&source, subject, &id.to_string()).await?;
+    }
+    let config =
+        |fair: &str| json!({"filter_subjects": ["S.big", "S.small"], "metadata": {"levee.fair": fair}});
+    work(&source, "S", "worker", config("token:2"), "++").await?;
+    // Now neither the options nor the pending count show the backlog.
+    create_consumer(&source, "S", "worker", config("none")).await?;
+    fill(&source, "S", 7).await?;
+
+    migrate(&old, &new, &["--cutover", "--yes", "--idle", "500ms"]).await?.succeeded()?;
+
+    assert_eq!(remaining(&target, "S", "worker").await?, [2, 3]);
     Ok(())
 }
 

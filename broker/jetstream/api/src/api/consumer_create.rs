@@ -250,6 +250,7 @@ pub(super) fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
         ack_floor: SequenceInfo::default(),
         num_ack_pending: 0,
         num_redelivered: 0,
+        num_deferred: 0,
         ..info
     }
 }

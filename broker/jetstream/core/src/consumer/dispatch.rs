@@ -508,7 +508,7 @@ impl Dispatch {
     ) -> Result<ConsumerInfo, ReadFailed> {
         self.sync(stream, view, now)?;
         self.note_remaining(stream);
-        Ok(self.info_with(self.count_undelivered(stream), now))
+        Ok(self.info_with(self.backlog.undelivered(), stream, now))
     }
 
     /// Like [`info`](Self::info), but with an upper bound for `num_pending` if the count exceeds the scan budget. The bound
@@ -524,18 +524,20 @@ impl Dispatch {
         }
         let undelivered =
             stream.count_matching_max(&self.filters, self.ack_state.delivered.stream.next(), view)?;
-        Ok(self.info_with(undelivered + self.count_deferred(stream), now))
+        Ok(self.info_with(undelivered, stream, now))
     }
 
-    fn info_with(&self, num_pending: u64, now: Timestamp) -> ConsumerInfo {
-        let paused_until = self.paused_until(now);
+    /// `ahead` counts the pending messages after the delivered position.
+    fn info_with(&self, ahead: u64, stream: &StreamMachine, now: Timestamp) -> ConsumerInfo {
+        let (paused_until, num_deferred) = (self.paused_until(now), self.count_deferred(stream));
         ConsumerInfo {
             stream_name: self.stream_name.clone(),
             name: self.name.to_string(),
             created: self.created,
             config: Some(self.stored_config().clone()),
             num_waiting: self.num_waiting(),
-            num_pending,
+            num_pending: ahead + num_deferred,
+            num_deferred,
             push_bound: self.push.as_ref().is_some_and(|push| push.bound),
             paused: paused_until.is_some(),
             pause_remaining: paused_until.map_or(Nanos::ZERO, |until| until.since(now)),

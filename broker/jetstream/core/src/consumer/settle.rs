@@ -195,6 +195,7 @@ impl AckState {
             ack_floor: at(self.floor, self.settled_at),
             num_ack_pending: self.num_unacked(),
             num_redelivered: self.num_redelivered(),
+            num_deferred: self.deferred.len() as u64,
             ..ConsumerInfo::default()
         }
     }

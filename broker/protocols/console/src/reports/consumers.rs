@@ -212,11 +212,8 @@ async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerI
         stream: stream.name.clone(),
     };
     let filters: Vec<String> = consumer.config.as_ref()?.filters().map(str::to_owned).collect();
-    let known = stream.config.as_ref().zip(stream.state.as_ref());
-    let has_deferred =
-        known.is_some_and(|(config, state)| consumer.may_have_deferred(config, state.last_seq));
-    let done =
-        if consumer.num_ack_pending > 0 || has_deferred { &consumer.ack_floor } else { &consumer.delivered };
+    let has_open = consumer.num_ack_pending > 0 || consumer.num_deferred > 0;
+    let done = if has_open { &consumer.ack_floor } else { &consumer.delivered };
     let mut from = done.stream_seq.0 + 1;
     loop {
         let request =

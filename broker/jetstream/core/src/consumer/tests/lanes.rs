@@ -263,6 +263,8 @@ proptest! {
 
             let (info, open) = (world.info(), model.waiting.len() + model.in_flight.len());
             prop_assert_eq!((info.num_pending, info.num_ack_pending), (model.waiting.len() as u64, model.in_flight.len() as u64));
+            let deferred = model.waiting.range(..=info.delivered.stream_seq.0).count();
+            prop_assert_eq!(info.num_deferred, deferred as u64);
             prop_assert_eq!(world.machine.messages(), open as u64);
             for seq in model.waiting.keys().chain(model.in_flight.keys()).copied().map(Seq) {
                 prop_assert!(world.ledger().needs_if_wanted(seq) && world.ledger().ack_state.floor.stream < seq);
