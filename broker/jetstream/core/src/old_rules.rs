@@ -141,7 +141,7 @@ rules! {
     V6 keeps_dead_without_a_subject;
     /// A consumer of an interest stream or a work queue could not ask for fewer replicas than its stream had.
     V8 allows_fewer_consumer_replicas;
-    /// Only `levee.key` deferred messages, up to [`DEFERRED_MAX`], and a change of filters kept them. A restore ignored lanes.
+    /// Only `levee.key` deferred messages, up to [`DEFERRED_MAX`], and any change of filters was accepted and kept them. A restore ignored lanes.
     V8 has_lanes;
     /// Triggers shared the default limit of 1000 consumers with all others.
     V8 counts_triggers_apart;

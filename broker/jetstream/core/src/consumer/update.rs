@@ -8,14 +8,14 @@ use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;
-use levee_protocol::subject::find_collision;
+use levee_protocol::subject::{Filter, find_collision};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::set::is_trigger;
 use crate::consumer::start::initial_ack_state;
 use crate::consumer::{Consumers, span};
-use crate::old_rules::{self, Rules};
+use crate::old_rules::{self, DEFERRED_MAX, Rules};
 use crate::stream::retention::only_copies;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -145,6 +145,7 @@ pub(crate) fn check(
         (Some(existing), _) => {
             check_changes(&existing.config, &config)?;
             check_extensions(existing, &config, level)?;
+            check_added_filters(existing, &config, level)?;
         }
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
         (None, _) => check_consumer_limit(request, consumers, stream_config, level)?,
@@ -221,6 +222,34 @@ pub(super) fn check_extensions(
         )));
     }
     Ok(())
+}
+
+/// Lanes read far ahead of their deliveries, so an added filter would skip messages that a plain consumer has yet to reach.
+fn check_added_filters(existing: &Ledger, new: &ConsumerConfig, level: FeatureLevel) -> Result<(), ApiError> {
+    let (marks, old) = (&existing.ack_state, &existing.filters);
+    // A busy keyed consumer always has a few deferred messages, and 0.7.0 lets its application add a filter.
+    let tolerated = if new.extensions()?.key.is_some() { DEFERRED_MAX } else { 0 };
+    let waiting = marks.deferred.len();
+    // The gateway keeps a trigger's filters in line with its bindings, and cannot wait.
+    let is_ahead = waiting > tolerated && marks.has_passed() && !is_trigger(&existing.name, new);
+    if !level.has_lanes() || !is_ahead || old.is_empty() {
+        return Ok(());
+    }
+    let is_known = |filter: &Filter| {
+        if filter.is_literal() {
+            old.matches(filter.as_bytes())
+        } else {
+            old.iter().any(|it| filter.is_subset_of(it))
+        }
+    };
+    let filters = parse_filters(new);
+    if filters == *old || (!filters.is_empty() && filters.iter().all(is_known)) {
+        return Ok(());
+    }
+    Err(ApiError::consumer_extension_invalid(format_args!(
+        "the filters can not be widened while {waiting} messages wait in lanes, because older messages that they add would be \
+         skipped: let the workers finish the backlog, or pause and reset the consumer first"
+    )))
 }
 
 /// A configured limit counts all consumers. Without one, triggers have their own.

@@ -156,6 +156,32 @@ fn a_lane_that_leaves_the_filters_stays_in_a_work_queue() {
 }
 
 #[test]
+fn filters_are_widened_only_where_no_backlog_hides_what_they_add() {
+    for option in [FAIR, ("levee.key", "token:2")] {
+        let filtered = |filter: &str| ConsumerConfig { filter_subject: filter.into(), ..config(&[option]) };
+        let mut world = World::queue();
+        world.publish_all(&[("c1.big.2", ""), ("c1.added.1", "")]);
+        world.publish_all(&vec![("c1.big.2", ""); 5000]);
+        world.consumer(filtered("c1.*.2"));
+        assert_eq!(world.take(1), [1]);
+
+        for wider in ["", "c1.>", "c1.added.1"] {
+            let reply = world.request(filtered(wider), ConsumerCreateAction::Update);
+            assert!(format!("{reply:?}").contains("5000 messages wait in lanes"), "{wider}: {reply:?}");
+        }
+        world.consumer(filtered("c1.big.2"));
+        world.apply(StreamCommand::ResetConsumer {
+            now: world.now,
+            name: world.name.clone(),
+            seq: Seq::NONE,
+        });
+        world.consumer(filtered("c1.>"));
+
+        assert_eq!(world.take(2), [1, 2]);
+    }
+}
+
+#[test]
 fn an_archive_keeps_the_lanes_and_repeats_for_a_server_without_them() {
     let mut world = World::flooded(FLOOD, &[FAIR]);
     assert_eq!(world.take(3), [1, FLOOD + 1, 2]);
