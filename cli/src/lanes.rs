@@ -68,7 +68,7 @@ fn describe(report: &ConsumerLanes, now: Timestamp) -> String {
 const fn reason(wait: Wait) -> &'static str {
     match wait {
         Wait::Resume => "It is paused.",
-        Wait::Acks => "It waits for acks, because it has reached max_ack_pending.",
+        Wait::Acks => "It waits for acks, because max_ack_pending allows no further delivery.",
         Wait::Workers => "It waits for a worker to take messages.",
         Wait::Sorting => "It is reading its backlog to find the lanes.",
         Wait::Keys => "It waits for acks, because each of these keys has a message in flight.",

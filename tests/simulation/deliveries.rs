@@ -387,7 +387,9 @@ impl Deliveries {
     pub(crate) fn sleeps(&self, number: u64, pending: u64) -> Result<(), String> {
         let Some(working) = self.working.get(&number) else { return Ok(()) };
         let Some(book) = self.books.get(&working.life) else { return Ok(()) };
-        let has_room = working.places.is_none_or(|max| working.hands.len() < max);
+        // A lane leaves a fifth of the slots to the others.
+        let usable = |max: usize| if book.takes_turns() { max - max / 5 } else { max };
+        let has_room = working.places.is_none_or(|max| working.hands.len() < usable(max));
         if pending > 0 && has_room && !book.is_keyed() && !book.config.is_push() {
             return Err(format!(
                 "{} sleeps: {pending} messages could be had, {} are in clients' hands",

@@ -10,7 +10,7 @@ use levee_broker_core::consumer::{AckOutcome, Advisory, Confirm, Delivery, Dispa
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{ConsumerName, NodeId, Seq};
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_replica::consumer::host::{Dispatcher, PlainDispatcher};
 use levee_replica::stream::probe::ConsumerProbe;
@@ -93,6 +93,11 @@ impl CheckedDispatcher {
         let dispatch = Dispatch::taking_over(altered.as_ref().unwrap_or(ledger), machine, now);
         let (name, incarnation) = (crate::consumers::name(ledger.config()), dispatch.incarnation());
         let number = world.oracle.takes_over(&name, incarnation, ledger.config().clone(), *raft_term);
+        if ["levee.fair", "levee.priority"].iter().any(|key| ledger.config().metadata.contains_key(*key)) {
+            for seq in ledger.ack_state().delayed(now) {
+                world.oracle.receives_ack(number, seq, AckKind::Nak(Nanos(1)));
+            }
+        }
         world.trace.note(format_args!("{node} drives {name} ({number})"));
 
         Self {

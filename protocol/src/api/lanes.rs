@@ -48,7 +48,7 @@ pub struct Lane {
 pub enum Wait {
     /// It is paused.
     Resume,
-    /// It has `max_ack_pending` unacked messages, or each lane with a backlog has.
+    /// It has `max_ack_pending` unacked messages, or the lanes with a backlog have their shares of that.
     Acks,
     /// No pull request waits, or the deliver subject has no subscriber that takes more.
     Workers,

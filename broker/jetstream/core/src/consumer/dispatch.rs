@@ -209,6 +209,7 @@ impl Dispatch {
         }
         dispatch.configure(ledger, now);
         dispatch.drop_removed(stream);
+        dispatch.free_delayed_slots(now);
         for seq in dispatch.ack_state.dead.keys() {
             dispatch.dead_letters.add(*seq, now);
         }

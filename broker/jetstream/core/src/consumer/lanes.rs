@@ -14,6 +14,7 @@ use levee_protocol::ids::Seq;
 
 pub(crate) use self::outlines::Outlines;
 use self::queue::Queue;
+use self::rule::SLOTS_PER_FREE;
 pub(crate) use self::rule::{LaneId, Rule};
 use crate::stream::index::seq_set::SeqSet;
 use crate::threshold::Threshold;
@@ -169,6 +170,13 @@ impl Lanes {
         self.has_redelivered
             && self.rule.compares_all()
             && self.turns.first().is_some_and(|turn| self.flights.get(&redelivery) != Some(&turn.slot))
+    }
+
+    /// Whether the [head](Self::head) may have one of the free slots. Jobs that get no answer keep theirs, so a lane leaves some.
+    pub(crate) fn may_take_slot(&self, taken: u64, free: u64) -> bool {
+        // Delayed messages are in flight without a slot.
+        let held = self.turns.first().map_or(0, |turn| taken.min(turn.in_flight.into()));
+        held < free.saturating_mul(SLOTS_PER_FREE.into())
     }
 
     /// Whether further messages need not, or must not, be added now.

@@ -5,7 +5,8 @@
 //! message waits for a slot before it is redelivered, so that clients never hold more than `max_ack_pending`
 //! messages.
 //!
-//! A new leader knows the delays but not the freed slots, and treats these as ordinary unacked messages.
+//! A new leader knows the delays but not the freed slots, and treats these as ordinary unacked messages. If its lanes take turns,
+//! it frees those with more than an ack wait to go.
 
 use std::collections::BTreeSet;
 

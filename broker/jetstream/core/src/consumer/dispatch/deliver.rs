@@ -19,6 +19,7 @@ use super::committed::{HeldDelivery, queue_after_held};
 use super::sorting::Sorted;
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::backlog::ReadContext;
+use crate::consumer::lanes::Lanes;
 use crate::consumer::notice::Notice;
 use crate::consumer::priority::Load;
 use crate::consumer::settle::Sent;
@@ -81,9 +82,7 @@ impl Dispatch {
         }
         let room = self.room();
         if room == 0 {
-            let Self { waiting, held, outbox, .. } = self;
-            waiting.no_room(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
-            return Ok(Next::Nothing { retry_at: None });
+            return Ok(self.wait_for_slot());
         }
         while let Some(seq) = self.next_waiting() {
             if let Some(next) = self.deliver_open(seq, stream, view, interest, now)? {
@@ -134,18 +133,48 @@ impl Dispatch {
         )
     }
 
+    /// Ends the poll, because the next message gets no slot.
+    pub(super) fn wait_for_slot(&mut self) -> Next {
+        let Self { waiting, held, outbox, .. } = self;
+        waiting.no_room(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
+        Next::Nothing { retry_at: None }
+    }
+
+    /// The lanes of `levee.fair` or `levee.priority`.
+    fn lanes_in_turns(&self) -> Option<&Lanes> {
+        self.sorter.as_ref().map(|sorter| &sorter.lanes).filter(|lanes| lanes.rule.compares_all())
+    }
+
+    /// Whether the lane whose turn it is must leave the free slots to the others.
+    pub(super) fn has_lane_its_share(&self) -> bool {
+        self.lanes_in_turns().is_some_and(|lanes| {
+            let (max, free) = (self.config.max_ack_pending.unsigned_abs(), self.room());
+            !lanes.may_take_slot(max.saturating_sub(free), free)
+        })
+    }
+
     /// Whether a first delivery goes before the redeliveries that are due.
     fn is_turn_of_lanes(&self) -> bool {
-        self.sorter.as_ref().is_some_and(|sorter| {
+        self.lanes_in_turns().is_some_and(|lanes| {
             let redelivery = self.ready.first().or_else(|| self.slots.due().first());
-            redelivery.is_some_and(|seq| sorter.lanes.overtakes(*seq)) && self.room() > 0
+            redelivery.is_some_and(|seq| lanes.overtakes(*seq)) && !self.has_lane_its_share()
         })
     }
 
     /// Whether the delay of a nak frees the message's slot. One lane's retries must not take the slots of all others.
     pub(super) fn delays_free_slots(&self) -> bool {
-        self.extensions.nak_delay_frees_slot
-            || self.sorter.as_ref().is_some_and(|sorter| sorter.lanes.rule.compares_all())
+        self.extensions.nak_delay_frees_slot || self.lanes_in_turns().is_some()
+    }
+
+    /// After a takeover, frees the slots of the delays that the ledger shows. Any other one ends within an ack wait.
+    pub(super) fn free_delayed_slots(&mut self, now: Timestamp) {
+        if self.lanes_in_turns().is_some() {
+            for seq in self.ack_state.delayed(now) {
+                if !self.ack_state.dead.contains_key(&seq) {
+                    self.slots.delay(seq);
+                }
+            }
+        }
     }
 
     /// The next redelivery, which needs no `max_ack_pending` slot.

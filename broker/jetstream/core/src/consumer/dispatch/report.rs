@@ -58,6 +58,7 @@ impl Dispatch {
             (is_first && pending == 0, Wait::Messages),
             (self.ready.is_empty() && self.room() == 0, Wait::Acks),
             (self.is_sorting(), Wait::Sorting),
+            (is_first && self.has_lane_its_share(), Wait::Acks),
             (is_first && is_blocked, if self.extensions.key.is_some() { Wait::Keys } else { Wait::Acks }),
             (!self.has_taker() || self.has_backpressure, Wait::Workers),
         ];

@@ -167,6 +167,9 @@ impl Dispatch {
             sorter.spent += sorter.lanes.trim_next(sorter.left(), |seq| deferred.contains(seq));
             return Ok(Next::Held);
         }
+        if self.has_lane_its_share() {
+            return Ok(self.wait_for_slot());
+        }
         let next = self.deliver_open(seq, stream, view, interest, now);
         match (&next, &mut self.sorter) {
             (Ok(None), Some(sorter)) => sorter.spent += LOOKUP,

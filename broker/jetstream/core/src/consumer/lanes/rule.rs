@@ -12,6 +12,8 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 const LEVEL_BITS: u64 = 0x1f;
 const HAS_KEY_BIT: u64 = 0x20;
+/// A lane takes at most this many slots of `max_ack_pending` for each one that stays free.
+pub(super) const SLOTS_PER_FREE: u32 = 4;
 
 /// A level, and the hash of a key. Keys whose hashes collide share a lane, which is slower but still correct.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -40,7 +42,8 @@ pub(crate) struct Rule {
     /// dispatcher takes many at a time, so one key cannot keep it busy.
     pub(super) is_oldest_first: bool,
     levels: Vec<Filter>,
-    /// The most messages that one lane has in flight. Delayed ones count, so a lane that keeps failing stops by itself.
+    /// The most messages that one lane has in flight. Delayed ones count, so a lane that keeps failing stops by itself, and
+    /// leaves slots free when they all come back. Only a lane with delayed messages reaches it, because later levels then go first.
     pub(super) in_flight_max: Option<u32>,
 }
 
@@ -60,7 +63,8 @@ impl Rule {
                 levels: extensions.priority.clone(),
                 in_flight_max: u32::try_from(config.max_ack_pending)
                     .ok()
-                    .filter(|max| *max > 0 && !extensions.nak_delay_frees_slot),
+                    .filter(|max| *max > 0 && !extensions.nak_delay_frees_slot)
+                    .map(|max| max - (max / (SLOTS_PER_FREE + 1)).saturating_sub(1)),
                 ..Self::default()
             },
             None => Self::default(),

@@ -121,6 +121,30 @@ fn a_key_whose_jobs_fail_takes_neither_all_slots_nor_all_deliveries() {
 }
 
 #[test]
+fn unanswered_and_delayed_jobs_leave_slots_to_other_keys_also_under_a_new_leader() {
+    // A new leader can tell only the long delays from unanswered jobs.
+    for (delay, bad_keys) in [(None, 2), (Some(60), 1), (Some(7200), 3)] {
+        let mut world = World::queue();
+        world.consumer(ConsumerConfig { max_ack_pending: 50, ..config(&[FAIR]) });
+        for key in 0..bad_keys {
+            world.publish_all(&[(format!("c1.bad{key}.2").as_str(), ""); 60]);
+            for _ in 0..2 {
+                for seq in world.take(60) {
+                    if let Some(delay) = delay {
+                        world.ack(seq, AckKind::Nak(Nanos::from_secs(delay)));
+                    }
+                }
+            }
+            assert_eq!(world.largest().1, Some(Wait::Acks));
+            world.lead();
+        }
+        world.publish("c1.good.2", "");
+
+        assert_eq!(world.take(1), [bad_keys * 60 + 1], "{delay:?}");
+    }
+}
+
+#[test]
 fn a_very_long_backlog_is_delivered_while_it_is_sorted() {
     let mut world = World::flooded(10 * FLOOD, &[FAIR]);
 
