@@ -9,6 +9,7 @@ mod rule;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::ops::Range;
 
 use levee_protocol::ids::Seq;
 
@@ -42,6 +43,8 @@ pub(crate) struct Lanes {
     queued: u64,
     /// Whether the last delivery was a redelivery.
     pub(crate) has_redelivered: bool,
+    /// The sequences that this round of redeliveries has yet to pass. Its end is fixed, so that new failures cannot prolong it.
+    pub(crate) round: Range<Seq>,
 }
 
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 //!
 //! Redeliveries go first, in sequence order, and are not limited by `max_ack_pending`. Next are delayed
 //! messages that released their slot and need a new one, then the lanes if there are any, or else returned
-//! and then new messages. With `levee.fair` or `levee.priority`, redeliveries alternate with the other lanes.
+//! and then new messages. With `levee.fair` or `levee.priority`, redeliveries go round, and alternate with the other lanes.
 //! Expired messages are skipped, whether or not a tick has removed them yet.
 
 use bytes::Bytes;
@@ -156,8 +156,7 @@ impl Dispatch {
     /// Whether a first delivery goes before the redeliveries that are due.
     fn is_turn_of_lanes(&self) -> bool {
         self.lanes_in_turns().is_some_and(|lanes| {
-            let redelivery = self.ready.first().or_else(|| self.slots.due().first());
-            redelivery.is_some_and(|seq| lanes.overtakes(*seq)) && !self.has_lane_its_share()
+            self.next_in_rotation(lanes).is_some_and(|seq| lanes.overtakes(seq)) && !self.has_lane_its_share()
         })
     }
 
@@ -177,10 +176,26 @@ impl Dispatch {
         }
     }
 
-    /// The next redelivery, which needs no `max_ack_pending` slot.
+    /// The redelivery that follows the last one. If the oldest went first, one key's repeated naks would keep all others waiting.
+    fn next_in_rotation(&self, lanes: &Lanes) -> Option<Seq> {
+        let due = Some(self.slots.due()).filter(|due| !due.is_empty() && self.room() > 0);
+        let first_from = |from: Seq| {
+            std::iter::once(&self.ready)
+                .chain(due)
+                .filter_map(|seqs| seqs.range(from..).next())
+                .min()
+                .copied()
+        };
+        first_from(lanes.round.start)
+            .filter(|seq| lanes.round.contains(seq))
+            .or_else(|| first_from(Seq::NONE))
+    }
+
+    /// The next redelivery. It needs no `max_ack_pending` slot, unless the lanes take turns and one is free.
     fn next_ready(&self) -> Option<Seq> {
         match &self.sorter {
             None => self.ready.first().copied(),
+            Some(sorter) if sorter.lanes.rule.compares_all() => self.next_in_rotation(&sorter.lanes),
             Some(sorter) => self.ready.iter().copied().find(|seq| sorter.lanes.may_redeliver(*seq)),
         }
     }
@@ -232,6 +247,11 @@ impl Dispatch {
             sorter.lanes.has_redelivered = !is_passed;
             if is_passed {
                 sorter.lanes.deliver_head();
+            } else if sorter.lanes.round.contains(&seq) {
+                sorter.lanes.round.start = seq.next();
+            } else {
+                let last = self.ready.last().max(self.slots.due().last()).map_or(seq, |last| seq.max(*last));
+                sorter.lanes.round = seq.next()..last.next();
             }
         }
         Ok(Some(self.sent(stream, to, record, attempt, pending, now)))

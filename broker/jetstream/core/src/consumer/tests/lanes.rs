@@ -113,10 +113,26 @@ fn a_key_whose_jobs_fail_takes_neither_all_slots_nor_all_deliveries() {
     world.ack(10, AckKind::Ack);
     world.now = world.now.plus(Nanos::from_secs(61));
     for (expected, answer) in
-        [1, 11, 1, 12].into_iter().zip([AckKind::Nak(Nanos::ZERO), AckKind::Ack].repeat(2))
+        [1, 11, 2, 12].into_iter().zip([AckKind::Nak(Nanos::ZERO), AckKind::Ack].repeat(2))
     {
         assert_eq!(world.take(1), [expected]);
         world.ack(expected, answer);
+    }
+}
+
+#[test]
+fn the_repeated_naks_of_one_key_hold_up_no_redelivery_of_another() {
+    let mut world = World::queue();
+    world.publish_all(&[("c1.bad.2", ""), ("c1.good.2", ""), ("c1.other.2", "")]);
+    world.consumer(config(&[FAIR]));
+    for (seq, delay) in world.take(3).into_iter().zip([0, 0, 1]) {
+        world.ack(seq, AckKind::Nak(Nanos::from_secs(delay)));
+    }
+    world.now = world.now.plus(Nanos::from_secs(2));
+
+    for expected in [1, 2, 3, 1] {
+        assert_eq!(world.take(1), [expected]);
+        world.ack(expected, AckKind::Nak(Nanos::ZERO));
     }
 }
 
