@@ -246,7 +246,7 @@ async fn work(consumer: PullConsumer, board: Arc<Mutex<Board>>, total: usize) ->
 
 #[tokio::test]
 async fn a_job_behind_a_flood_is_among_the_next_two_after_a_leader_change() -> Result<()> {
-    const FLOOD: u64 = 100_000;
+    const FLOOD: u64 = 1_000_000;
     let Some(cluster) = cluster("a_job_behind_a_flood").await? else { return Ok(()) };
     stream(&cluster, "JOBS", RetentionPolicy::WorkQueue).await?;
     let client = cluster.client(0).await?;
