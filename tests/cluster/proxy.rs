@@ -14,7 +14,8 @@ use crate::leader_transfer::Publishers;
 /// The node without JetStream.
 const PLAIN: usize = 3;
 const USERS: &str = r#"no_auth_user: ops
-authorization { users [{ user: ops, password: p }, { user: app, password: p, permissions { publish { deny: "$JS.API.STREAM.DELETE.>" } } }] }"#;
+authorization { users [{ user: ops, password: p }, { user: app, password: p, permissions {
+  publish { deny: ["$JS.API.STREAM.DELETE.>", "$JS.hub.API.STREAM.PURGE.>", "$JS.hub.API.$KV.B.>"] } } }] }"#;
 
 /// Three nodes with JetStream and stream S, and one without.
 async fn mixed_cluster() -> Result<Cluster> {
@@ -74,8 +75,15 @@ async fn a_node_without_jetstream_passes_on_requests_publishes_pulls_acks_and_ge
     app.hello(&json!({ "user": "app", "pass": "p" })).await?;
     ensure!(app.request_json("$JS.hub.API.ACCOUNT.PURGE.$G", "").await?["error"]["err_code"] == 60003);
     api_ok(&client, "LEVEE.UPGRADE.STATUS", &Value::Null).await?;
-    let refusal = format!("{:?}", app.request("$JS.hub.API.STREAM.DELETE.S", "", "").await);
-    ensure!(refusal.contains("Permissions Violation"), "{refusal}");
+    let config =
+        json!({ "name": "d", "ack_policy": "explicit", "metadata": { "levee.dead_letter": "$KV.B.key" } });
+    let create = json!({ "stream_name": "S", "config": config }).to_string();
+    let refusal = app.request_json("$JS.API.CONSUMER.CREATE.S.d", &create).await?.to_string();
+    ensure!(refusal.contains("may not publish"), "{refusal}");
+    for subject in ["$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.PURGE.S"] {
+        let refusal = format!("{:?}", app.request(subject, "", "").await);
+        ensure!(refusal.contains("Permissions Violation"), "{refusal}");
+    }
     Ok(())
 }
 

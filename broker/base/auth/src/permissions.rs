@@ -4,8 +4,8 @@
 //! subscriber. So nothing is checked per message, except for clients with a subscription wider than their
 //! permissions and clients with response permissions.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_protocol::api::call::SUBJECT_START;
@@ -33,6 +33,8 @@ pub struct PermissionChecker {
     permissions: Arc<Permissions>,
     /// The prefix of API requests that name this server's domain.
     domain_prefix: Option<Box<[u8]>>,
+    /// What publishes are checked against, once a server without JetStream has learned its cluster's domain.
+    in_learned_domain: OnceLock<Arc<Permissions>>,
     /// Whether deliveries are filtered, for all subscriptions and until the connection ends. As on
     /// nats-server, the first subscription that is wider than a denied subject turns this on, for earlier and
     /// later ones: until then, a stream's messages on a denied subject reach an inbox.
@@ -45,12 +47,40 @@ impl PermissionChecker {
     pub fn new(permissions: Arc<Permissions>, domain_prefix: Option<&[u8]>) -> Self {
         let replies = permissions.grant().responses.map(|responses| Mutex::new(Replies::new(responses)));
         let domain_prefix = domain_prefix.map(Into::into);
-        Self { permissions, domain_prefix, narrows: AtomicBool::new(false), replies }
+        Self {
+            permissions,
+            domain_prefix,
+            in_learned_domain: OnceLock::new(),
+            narrows: AtomicBool::new(false),
+            replies,
+        }
     }
 
-    /// The permissions that it checks.
+    /// The permissions that it was given.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
+    }
+
+    /// Makes the deny entries that name `domain` hold as on the servers whose configuration names it. Only the first call counts.
+    pub fn learn_domain(&self, domain: &str) {
+        self.in_learned_domain.get_or_init(|| {
+            let mut grant = self.permissions.grant().clone();
+            grant.publish.deny_without_domain(domain);
+            if grant == *self.permissions.grant() {
+                Arc::clone(&self.permissions)
+            } else {
+                Arc::new(Permissions::new(grant))
+            }
+        });
+    }
+
+    fn for_publishes(&self) -> &Permissions {
+        self.in_learned_domain.get().unwrap_or(&self.permissions)
+    }
+
+    /// See [`Permissions::may_publish_all`].
+    pub fn may_publish_all(&self, filter: &[u8]) -> bool {
+        self.for_publishes().may_publish_all(filter)
     }
 
     /// Call before adding a permitted subscription. Returns whether it turns delivery filtering on, which
@@ -74,7 +104,7 @@ impl PermissionChecker {
         let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
         let call = call.map(|call| [SUBJECT_START.as_bytes(), call].concat());
         let subject = call.as_deref().unwrap_or(subject);
-        let may_publish = |subject: &[u8]| self.permissions.may_publish(subject);
+        let may_publish = |subject: &[u8]| self.for_publishes().may_publish(subject);
         match &self.replies {
             _ if implied_subject(subject).is_some_and(|implied| !may_publish(implied.as_bytes())) => {
                 Verdict::Denied

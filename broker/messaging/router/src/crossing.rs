@@ -166,7 +166,7 @@ impl<'a> RouteBuilder<'a> {
         route.checks_dead_letters =
             is_declaration && route.crossings.iter().all(|next| matches!(next.kind, CrossingKind::Stream));
         route.refuses_rollups =
-            guard.is_some_and(|guard| has_wildcard(subject) && !guard.permissions().may_publish_all(subject));
+            guard.is_some_and(|guard| has_wildcard(subject) && !guard.may_publish_all(subject));
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)
@@ -178,11 +178,15 @@ impl<'a> RouteBuilder<'a> {
         }
     }
 
-    /// A server without JetStream may learn its cluster's domain after the client has connected, so `guard` does not know it.
+    /// A server without JetStream may learn its cluster's domain after the client has connected, so `guard` may not know it.
     fn verdict(&self, guard: &PermissionChecker, subject: &[u8]) -> Verdict {
-        let call = subject.strip_prefix(b"$JS.").and_then(|rest| {
-            rest.strip_prefix(self.router.services().learned_domain()?.as_bytes())?.strip_prefix(b".API.")
-        });
+        let Some(domain) = self.router.services().learned_domain() else {
+            return guard.authorize_publish(subject);
+        };
+        guard.learn_domain(domain);
+        let call = subject
+            .strip_prefix(b"$JS.")
+            .and_then(|rest| rest.strip_prefix(domain.as_bytes())?.strip_prefix(b".API."));
         if call.is_some_and(|call| guard.denies_call(call)) {
             Verdict::Denied
         } else {

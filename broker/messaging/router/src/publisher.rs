@@ -271,7 +271,7 @@ fn refuse_rollup(router: &Arc<Router>, account: &AccountName, message: MessageRe
 #[cold]
 fn dead_letter_mark(guard: &PermissionChecker, staged: &Staged<'_>) -> Option<Vec<u8>> {
     let MessageRef { subject, header, payload, .. } = staged.message;
-    let may_publish = |subject: &[u8]| guard.permissions().may_publish_all(subject);
+    let may_publish = |subject: &[u8]| guard.may_publish_all(subject);
     dead_letter_request::marked_header(subject, header, payload, may_publish)
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use levee_auth::permissions::PermissionChecker;
 use levee_protocol::ids::AccountName;
 use levee_protocol::permission::Permissions;
 use levee_protocol::subject::is_subset;
@@ -17,7 +18,13 @@ impl Router {
     #[must_use]
     pub fn may_publish_all(&self, from: &ClientInfo, filter: &[u8]) -> bool {
         let permits = |permissions: &Option<Arc<Permissions>>, filter: &[u8]| {
-            permissions.as_ref().is_none_or(|permissions| permissions.may_publish_all(filter))
+            permissions.as_ref().is_none_or(|permissions| {
+                let guard = PermissionChecker::new(Arc::clone(permissions), None);
+                if let Some(domain) = self.services().learned_domain() {
+                    guard.learn_domain(domain);
+                }
+                guard.may_publish_all(filter)
+            })
         };
         let Some(origin) = &from.imported_from else { return permits(&from.permissions, filter) };
         let (own, mut accounts_left) = (self.account(&origin.account), SERVICE_IMPORTS_MAX);
