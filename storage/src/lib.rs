@@ -46,7 +46,7 @@ pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};
 pub use loss::{Loss, Replaced};
 pub use options::{Options, Payloads};
-pub use read_only::{BlockCheck, DamagedFile, LogBounds, ReadOnlyStore, is_store};
+pub use read_only::{BlockCheck, DamagedFile, LogBounds, ReadOnlyStore, is_in_use, is_store};
 pub use repair::{
     Confirmed, Finding, Item, Offer, Relocation, RepairState, VerifyPosition, VerifyStep, Wanted,
 };

@@ -324,6 +324,13 @@ pub fn is_store(dir: &Path) -> bool {
     has(LOCK_FILE) || [DATABASE_DIR, VALUES_DIR, "synced"].into_iter().filter(|name| has(name)).count() >= 2
 }
 
+/// Whether a server is running on the store in `dir`.
+#[must_use]
+pub fn is_in_use(dir: &Path) -> bool {
+    File::open(dir.join(LOCK_FILE))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 fn check_is_store(dir: &Path) -> Result<(), Error> {
     let refused = |reason: String| Err(Error::Open { dir: dir.to_path_buf(), reason });
     if let Err(error) = std::fs::read_dir(dir) {

@@ -137,6 +137,8 @@ async def test_a_private_sink_needs_the_line_that_its_refusal_names(start, sink)
     assert f"trigger t of bus orders in account $G may not call its sink {by_name}" in checked.stdout
     assert line in checked.stdout and checked.returncode == 3
     await node.reload(gateway=line)
+    checked = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout
     await sink.wait(1)
     assert await node.messages("DEAD_orders") == []
     own = await node.request("PUT", path, {"sink": f"http://127.0.0.1:{node.monitoring}"}, expect=400)

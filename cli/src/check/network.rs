@@ -10,15 +10,23 @@ use super::{Finding, Verdict};
 
 /// Needs a Tokio runtime.
 pub(super) fn check(config: &Config) -> Vec<Finding> {
+    let is_running =
+        config.jetstream.as_ref().is_some_and(|jetstream| levee_offline::is_in_use(&jetstream.data_dir()));
+    let judge = |purpose: &str, listen: &Listen, opened: io::Result<()>| match opened {
+        // A check before a restart must not fail for the server's own ports.
+        Err(error) if is_running && error.kind() == io::ErrorKind::AddrInUse => Verdict::Warning
+            .of("port", format!("{listen} ({purpose}) is in use, and is not tested while the server runs")),
+        opened => port(purpose, listen, opened),
+    };
     let mut findings = Vec::new();
     // Kept open, so that two listeners of the configuration on one port conflict.
     let mut listeners = Vec::new();
     for (purpose, listen) in tcp_ports(config) {
         let opened = resolve(listen).and_then(tcp::listen).map(|listener| listeners.push(listener));
-        findings.push(port(purpose, listen, opened));
+        findings.push(judge(purpose, listen, opened));
     }
     if let Some(listen) = config.levee.links.as_ref().and_then(|links| links.listen.as_ref()) {
-        findings.push(port("other sites, UDP", listen, resolve(listen).and_then(UdpSocket::bind).map(drop)));
+        findings.push(judge("other sites, UDP", listen, resolve(listen).and_then(UdpSocket::bind).map(drop)));
     }
     for route in config.cluster.iter().flat_map(|cluster| &cluster.routes) {
         if let Err(error) = resolve(&route.address) {

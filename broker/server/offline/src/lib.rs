@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 
 use levee_broker_core::meta::Resource;
 use levee_protocol::ids::GroupId;
-pub use levee_storage::is_store;
 use levee_storage::{DamagedFile, Encryption, ReadOnlyStore};
+pub use levee_storage::{is_in_use, is_store};
 use levee_tier::Tier;
 
 use self::archive::Output;
