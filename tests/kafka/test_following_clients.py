@@ -64,9 +64,12 @@ def test_a_waiting_pull_of_a_consumer_without_a_durable_name_continues_in_each_s
 
     async def scenario(jetstream, switch_over):
         await jetstream.add_consumer("jobs", name="billing", ack_policy="explicit", inactive_threshold=86400)
-        pulls = await jetstream.pull_subscribe_bind("billing", "jobs")
+        # The library's fetch would end at the disconnect, and a new one would hide a lost pull.
+        client = jetstream._nc
+        inbox = await client.subscribe(client.new_inbox())
+        pull = json.dumps({"batch": 1, "expires": int(NEVER * SECOND)}).encode()
         for old, new in ((east, west), (west, east)):
-            fetch = asyncio.create_task(pulls.fetch(1, NEVER))
+            await client.publish("$JS.API.CONSUMER.MSG.NEXT.jobs.billing", pull, reply=inbox.subject)
             await asyncio.to_thread(
                 until, lambda old=old: old.api("CONSUMER.INFO.jobs.billing")["num_waiting"]
             )
@@ -74,7 +77,7 @@ def test_a_waiting_pull_of_a_consumer_without_a_durable_name_continues_in_each_s
             assert "stay behind" not in await switch_over(new)
 
             await asyncio.to_thread(new.publish, "jobs.new", str(new.port).encode())
-            [job] = await asyncio.wait_for(fetch, TIMEOUT)
+            job = await inbox.next_msg(TIMEOUT)
             assert job.data == str(new.port).encode()
             await job.ack_sync(TIMEOUT)
 

@@ -34,9 +34,11 @@ class Certificates:
         self.ca, self.cert, self.key = (str(directory / name) for name in ("ca.pem", "cert.pem", "cert.key"))
         self.other_ca = str(directory / "other.pem")
         new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
+        # Python rejects an authority without its key usage.
+        authority = "-addext keyUsage=critical,keyCertSign"
         for options in (
-            "-subj /CN=ca -out ca.pem -keyout ca.key",
-            "-subj /CN=other -out other.pem -keyout other.key",
+            f"-subj /CN=ca -out ca.pem -keyout ca.key {authority}",
+            f"-subj /CN=other -out other.pem -keyout other.key {authority}",
             (
                 "-subj /CN=test -out cert.pem -keyout cert.key -CA ca.pem -CAkey ca.key"
                 " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
