@@ -229,11 +229,8 @@ impl Connection {
         first: v5::Unsubscribe,
         input: &mut BytesMut,
     ) -> Result<(), Ending> {
-        if first.topic_filters.is_empty() {
-            return Err(Ending::protocol_error("UNSUBSCRIBE has no filter"));
-        }
         let packets = self.batch(first, input, kind::UNSUBSCRIBE, |next| match next {
-            v5::Packet::Unsubscribe(next) if !next.topic_filters.is_empty() => Some(next),
+            v5::Packet::Unsubscribe(next) => Some(next),
             _ => None,
         });
         // Messages that the client published before may be for these subscriptions.
@@ -293,9 +290,6 @@ impl Connection {
 }
 
 fn check_subscribe(packet: &v5::Subscribe) -> Result<(), Ending> {
-    if packet.topic_filters.is_empty() {
-        return Err(Ending::protocol_error("SUBSCRIBE has no filter"));
-    }
     if packet.topic_filters.iter().any(|(filter, options)| options.no_local && filter.starts_with("$share/"))
     {
         return Err(Ending::protocol_error("a shared subscription has No Local"));

@@ -74,6 +74,7 @@ pub(crate) fn decode(frame: Frame<'_>, version: Version) -> Result<v5::Packet, E
         DecodeError::InvalidClientId => {
             Ending::violation(reason::CLIENT_ID_INVALID, "an empty client id needs a clean session")
         }
+        DecodeError::InvalidTopicFilter => Ending::protocol_error("a topic filter is missing or empty"),
         error => Ending::malformed(format!("packet of type {}: {error}", frame.kind() >> 4)),
     };
     let mut bytes = BytesMut::from(frame.bytes);
