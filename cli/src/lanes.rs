@@ -85,7 +85,12 @@ mod tests {
     #[test]
     fn a_key_cannot_control_the_terminal_and_an_unused_column_is_left_out() {
         let oldest = Timestamp(0);
-        let lane = |key: Option<&str>, backlog| Lane { key: key.map(str::to_owned), backlog, oldest, ..Lane::default() };
+        let lane = |key: Option<&str>, backlog| Lane {
+            key: key.map(str::to_owned),
+            backlog,
+            oldest,
+            ..Lane::default()
+        };
         let lanes = vec![lane(Some("a\x1b[2J\n"), 1200), lane(None, 1)];
         let report = ConsumerLanes { lanes, num_lanes: 30, num_unsorted: 0, waits_for: Some(Wait::Workers) };
 

@@ -46,6 +46,8 @@ fn imports_until_it_dies() {
     let target = Stream::open(&Storage::open(&dir.join("target"), options()).unwrap());
     loop {
         let mut import = target.storage.import(GROUP, 0).unwrap();
+        // Failpoints count batches, so the import's marker must not share one with the first chunk.
+        vote(&target.log, b"promised").unwrap();
         for chunk in source.storage.export(GROUP).unwrap() {
             written(|done| import.push(&chunk.unwrap(), done)).unwrap();
         }
