@@ -30,5 +30,5 @@ async def test_the_command_and_the_page_show_the_largest_lanes_and_why_they_wait
     await expect(rows(page, "Lanes").locator("time")).to_have_count(2)
 
     await (await client.jetstream().pull_subscribe_bind("shared", "S")).fetch(timeout=TIMEOUT)
-    await until(lambda: printed("reached max_ack_pending"))
-    await expect(fact(page, "Waits for")).to_contain_text("reached max_ack_pending")
+    await until(lambda: printed("max_ack_pending allows no"))
+    await expect(fact(page, "Waits for")).to_contain_text("max_ack_pending allows no")

@@ -17,7 +17,7 @@ const OPTIONS = ["levee.fair", "levee.priority", "levee.key"];
 
 const WAITS = {
   resume: "the end of its pause",
-  acks: "acks, because it has reached max_ack_pending",
+  acks: "acks, because max_ack_pending allows no further delivery",
   workers: "a worker to take messages",
   sorting: "its backlog to be read",
   keys: "acks, because each key with a backlog has a message in flight",
