@@ -288,7 +288,7 @@ fn concurrent_batched_scans_with_read_ahead_get_everything_in_order() {
     }
 
     for _ in 0..3 {
-        let storage = Storage::open(dir.path(), options()).unwrap();
+        let mut storage = Storage::open(dir.path(), options()).unwrap();
         let stream = Stream::open(&storage);
         std::thread::scope(|scope| {
             for piece in [40, 130, 500] {
@@ -308,5 +308,11 @@ fn concurrent_batched_scans_with_read_ahead_get_everything_in_order() {
                 });
             }
         });
+        // The thread that reads ahead must not be the one to close the store, which would race with the process's exit.
+        drop(stream);
+        while let Err(shared) = std::sync::Arc::try_unwrap(storage) {
+            storage = shared;
+            std::thread::yield_now();
+        }
     }
 }
