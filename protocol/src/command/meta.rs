@@ -435,7 +435,7 @@ pub struct StreamAssignment {
     /// Of a partition: the revision that last ended such a fence. Feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimed: Option<u64>,
-    /// Whether nobody has chosen its count of replicas, so that it grows to three. Feature level 8.
+    /// Whether it has the default count of replicas, so that it grows to three. Feature level 8.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_default_replicas: bool,
 }

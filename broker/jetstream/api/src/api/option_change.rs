@@ -50,7 +50,7 @@ impl<'a> OptionChange<'a> {
         }
         kept_options::merge(&mut config.metadata, &kept);
         keep_connectors_mark(cx, config);
-        // Whoever sets or removes the mode has decided what a rejoin would.
+        // An update that sets or removes the mode has decided what a rejoin would.
         if requested.contains_key(SYNC_SITE_KEY) {
             config.metadata.remove(SUSPENDED_SYNC_SITE_KEY);
         } else if let Some(site) = before.get(SUSPENDED_SYNC_SITE_KEY)

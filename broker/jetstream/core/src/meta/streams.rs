@@ -73,7 +73,7 @@ impl MetaMachine {
         let existing = self.visible_stream(account, &name)?;
         let mut config = config.clone();
         if existing.has_default_replicas {
-            // Whoever moves it may not know that it has more than one replica.
+            // The client that moves it may not know that it has more than one replica.
             let old = StreamConfig { num_replicas: config.num_replicas, ..existing.config.clone() };
             check_update(&old, &mut config)?;
         } else {
