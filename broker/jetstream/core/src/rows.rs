@@ -72,13 +72,15 @@ pub enum RowKind {
     Transaction = 52,
     /// Stream: the latest ended transaction of a producer. Key: the producer's id, big endian. Feature level 4.
     TransactionEnd = 53,
+    /// Stream: a message that stays past its TTL for a trigger. Key: its sequence, big endian. Feature level 8.
+    Overdue = 54,
     /// Stream: progress of a consumer since its ledger was written. Key: its name, and the row's number. Feature level 4.
     ConsumerProgress = 56,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -106,6 +108,7 @@ impl RowKind {
         Self::TimeSpan,
         Self::Transaction,
         Self::TransactionEnd,
+        Self::Overdue,
         Self::ConsumerProgress,
     ];
 
@@ -226,7 +229,7 @@ mod tests {
             numbers,
             [
                 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 36, 40, 41, 48, 49, 50, 51,
-                52, 53, 56
+                52, 53, 54, 56
             ]
         );
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());

@@ -419,6 +419,7 @@ impl MetaMachine {
                 | RowKind::Deleted
                 | RowKind::Expiry
                 | RowKind::Exempt
+                | RowKind::Overdue
                 | RowKind::Marker
                 | RowKind::Schedule
                 | RowKind::Source

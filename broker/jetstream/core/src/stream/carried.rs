@@ -76,8 +76,9 @@ impl StreamMachine {
             transactions: _,
             // Sent with each cut as their rules (`retention/sweep/copies.rs`), and their steps as removals.
             sweeps: _,
-            // Derived from the consumers. A promotion or a restore finds the surplus of subjects again.
+            // Derived from the consumers. A promotion or a restore finds the surplus of subjects and the overdue messages again.
             triggers: _,
+            overdue: _,
             // Derived from the live messages.
             count: _,
             bytes: _,

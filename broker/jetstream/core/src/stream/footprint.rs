@@ -15,6 +15,7 @@ const LISTED_BYTES: usize = 23;
 const MSG_ID_BYTES: usize = 48;
 const REPLACEMENT_BYTES: usize = 250;
 const TTL_BYTES: usize = 18;
+const OVERDUE_BYTES: usize = 128;
 const DELETED_PAGE_BYTES: usize = 560;
 
 impl StreamMachine {
@@ -35,6 +36,7 @@ impl StreamMachine {
             + self.recent_removals.bytes
             + self.replacements.len() * REPLACEMENT_BYTES
             + self.expiries.count as usize * TTL_BYTES
+            + messages.overdue.size().count as usize * OVERDUE_BYTES
             + messages.deleted.bitmaps_max() * DELETED_PAGE_BYTES
     }
 

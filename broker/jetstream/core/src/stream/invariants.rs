@@ -46,6 +46,9 @@ impl StreamMachine {
             )?;
             messages.subjects.iter().try_for_each(|entry| messages.check_subject(entry))?;
         }
+        if may_scan(messages.overdue.size().count as usize) {
+            require(messages.overdue.seqs().all(|seq| messages.is_live(seq)), "overdue messages are live")?;
+        }
         if may_scan(messages.tier.objects().len()) {
             messages.check_tier()?;
         }

@@ -18,6 +18,7 @@ use levee_protocol::time::Timestamp;
 
 use super::reads::Reads;
 use super::retention::sweep::Sweeps;
+use super::retention::overdue::Overdue;
 use super::retention::triggers::TriggerHold;
 use super::topic::{LogStart, TimeIndex};
 use super::transactions::{Hold, Transactions};
@@ -51,6 +52,8 @@ pub(crate) struct Messages {
     pub(crate) transactions: Transactions,
     /// The messages that the limits leave to triggers.
     pub(crate) triggers: TriggerHold,
+    /// Those of them whose TTL has ended.
+    pub(crate) overdue: Overdue,
     /// The oldest messages, whose contents are in the object store.
     pub(crate) tier: Manifest,
     /// The removals that proceed in steps.
@@ -99,6 +102,7 @@ impl Default for Messages {
             subjects: SubjectIndex::default(),
             transactions: Transactions::default(),
             triggers: TriggerHold::default(),
+            overdue: Overdue::default(),
             tier: Manifest::default(),
             sweeps: Sweeps::default(),
             bloom_filters: SubjectBloomFilters::default(),
@@ -484,6 +488,7 @@ impl Messages {
                 return Err(ReadFailed::missing(Seq(next)));
             }
         }
+        self.drop_removed_overdue();
         Ok(())
     }
 
@@ -551,6 +556,7 @@ impl Messages {
             self.tier.state.message_bytes -= bytes;
         }
         self.count -= 1;
+        self.overdue.remove(seq);
         if let AfterRemoval::LastUnknown(subject) = after {
             self.last_unknown.push(subject);
         }

@@ -257,6 +257,7 @@ impl StreamMachine {
         self.messages.times.dirty_rows(&mut rows);
         self.messages.deleted.dirty_rows(&mut rows);
         self.messages.exempt.dirty_rows(&mut rows);
+        self.messages.overdue.dirty_rows(&mut rows);
         self.expiries.dirty_rows(&mut rows);
         self.pending_markers.dirty_rows(&mut rows);
         self.schedules.dirty_rows(&mut rows);
@@ -288,6 +289,7 @@ impl StreamMachine {
         self.messages.times.all_rows(&mut rows);
         self.messages.deleted.all_rows(&mut rows);
         self.messages.exempt.all_rows(&mut rows);
+        self.messages.overdue.all_rows(&mut rows);
         self.expiries.all_rows(&mut rows);
         self.pending_markers.all_rows(&mut rows);
         self.schedules.all_rows(&mut rows);
@@ -473,6 +475,7 @@ impl Loading {
             }
             RowKind::Deleted => machine.messages.deleted.load_row(key, value)?,
             RowKind::Exempt => machine.messages.exempt.load_row(key, value)?,
+            RowKind::Overdue => machine.messages.overdue.load_row(key, value)?,
             RowKind::Expiry => machine.expiries.load_row(key, value)?,
             RowKind::Marker => machine.pending_markers.load_row(key, value)?,
             RowKind::Schedule => machine.schedules.load_row(key, value)?,

@@ -102,8 +102,14 @@ impl Expiries {
         due_at(*number, next.map_or(slot.lead_max, |next| next.lead)) <= now
     }
 
-    /// Like [`Self::due`], after moving the due messages that are held back to the slot in which they may be free.
-    fn removable(&mut self, is_held: impl Fn(u64) -> bool, now: Timestamp) -> Option<Vec<u64>> {
+    /// Like [`Self::due`], after moving the due messages that are held back to the slot in which they may be free. Those are
+    /// added to `postponed`.
+    fn removable(
+        &mut self,
+        is_held: impl Fn(u64) -> bool,
+        now: Timestamp,
+        postponed: &mut Vec<u64>,
+    ) -> Option<Vec<u64>> {
         let due = self.due(now)?;
         if !due.iter().any(|seq| is_held(*seq)) {
             return Some(due);
@@ -113,6 +119,7 @@ impl Expiries {
         let held =
             slot.entries.extract_if(.., |entry| due_at(number, entry.lead) <= now && is_held(entry.seq));
         let mut held: Vec<Entry> = held.map(|entry| Entry { lead: 0, ..entry }).collect();
+        postponed.extend(held.iter().map(|entry| entry.seq));
         slot.update_lead_max();
         let later = &mut self.rewrite(slot_of(Hold::next_end(now))).entries;
         later.append(&mut held);

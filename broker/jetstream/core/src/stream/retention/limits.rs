@@ -149,7 +149,7 @@ impl Limits {
         let limit = self.per_subject.filter(|_| self.discard_new_per_subject)?;
         let own = wanted.batch_effects.and_then(|ahead| ahead.subjects.get(wanted.record.subject));
         let subject = messages.subjects.position(wanted.record.subject)?;
-        (messages.subjects.at(subject).count + own.copied().unwrap_or(0) >= limit).then_some(subject)
+        (messages.counted_of(subject) + own.copied().unwrap_or(0) >= limit).then_some(subject)
     }
 
     /// Whether the current command has taken the stream beyond a limit that evicts, or further beyond it.
@@ -178,7 +178,7 @@ impl Limits {
         }
         let subject = messages.subjects.position(record.subject).filter(|_| self.per_subject.is_some());
         let at_limit = subject.filter(|subject| {
-            self.per_subject.is_some_and(|limit| messages.subjects.at(*subject).count + own >= limit)
+            self.per_subject.is_some_and(|limit| messages.counted_of(*subject) + own >= limit)
         });
         if at_limit.is_some() && self.discard_new_per_subject && !rolls_up {
             return full("maximum messages per subject exceeded");
@@ -190,7 +190,7 @@ impl Limits {
         if self.max_bytes.is_some_and(|max| size.bytes + stored + bytes > max) {
             // A subject's oldest message frees capacity only once: for the first message of the batch that
             // evicts one.
-            let is_first = |subject| self.per_subject == Some(messages.subjects.at(subject).count + own);
+            let is_first = |subject| self.per_subject == Some(messages.counted_of(subject) + own);
             let replaces = at_limit.filter(|subject| own == 0 || is_first(*subject));
             return Some(Shortage { reason: "maximum bytes exceeded", replaces });
         }
@@ -216,7 +216,7 @@ impl Limits {
             }
             return Ok(());
         }
-        while messages.subjects.at(appended.subject).count > limit {
+        while messages.counted_of(appended.subject) > limit {
             if messages.sweeps.has_subject_limit() {
                 // The sweep has kept no message of such a subject yet, and will come to the oldest without a search.
                 let entry = messages.subjects.at(appended.subject);
@@ -362,17 +362,23 @@ impl Limits {
 
 impl Messages {
     /// What evicts no other message. Records count from their commit on, since an abort could not bring back what they had evicted.
-    /// The surplus of subjects would be gone without the triggers.
     #[inline]
     fn uncounted(&self) -> Size {
-        let (open, surplus) = (self.transactions.totals(), self.triggers.surplus);
+        let (open, surplus) = (self.transactions.totals(), self.surplus());
         Size { count: open.count + surplus.count, bytes: open.bytes + surplus.bytes }
+    }
+
+    /// What would be gone without the triggers, because of a limit per subject or a TTL.
+    #[inline]
+    fn surplus(&self) -> Size {
+        let (of_subjects, overdue) = (self.triggers.surplus, self.overdue.size());
+        Size { count: of_subjects.count + overdue.count, bytes: of_subjects.bytes + overdue.bytes }
     }
 
     /// What takes room under discard policy `new`.
     #[inline]
     fn without_surplus(&self) -> Size {
-        let Size { count, bytes } = self.triggers.surplus;
+        let Size { count, bytes } = self.surplus();
         Size { count: self.count.saturating_sub(count), bytes: self.bytes.saturating_sub(bytes) }
     }
 }

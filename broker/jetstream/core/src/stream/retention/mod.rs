@@ -5,6 +5,7 @@ pub(crate) mod growth;
 pub(crate) mod limits;
 mod lost;
 pub(crate) mod markers;
+pub(crate) mod overdue;
 pub(crate) mod purge;
 pub(crate) mod sweep;
 pub(crate) mod triggers;

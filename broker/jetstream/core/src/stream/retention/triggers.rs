@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `max_age`, `max_msgs`, `max_bytes` | all from the first message that a trigger has not finished | as any excess |
 //! | `max_msgs_per_subject` | the same | in a tick, which reads on from the first spared message |
-//! | `Nats-TTL` | each message that a trigger has not finished | as behind a transaction |
+//! | `Nats-TTL` | each message that a trigger has not finished | as behind a transaction, and it is [overdue](super::overdue) until then |
 //!
 //! A trigger's dispatcher asks what is [due](StreamMachine::due_for_triggers), and delivers it or makes dead letters of it. If that
 //! does not happen, the stream refuses publishes. Buckets are exempt, because their limits define their values and locks.
@@ -364,6 +364,36 @@ mod tests {
             skip_to(&mut bench, end);
             first_at(&mut bench, at(30));
             assert_eq!(bench.machine.messages(), kept.unsigned_abs() + 2);
+        }
+    }
+
+    #[test]
+    fn a_message_that_outlives_its_ttl_takes_no_room_from_older_ones() {
+        for config in [
+            StreamConfig { max_msgs: 10, ..plain() },
+            StreamConfig { max_bytes: 1600, ..plain() },
+            StreamConfig { max_msgs_per_subject: 10, ..plain() },
+            StreamConfig { max_msgs: 10, discard: DiscardPolicy::New, ..plain() },
+        ] {
+            // Without a trigger, the messages expire in time.
+            let [held, expected] = [TRIGGER, "worker"].map(|consumer| {
+                let config = StreamConfig { allow_msg_ttl: true, ..config.clone() };
+                let mut bench = stream(FeatureLevel::V8, config, consumer);
+                publish(&mut bench, 5, "", at(1));
+                skip_to(&mut bench, 6);
+                for round in 1..=4 {
+                    assert_eq!(publish(&mut bench, 5, TTL, at(10 * round)), None);
+                    assert_eq!(first_at(&mut bench, at(10 * round + 2)), 1);
+                }
+                bench.apply(&StreamCommand::DeleteMessage { now: at(50), seq: Seq(7) });
+                // The limit still holds for the rest.
+                publish(&mut bench, 9, "", at(50));
+                let end = bench.machine.last_seq().0 + 1;
+                skip_to(&mut bench, end);
+                (first_at(&mut bench, at(60)), bench.machine.messages(), bench.machine.last_seq())
+            });
+
+            assert_eq!(held, expected, "{config:?}");
         }
     }
 

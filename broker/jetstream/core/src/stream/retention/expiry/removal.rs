@@ -21,18 +21,18 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let (may_hold, now) = (self.may_outlive_ttl(), self.clock);
+        let (may_hold, now, mut postponed) = (self.may_outlive_ttl(), self.clock, Vec::new());
         while !settings.ignores_time()
             && !self.messages.sweeps.suspend_expiry()
             && !removals.is_chunk_full()
             && let Some(due) = self
                 .expiries
-                .removable(|seq| may_hold && self.messages.outlives_ttl(&self.consumers, seq, now), now)
+                .removable(|seq| may_hold && self.messages.outlives_ttl(&self.consumers, seq, now), now, &mut postponed)
         {
             let processed = self.messages.expire(&due, reads, removals)?;
             self.expiries.mark_expired(processed);
         }
-        Ok(())
+        postponed.into_iter().try_for_each(|seq| self.messages.note_overdue(seq, reads))
     }
 
     /// Does that for a block. While messages may be held, it is left to ticks, whose time tells where those were moved.

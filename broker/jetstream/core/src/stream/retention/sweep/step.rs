@@ -100,7 +100,7 @@ impl StreamMachine {
                 }
                 for (subject, held) in found {
                     // A subject over its limit has no earlier message: `Limits::enforce_subject` sees to that.
-                    let is_over = messages.subjects.at(subject).count > limit;
+                    let is_over = messages.counted_of(subject) > limit;
                     if is_over && !messages.triggers.spares_surplus(held.seq) {
                         messages.remove_oldest(subject, held, removals);
                     } else {
@@ -132,7 +132,7 @@ impl StreamMachine {
         let end = seq_after(messages, first, count).min(messages.triggers.from.unwrap_or(u64::MAX));
         let run = (first, messages.last.min(end.saturating_sub(1)));
         for (subject, held) in messages.find(&Sought::default(), |_| true, run, count, reads)? {
-            if messages.subjects.at(subject).count > limit {
+            if messages.counted_of(subject) > limit {
                 messages.triggers.surplus.remove(held.bytes);
                 messages.remove_oldest(subject, held, removals);
             }
