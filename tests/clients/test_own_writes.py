@@ -84,8 +84,8 @@ async def test_a_wildcard_purge_removes_the_keys_unless_one_could_be_forbidden(n
     for key in ["user.ann", "user.root", "cart.1", "cart.1", "cart.2", "cart.2.note", "theme"]:
         await bucket.put(key, b"value")
 
-    async def purge(client, key):
-        headers = {"KV-Operation": "PURGE", "Nats-Rollup": "sub"}
+    async def purge(client, key, rollup="sub"):
+        headers = {"KV-Operation": "PURGE", "Nats-Rollup": rollup}
         ack = json.loads((await client.request(f"$KV.b.{key}", b"", TIMEOUT, headers=headers)).data)
         return ack.get("error", {}).get("err_code")
 
@@ -93,6 +93,7 @@ async def test_a_wildcard_purge_removes_the_keys_unless_one_could_be_forbidden(n
         subjects = (await js.stream_info("KV_b", subjects_filter=">")).state.subjects
         return {subject.removeprefix("$KV.b.") for subject in subjects}
 
+    assert await purge(clerk, "cart.1", "all") == ROLLUP_FAILED
     assert [await purge(clerk, key) for key in ["user.*", "cart.>", "cart.*"]] == [ROLLUP_FAILED] * 2 + [None]
     assert await keys() == {"user.ann", "user.root", "cart.*", "cart.2.note", "theme"}
     await bucket.purge("user.*")

@@ -48,6 +48,29 @@ async fn a_rollup_with_a_wildcard_must_lie_within_the_import_and_the_permissions
 }
 
 #[tokio::test]
+async fn a_rollup_of_the_stream_needs_all_of_its_subjects() -> Result<()> {
+    let cluster = start(1, ACCOUNTS).await?;
+    let config = json!({ "name": "K", "subjects": ["k.*", "private"], "allow_rollup_hdrs": true });
+    create_stream(&client(&cluster, 0, "a").await?, config).await?;
+    let roll_up = async |user, subject| {
+        let mut client = raw(&cluster, 0, user, "").await?;
+        let response = client.request(subject, "NATS/1.0\r\nNats-Rollup: All\r\n\r\n", "").await?;
+        anyhow::Ok(serde_json::from_str::<Value>(&response.payload)?["error"]["err_code"].as_u64())
+    };
+    let mut a = raw(&cluster, 0, "a", "").await?;
+    a.request_json("k.root", "").await?;
+
+    assert_eq!(roll_up("b", "a.k.own").await?, Some(10111));
+    let narrowed = json!({ "name": "K", "subjects": ["k.*"], "allow_rollup_hdrs": true });
+    a.request_json("$JS.API.STREAM.UPDATE.K", &narrowed.to_string()).await?;
+    assert_eq!(roll_up("clerk", "a.k.own").await?, Some(10111));
+    assert_eq!(a.request_json("$JS.API.STREAM.INFO.K", "").await?["state"]["first_seq"], 1);
+    assert_eq!(roll_up("b", "a.k.own").await?, None);
+    assert_eq!(a.request_json("$JS.API.STREAM.INFO.K", "").await?["state"]["first_seq"], 2);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_dead_letter_subject_must_lie_within_the_import_and_the_permissions() -> Result<()> {
     let cluster = start(1, ACCOUNTS).await?;
     let a = client(&cluster, 0, "a").await?;

@@ -97,8 +97,10 @@ async fn a_leaf_link_does_not_widen_a_users_permissions() -> Result<()> {
     assert_eq!(app.request_json("$JS.hub.API.ACCOUNT.PURGE.$G", "").await?["error"]["err_code"], 60003);
     wait_until("the stream's interest", PATIENCE, async || app.request_json("k.own", "").await.map(Some))
         .await?;
-    let rollup = app.request("k.*", "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "").await?;
-    assert_eq!(serde_json::from_str::<Value>(&rollup.payload)?["error"]["err_code"], 10111);
+    for (subject, scope) in [("k.*", "sub"), ("k.own", "all")] {
+        let rollup = app.request(subject, &format!("NATS/1.0\r\nNats-Rollup: {scope}\r\n\r\n"), "").await?;
+        assert_eq!(serde_json::from_str::<Value>(&rollup.payload)?["error"]["err_code"], 10111);
+    }
     for (subject, is_denied) in [("x", true), ("y", false)] {
         let metadata = json!({ "levee.dead_letter": subject });
         let config =

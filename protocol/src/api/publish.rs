@@ -104,7 +104,22 @@ impl<'a> Rollup<'a> {
         if rolls_up { Filter::parse(subject).ok() } else { None }
     }
 
-    /// The error for a [wildcard](Self::wildcard) that reaches beyond what its publisher may write.
+    /// Whether a message with these headers replaces all messages of its stream.
+    #[must_use]
+    pub fn is_of_stream(header: &[u8]) -> bool {
+        !header.is_empty()
+            && PublishIntent::parse(header).is_ok_and(|intent| intent.rollup == Some(Rollup::All))
+    }
+
+    /// The error for a rollup of a stream whose subjects the publisher's server does not know.
+    #[must_use]
+    pub fn unverifiable() -> ApiError {
+        ApiError::rollup_failed(
+            "a user with limited permissions can roll up a whole stream only in that stream's cluster",
+        )
+    }
+
+    /// The error for a rollup that reaches beyond what its publisher may write.
     #[must_use]
     pub fn too_wide() -> ApiError {
         ApiError::rollup_failed("rollup matches subjects that the user may not publish on")

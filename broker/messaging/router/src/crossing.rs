@@ -146,7 +146,9 @@ impl<'a> RouteBuilder<'a> {
         {
             self.map(route, &rules.table, subject, mapping, entry, guard);
             route.checks_dead_letters = is_declaration;
-            route.refuses_rollups = route.crossings.iter().any(|mapped| mapped.route.refuses_rollups);
+            route.refuses_wildcard_rollups =
+                route.crossings.iter().any(|to| to.route.refuses_wildcard_rollups);
+            route.refuses_stream_rollups = route.crossings.iter().any(|to| to.route.refuses_stream_rollups);
             return;
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
@@ -165,8 +167,13 @@ impl<'a> RouteBuilder<'a> {
         // Behind an import, the dead-letter subject has another name.
         route.checks_dead_letters =
             is_declaration && route.crossings.iter().all(|next| matches!(next.kind, CrossingKind::Stream));
-        route.refuses_rollups =
+        route.refuses_wildcard_rollups =
             guard.is_some_and(|guard| has_wildcard(subject) && !guard.may_publish_all(subject));
+        let is_imported =
+            route.crossings.iter().any(|next| matches!(next.kind, CrossingKind::Request { .. }));
+        route.refuses_stream_rollups = (is_imported
+            || guard.is_some_and(|guard| !guard.may_publish_all(b">")))
+            && !self.reaches_stream(route);
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)
@@ -192,6 +199,12 @@ impl<'a> RouteBuilder<'a> {
         } else {
             guard.authorize_publish(subject)
         }
+    }
+
+    /// Whether a stream of this cluster gets the route's messages.
+    fn reaches_stream(&self, route: &Route) -> bool {
+        route.sinks.iter().any(|sink| self.stage.is_stream(*sink))
+            || route.crossings.iter().any(|next| self.reaches_stream(&next.route))
     }
 
     /// Whether `stream` is a partition in an account whose services get the route's requests.

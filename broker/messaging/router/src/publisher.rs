@@ -178,7 +178,10 @@ impl Publisher {
     ) -> Published {
         let Some(account) = &self.account else { return Published::default() };
         let route = self.routes.route(at);
-        if route.refuses_rollups && refuse_rollup(&self.router, &account.name, staged.message) {
+        if (route.refuses_wildcard_rollups || route.refuses_stream_rollups)
+            && !staged.message.header.is_empty()
+            && refuse_rollup(&self.router, &account.name, route, staged.message)
+        {
             return Published::default();
         }
         if let Some(misdirection) = &mut route.misdirection {
@@ -257,14 +260,26 @@ impl Publisher {
 
 /// Answers a rollup with an error, and returns whether the message is one. A stream behind a link does not know the user.
 #[cold]
-fn refuse_rollup(router: &Arc<Router>, account: &AccountName, message: MessageRef<'_>) -> bool {
-    let is_rollup = Rollup::wildcard(message.subject, message.header).is_some();
-    if is_rollup && !message.reply.is_empty() {
+fn refuse_rollup(
+    router: &Arc<Router>,
+    account: &AccountName,
+    route: &Route,
+    message: MessageRef<'_>,
+) -> bool {
+    let error =
+        if route.refuses_wildcard_rollups && Rollup::wildcard(message.subject, message.header).is_some() {
+            Rollup::too_wide()
+        } else if route.refuses_stream_rollups && Rollup::is_of_stream(message.header) {
+            Rollup::unverifiable()
+        } else {
+            return false;
+        };
+    if !message.reply.is_empty() {
         let mut text = Vec::new();
-        PubAck::encode_rejection("", &Rollup::too_wide(), &mut text);
+        PubAck::encode_rejection("", &error, &mut text);
         router.batch().answer(account, message.reply, &text);
     }
-    is_rollup
+    true
 }
 
 /// The headers for a request whose dead-letter subject the user may not write. A server behind a link does not know the user.

@@ -47,7 +47,9 @@ pub struct Route {
     /// Whether a restricted user's request on it can set a dead-letter subject in its own account.
     pub(crate) checks_dead_letters: bool,
     /// Whether its subject has wildcards that match subjects on which the publisher may not publish.
-    pub(crate) refuses_rollups: bool,
+    pub(crate) refuses_wildcard_rollups: bool,
+    /// Whether the publisher's subjects are limited, and no stream of this cluster would compare them with its own.
+    pub(crate) refuses_stream_rollups: bool,
     /// Whether it is on the stage's list of routes with deliveries to count.
     pub(crate) is_uncounted: bool,
     /// Set if it is meant for a fenced stream or a standby.
@@ -128,7 +130,8 @@ impl Route {
         self.crossings.clear();
         self.is_mapped = false;
         self.checks_dead_letters = false;
-        self.refuses_rollups = false;
+        self.refuses_wildcard_rollups = false;
+        self.refuses_stream_rollups = false;
         self.plain.clear();
         self.queues.clear();
         self.links.clear();

@@ -17,8 +17,8 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::Timestamp;
 
 use super::reads::Reads;
-use super::retention::sweep::Sweeps;
 use super::retention::overdue::Overdue;
+use super::retention::sweep::Sweeps;
 use super::retention::triggers::TriggerHold;
 use super::topic::{LogStart, TimeIndex};
 use super::transactions::{Hold, Transactions};

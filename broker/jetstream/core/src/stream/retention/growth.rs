@@ -49,7 +49,9 @@ impl StreamMachine {
             return Some(entry.last_bytes);
         }
         // While messages wait for triggers, a new one frees nothing, and the subject's list may be very long.
-        let limit = limit.filter(|_| self.messages.triggers.surplus_from.is_none() && self.messages.overdue.size().count == 0);
+        let limit = limit.filter(|_| {
+            self.messages.triggers.surplus_from.is_none() && self.messages.overdue.size().count == 0
+        });
         // Not the oldest, which a message in flight may replace first.
         limit.filter(|limit| entry.count >= *limit).and_then(|_| entry.smallest_bytes())
     }

@@ -53,16 +53,24 @@ impl Forwarder {
         }
     }
 
-    /// Answers and removes the rollups whose wildcards reach beyond an import, or beyond the permissions of a leaf link. A
-    /// client's own server has only compared them with the user's permissions.
+    /// Answers and removes the rollups that reach beyond an import, or beyond the permissions of a user or a leaf link. The
+    /// router knows neither the stream's subjects nor the import's.
     pub(super) fn refuse_wide_rollups(&self, group: GroupId, from: &ClientInfo, batch: &mut Inbound) {
         if !from.has_limited_subjects() {
             return;
         }
         let Inbound { chunk, items } = batch;
+        let may_publish_all = |filter: &[u8]| self.router.may_publish_all(from, filter);
         let is_wide = |item: &mut InboundItem| {
+            if Rollup::is_of_stream(item.header.of(chunk)) {
+                let subjects = self.directory.subjects(group).map(|stream| stream.subjects);
+                // A stream that has just lost its subjects still has their messages.
+                return subjects.is_none_or(|all| {
+                    all.is_empty() || !all.iter().all(|one| may_publish_all(one.as_bytes()))
+                });
+            }
             Rollup::wildcard(item.subject.of(chunk), item.header.of(chunk))
-                .is_some_and(|filter| !self.router.may_publish_all(from, filter.as_bytes()))
+                .is_some_and(|filter| !may_publish_all(filter.as_bytes()))
         };
         let items: Vec<_> = items.extract_if(.., is_wide).collect();
         if !items.is_empty() {

@@ -25,9 +25,11 @@ impl StreamMachine {
         while !settings.ignores_time()
             && !self.messages.sweeps.suspend_expiry()
             && !removals.is_chunk_full()
-            && let Some(due) = self
-                .expiries
-                .removable(|seq| may_hold && self.messages.outlives_ttl(&self.consumers, seq, now), now, &mut postponed)
+            && let Some(due) = self.expiries.removable(
+                |seq| may_hold && self.messages.outlives_ttl(&self.consumers, seq, now),
+                now,
+                &mut postponed,
+            )
         {
             let processed = self.messages.expire(&due, reads, removals)?;
             self.expiries.mark_expired(processed);
