@@ -164,7 +164,8 @@ async def test_a_refusal_says_why_and_is_reported_without_the_secret(node):
         await streams.publish(SUBJECT, data("commit"), headers=commit)
 
     await streams.add_stream(name="R", subjects=["r"], republish=RePublish(src="r", dest=SUBJECT))
-    await streams.publish("r", CARD.encode())
+    with pytest.raises(APIError, match="has rejected its republished copy"):
+        await streams.publish("r", CARD.encode())
     assert "levee_copies_dropped_total 1\n" in await node.metrics()
 
     assert (await streams.publish(SUBJECT, data("dropped"), headers=headers(2, "debug"))).seq == 0

@@ -257,7 +257,7 @@ async fn a_full_destination_fails_a_publish_unless_its_copy_is_unconfirmed() -> 
     }
     let cluster = Cluster::with(Setup::default()).await?;
     let client = cluster.any_client().await?;
-    let copy = json!({ "name": COPY, "max_msgs": 1, "discard": "new", "max_msg_size": 1000 });
+    let copy = json!({ "name": COPY, "max_msgs": 1, "discard": "new" });
     api_ok(&client, "STREAM.CREATE.COPY", &copy).await?;
     let mut source = json!({ "name": SOURCE, "republish": { "src": SOURCE, "dest": COPY } });
     api_ok(&client, "STREAM.CREATE.SOURCE", &source).await?;
@@ -265,10 +265,6 @@ async fn a_full_destination_fails_a_publish_unless_its_copy_is_unconfirmed() -> 
         let publish = async || Ok(publish_with_id(&client, id).await?["error"].is_null().then_some(()));
         wait_until("a publish succeeds", PATIENCE, publish).await
     };
-
-    // No retry would store this copy.
-    async_nats::jetstream::new(client.clone()).publish(SOURCE, vec![0; 2000].into()).await?.await?;
-    assert!(cluster.node(0).metric("levee_copies_dropped_total").await? >= 1.0);
 
     acked("1").await?;
     assert_eq!(publish_with_id(&client, "2").await?["error"]["err_code"], 60037);
@@ -280,6 +276,48 @@ async fn a_full_destination_fails_a_publish_unless_its_copy_is_unconfirmed() -> 
     acked("3").await?;
     let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
     assert_eq!(bodies, ["2"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_stream_of_a_chain_fails_exactly_the_publishes_whose_copies_it_lacks() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server does not confirm copies");
+        return Ok(());
+    }
+    let cluster = Cluster::three().await?;
+    let client = cluster.any_client().await?;
+    let mut copy =
+        json!({ "name": COPY, "subjects": [COPY], "max_msgs": 2, "discard": "new", "max_msg_size": 1000 });
+    // This closes a cycle, in which the barriers must end.
+    copy["republish"] = json!({ "src": COPY, "dest": "seen" });
+    let middle = json!({ "name": "MIDDLE", "republish": { "src": "MIDDLE", "dest": COPY } });
+    let source = json!({ "name": SOURCE, "subjects": [SOURCE, "seen"], "republish": { "src": SOURCE, "dest": "MIDDLE" } });
+    for (server, (name, config)) in
+        [(COPY, &copy), ("MIDDLE", &middle), (SOURCE, &source)].into_iter().enumerate()
+    {
+        api_ok(&client, &format!("STREAM.CREATE.{name}"), config).await?;
+        replicas_current(&client, name, 3).await?;
+        lead(&client, name, cluster.node(server).name()).await?;
+    }
+    let large: &'static str = "x".repeat(600).leak();
+    let code = async |id| anyhow::Ok(publish_with_id(&client, id).await?["error"]["err_code"].as_u64());
+    let acked = async |id| {
+        wait_until("a publish succeeds", PATIENCE, async || Ok(code(id).await?.is_none().then_some(()))).await
+    };
+    acked("1").await?;
+
+    assert_eq!(tokio::try_join!(code(large), code("2"))?, (Some(60040), None));
+    assert_eq!(code(large).await?, Some(60040), "its retry");
+    assert_eq!(code("3").await?, Some(60037));
+    copy["max_msgs"] = json!(-1);
+    copy["max_msg_size"] = json!(-1);
+    api_ok(&client, "STREAM.UPDATE.COPY", &copy).await?;
+    acked("3").await?;
+    acked(large).await?;
+
+    let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+    assert_eq!(bodies, ["1", "2", "3", large]);
     Ok(())
 }
 

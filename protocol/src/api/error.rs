@@ -359,6 +359,7 @@ api_errors! {
     60037 503 republish_unconfirmed(stream, why) "the message is stored, but its republished copy in stream '{stream}' is not confirmed; retry with the same message id: {why}" => REPUBLISH_UNCONFIRMED;
     60038 503 republish_refused(stream, why) "the message was not stored, because stream '{stream}' can not take its republished copy: {why}" => REPUBLISH_REFUSED;
     60039 503 republish_uncaptured(subject) "the message was not stored, because levee.republish is confirmed and no stream of this account and cluster captures its copy on '{subject}'";
+    60040 400 republish_rejected(stream, why) "the message is stored, but stream '{stream}' has rejected its republished copy: {why}";
     60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}" => REPLICA_MOVE_REFUSED;
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again" => IMPORT_PARTS_MISSING;
     60075 500 messages_lost(reason) "{reason}" => MESSAGES_LOST;

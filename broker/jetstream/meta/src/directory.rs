@@ -76,6 +76,7 @@ struct StreamEntry {
     /// Of a partition: the name of the partitioned stream.
     partition_of: Option<String>,
     is_zero_loss: bool,
+    relays_copies: bool,
     is_standby: bool,
     /// Whether a restore is filling it to replace another stream.
     is_staged: bool,
@@ -289,6 +290,11 @@ impl Directory {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_zero_loss)
     }
 
+    /// Whether a stream republishes, and confirms those copies to the streams that republish into it.
+    pub fn relays_copies(&self, group: GroupId) -> bool {
+        self.streams.read().by_group.get(&group).is_some_and(|known| known.relays_copies)
+    }
+
     /// Whether a stream has exactly this filter among its subjects.
     pub fn lists_subject(&self, account: &AccountName, filter: &[u8]) -> bool {
         let streams = self.streams.read();
@@ -486,6 +492,7 @@ impl Streams {
             is_staged: assignment.config.staged_for().is_some(),
             has_remote_origin: assignment.config.standby_of().is_some_and(|site| site != IMPORT_SITE)
                 && assignment.config.origin_loss().is_none(),
+            relays_copies: assignment.config.republish.is_some() && assignment.config.confirms_copies(),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             external_origin: (assignment.config.mirror.as_ref())

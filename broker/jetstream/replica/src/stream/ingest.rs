@@ -19,6 +19,7 @@ mod checking;
 pub(crate) mod compose;
 mod composer_message;
 mod copy_backlog;
+mod copy_reports;
 pub(crate) mod deferred_acks;
 mod direct;
 pub mod drain;
@@ -54,6 +55,7 @@ pub(crate) use self::admission::Admission;
 pub use self::admission::take_tracked;
 use self::checking::{Check, RefusedBatches};
 use self::copy_backlog::CopyBacklog;
+use self::copy_reports::CopyReports;
 pub(crate) use self::direct::DirectWrite;
 use self::in_flight::InFlight;
 use self::refused_chunks::RefusedChunks;
@@ -112,6 +114,7 @@ pub struct Ingest {
     /// Notified when a standby has committed more.
     confirmed: Notify,
     republishing: Arc<Republishing>,
+    copy_reports: Arc<CopyReports>,
     refused_chunks: Mutex<RefusedChunks>,
 }
 
@@ -190,6 +193,7 @@ impl Ingest {
             standbys: Standbys::default(),
             confirmed: Notify::new(),
             republishing: Arc::default(),
+            copy_reports: Arc::default(),
             refused_chunks: Mutex::default(),
         })
     }
@@ -267,6 +271,7 @@ impl Ingest {
         };
         let mut composer = Composer::new(&host, replica.read(|machine, _| machine.last_seq()));
         composer.republishing = Arc::clone(&self.republishing);
+        composer.copy_reports = Arc::clone(&self.copy_reports);
         let backlog = Arc::new(CopyBacklog::new(&host, &replica));
         composer.backlog = Arc::clone(&backlog);
         drop((host, replica));

@@ -1,12 +1,13 @@
 //! Publishes to streams that transform messages before storing them: how the leader builds the block and
 //! responds afterwards. The rules are in `broker-core`'s composition; streams without one bypass this module.
 
+pub(super) mod copies;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::{FutureExt, TryFutureExt};
 use levee_broker_core::stream::publish::counter::{self, PendingSums};
 use levee_broker_core::stream::publish::fast::{FastBatches, FastResponse, Ticket};
 use levee_broker_core::stream::{Composition, MessageView, PublishReply, StreamMachine};
@@ -15,23 +16,23 @@ use levee_meta::server::Server;
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
 use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
-use levee_protocol::ids::{AccountName, GroupId, Seq};
-use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
-use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
+use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::{Inbound, MessageRef, RouteBatch};
+use levee_router::{Inbound, RouteBatch};
 use levee_runtime::clock;
 use levee_runtime::rng::Rng;
 use tokio::time::Instant;
 
+use self::copies::acked_range;
 use crate::stream::ingest::PubAckStream;
 use crate::stream::ingest::batches::{BatchPermit, Batches, Offer};
 use crate::stream::ingest::composer_message::ComposerMessage;
 use crate::stream::ingest::copy_backlog::CopyBacklog;
-use crate::stream::ingest::deferred_acks::{
-    Answer, AnswerKind, CopyWait, DEFER_TIMEOUT, DeferredAcks, Waited,
-};
-use crate::stream::ingest::republishing::{CopyCheck, Republishing, Sender, destination};
+use crate::stream::ingest::copy_reports::CopyReports;
+use crate::stream::ingest::deferred_acks::{Answer, AnswerKind, DeferredAcks};
+use crate::stream::ingest::republishing::{CopyCheck, Republishing, Sender};
 use crate::stream::{Replica, StreamHost, memory};
 
 const BATCH_ID_BYTES_MAX: usize = 64;
@@ -79,6 +80,7 @@ pub(crate) struct Composer {
     pub(crate) deferred_acks: DeferredAcks,
     /// Shared with the ingest.
     pub(super) republishing: Arc<Republishing>,
+    pub(super) copy_reports: Arc<CopyReports>,
     pub(super) backlog: Arc<CopyBacklog>,
     /// Messages up to this sequence were stored by earlier leaders, which may have failed before republishing
     /// them.
@@ -161,6 +163,7 @@ impl Composer {
             rng: Rng::new(),
             deferred_acks: DeferredAcks::default(),
             republishing: Arc::default(),
+            copy_reports: Arc::default(),
             backlog: Arc::default(),
             inherited,
         }
@@ -436,11 +439,19 @@ impl Composer {
         let mut text = Vec::with_capacity(128);
         let mut answers = Vec::new();
         let may_wait = composed.composition.republishes() || !self.deferred_acks.is_empty();
-        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8], kind| {
+        let mut tell = |route: &mut RouteBatch, asker: &PendingAck, to: &Bytes, text: &[u8], kind| {
             if may_wait {
-                answers.push(Answer { account: account.clone(), to: to.clone(), text: text.to_vec(), kind });
+                let last = replies.get(asker.last as usize).and_then(acked_seq).unwrap_or(Seq::NONE).0;
+                let seqs = last.saturating_sub(asker.pieces.len().saturating_sub(1) as u64)..=last;
+                answers.push(Answer {
+                    account: asker.account.clone(),
+                    to: to.clone(),
+                    text: text.to_vec(),
+                    kind,
+                    seqs,
+                });
             } else {
-                route.answer(account, to, text);
+                route.answer(&asker.account, to, text);
             }
         };
         // Gapless batches in which a message is recomposed, and therefore all later ones too.
@@ -463,7 +474,7 @@ impl Composer {
                     let text = stream.encode_fast(ticket.id(), response);
                     let is_ack = matches!(response, FastResponse::Ack { .. } | FastResponse::Ended { .. });
                     let kind = if is_ack { AnswerKind::Stored } else { AnswerKind::Other };
-                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text, kind);
+                    tell(route, asker, to.unwrap_or(&asker.reply), &text, kind);
                 }
                 continue;
             }
@@ -484,12 +495,11 @@ impl Composer {
                     AnswerKind::Other
                 }
             };
-            tell(route, &asker.account, &asker.reply, &text, kind);
+            tell(route, asker, &asker.reply, &text, kind);
         }
         let into = self.republish_block(replica, route, composed, replies);
         if may_wait {
-            let acked = replies.iter().filter_map(acked_seq);
-            let waits = match acked.clone().min().zip(acked.max()) {
+            let waits = match acked_range(replies) {
                 Some(range) if !answers.is_empty() => {
                     into.iter().map(|group| self.wait_for_copies(replica, *group, range)).collect()
                 }
@@ -498,150 +508,6 @@ impl Composer {
             self.deferred_acks.send_after(waits, answers, route);
         }
         again
-    }
-
-    /// Completes when the copies of a range of messages are stored in `destination`, or are recorded as unconfirmed.
-    fn wait_for_copies(
-        &self,
-        replica: &Replica,
-        destination: GroupId,
-        (first, last): (Seq, Seq),
-    ) -> CopyWait {
-        let stream = replica.assignment();
-        let is_zero_loss = self.host.server.directory().is_zero_loss(destination);
-        let is_required = stream.config.confirms_copies() || is_zero_loss;
-        let stored = (is_required || !self.deferred_acks.is_bypassing())
-            .then(|| self.republishing.copies_stored(&self.host, destination, is_required, last));
-        let (deadline, backlog) = (clock::monotonic() + DEFER_TIMEOUT, Arc::clone(&self.backlog));
-        let wait = async move {
-            let confirmed = match stored {
-                Some(stored) if is_zero_loss => Some(stored.await?),
-                Some(mut stored) if is_required => match tokio::time::timeout_at(deadline, &mut stored).await
-                {
-                    Ok(answer) => Some(answer?),
-                    // The messages are stored, and their publishers may not retry after an error.
-                    Err(_) => {
-                        let (_, answer) =
-                            tokio::join!(Arc::clone(&backlog).record(destination, first), stored);
-                        Some(answer?)
-                    }
-                },
-                Some(stored) => tokio::time::timeout_at(deadline, stored).await.ok().transpose()?,
-                None => Some(false),
-            };
-            if confirmed != Some(true) {
-                backlog.record(destination, first).await.map_err(|_| ApiError::publish_outcome_unknown())?;
-            }
-            Ok(if confirmed.is_some() { Waited::Briefly } else { Waited::UntilTimeout })
-        };
-        let rejection = move |error: ApiError| {
-            let mut text = Vec::new();
-            PubAck::encode_rejection(&stream.config.name, &error, &mut text);
-            text
-        };
-        wait.map_err(rejection).boxed()
-    }
-
-    /// Republishes a block whose publishers get an error although it is stored. Their retries wait for the copies.
-    pub(super) fn republish_unconfirmed(
-        &mut self,
-        replica: &Replica,
-        route: &mut RouteBatch,
-        composed: &Composed,
-        replies: &[PublishReply],
-    ) {
-        if !self.republish_block(replica, route, composed, replies).is_empty() {
-            self.republishing.note_uncopied(replies.iter().filter_map(acked_seq).max().unwrap_or(Seq::NONE));
-        }
-    }
-
-    /// Sends the copies of a block's messages, and returns the streams that they are meant for.
-    fn republish_block(
-        &mut self,
-        replica: &Replica,
-        route: &mut RouteBatch,
-        composed: &Composed,
-        replies: &[PublishReply],
-    ) -> BTreeSet<GroupId> {
-        let missed = self.missed(replica, composed, replies);
-        let mut into = BTreeSet::new();
-        if let Some(asker) = composed.pending_acks.first() {
-            let (account, composition) = (&asker.account, &*composed.composition);
-            let is_replicated =
-                composition.republishes() && replica.read(|machine, _| machine.site().is_replicated());
-            let mut published = |subject: &[u8], header: &[u8]| {
-                into.extend(destination(
-                    self.host.server.directory(),
-                    account,
-                    subject,
-                    header,
-                    is_replicated,
-                ));
-            };
-            for record in &missed {
-                // The previous sequence on its subject is no longer known.
-                publish_copy(
-                    route,
-                    account,
-                    composition,
-                    &record.borrowed(),
-                    record.seq,
-                    Seq::NONE,
-                    &mut self.rng,
-                    &mut published,
-                );
-            }
-            republish(route, account, composition, &composed.block, replies, &mut self.rng, &mut published);
-        }
-        route.flush();
-        self.republishing.note_copies(&into);
-        into
-    }
-
-    /// Retried messages that may never have been republished. Their publishers are acked only once the copy
-    /// exists. The copy has the message's id, so it is stored once.
-    fn missed(&self, replica: &Replica, composed: &Composed, replies: &[PublishReply]) -> Vec<Record> {
-        let has_retries = || replies.iter().any(|reply| matches!(reply, PublishReply::Duplicate { .. }));
-        if !(composed.composition.republishes() && has_retries()) {
-            return Vec::new();
-        }
-        // The leader of a former origin is an earlier leader too.
-        let promoted = replica
-            .read(|machine, _| machine.site().lineage().promotions.last().map(|last| Seq(last.after_seq)));
-        let doubtful =
-            self.inherited.max(self.republishing.uncopied_through()).max(promoted.unwrap_or(Seq::NONE));
-        let inherited = (0..).zip(replies).filter_map(|(position, reply)| match reply {
-            PublishReply::Duplicate { seq } if *seq <= doubtful => Some((position, *seq)),
-            _ => None,
-        });
-        let stream = replica.assignment();
-        let config = &stream.config;
-        let is_confirmed = |retry: &Record| {
-            let subject = composed.composition.republished_subject(&retry.subject, &mut || 0);
-            let directory = self.host.server.directory();
-            let is_captured =
-                subject.is_some_and(|subject| directory.capturing(&stream.account, &subject).is_some());
-            (is_captured && config.confirms_copies()) || config.sync_site().is_some()
-        };
-        let records = inherited.filter_map(|(position, seq)| {
-            let record = replica.read_messages(|machine, view| {
-                if machine.stored().contains(seq) { view.record(seq) } else { Ok(None) }
-            });
-            // The retry stands in for an original that is tiered or gone, unless it carries a counter's later sum.
-            let retry = || {
-                (composed.block.flags(position) == RecordFlags::PUBLISHED)
-                    .then(|| composed.block.record_owned(position, seq))
-            };
-            match record {
-                Ok(original) => original.or_else(|| retry().filter(is_confirmed)),
-                Err(error) => retry().or_else(|| {
-                    tracing::error!("failed to republish message {seq} of stream '{}': {error}", config.name);
-                    None
-                }),
-            }
-        });
-        let now = composed.block.timestamp();
-        records.filter(|record| now.since(record.timestamp) <= RETRY_WINDOW).collect()
     }
 }
 
@@ -653,9 +519,6 @@ pub(crate) fn acked_seq(reply: &PublishReply) -> Option<Seq> {
     }
 }
 
-/// Publishers without an ack retry sooner than this. It is also the destinations' default duplicate window.
-const RETRY_WINDOW: Nanos = Nanos::from_secs(120);
-
 /// Whether publishers get acks.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Acks {
@@ -663,43 +526,6 @@ pub(crate) enum Acks {
     Sent,
     /// The stream is configured with `no_ack`.
     None,
-}
-
-/// Republishes a block's stored messages, if configured, and reports each subject and header to `published`.
-pub(super) fn republish(
-    route: &mut RouteBatch,
-    account: &AccountName,
-    composition: &Composition,
-    block: &Block,
-    replies: &[PublishReply],
-    rng: &mut Rng,
-    published: &mut dyn FnMut(&[u8], &[u8]),
-) {
-    if !composition.republishes() {
-        return;
-    }
-    for (position, reply) in (0..block.count()).zip(replies) {
-        let PublishReply::Stored { seq, before: Some(before) } = *reply else { continue };
-        publish_copy(route, account, composition, &block.record(position), seq, before, rng, published);
-    }
-}
-
-/// Republishes one message, with its sequence and the previous one on its subject.
-fn publish_copy(
-    route: &mut RouteBatch,
-    account: &AccountName,
-    composition: &Composition,
-    record: &RecordRef<'_>,
-    seq: Seq,
-    before: Seq,
-    rng: &mut Rng,
-    published: &mut dyn FnMut(&[u8], &[u8]),
-) {
-    let Some(again) = composition.republished(record, seq, before, &mut || rng.draw()) else { return };
-    let payload = if again.with_body { record.payload } else { b"" };
-    let (subject, header) = (&again.subject[..], &again.header[..]);
-    route.publish(account, MessageRef { subject, header, payload, ..MessageRef::default() });
-    published(subject, header);
 }
 
 impl PendingAck {

@@ -1,7 +1,10 @@
 //! Deferred acks of a stream that republishes into other streams. They wait until those have stored the
 //! copies, because clients expect to read there what they just published here. Only acks wait, in order and
-//! for a bounded time. If a destination has refused the copies, or fails to confirm them, the acks become errors.
+//! for a bounded time. If a destination has refused the copies, or fails to confirm them, the acks become errors. So does
+//! the ack of a single message whose copy it has rejected.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +26,8 @@ pub(crate) struct Answer {
     pub(crate) to: Bytes,
     pub(crate) text: Vec<u8>,
     pub(crate) kind: AnswerKind,
+    /// The sequences that it acknowledges.
+    pub(crate) seqs: RangeInclusive<u64>,
 }
 
 /// What a response says about its messages.
@@ -37,11 +42,12 @@ pub(crate) enum AnswerKind {
 /// Completes when a destination has answered a block's copies. The error is the response that replaces the block's acks.
 pub(crate) type CopyWait = BoxFuture<'static, Result<Waited, Vec<u8>>>;
 
-/// How long a [`CopyWait`] took.
-#[derive(Eq, PartialEq)]
-pub(crate) enum Waited {
-    Briefly,
-    UntilTimeout,
+/// How a [`CopyWait`] ended.
+#[derive(Default)]
+pub(crate) struct Waited {
+    pub(crate) timed_out: bool,
+    /// The responses that replace the acks of single messages, by their sequences.
+    pub(crate) rejections: BTreeMap<u64, Vec<u8>>,
 }
 
 /// Deferred responses, one set per block.
@@ -74,13 +80,25 @@ impl DeferredAcks {
     }
 
     /// Sends responses once the waits have completed and all earlier responses are sent.
-    pub(crate) fn send_after(&mut self, waits: Vec<CopyWait>, answers: Vec<Answer>, route: &mut RouteBatch) {
+    pub(crate) fn send_after(
+        &mut self,
+        waits: Vec<CopyWait>,
+        mut answers: Vec<Answer>,
+        route: &mut RouteBatch,
+    ) {
         if waits.is_empty() && self.is_empty() {
             return send(answers, route);
         }
         self.blocks.push_back(Box::pin(async move {
             let waits = join_all(waits).await;
-            let timed_out = waits.contains(&Ok(Waited::UntilTimeout));
+            let timed_out = waits.iter().flatten().any(|waited| waited.timed_out);
+            for waited in waits.iter().flatten().filter(|waited| !waited.rejections.is_empty()) {
+                for answer in answers.iter_mut().filter(|answer| answer.kind != AnswerKind::Other) {
+                    if let Some((_, text)) = waited.rejections.range(answer.seqs.clone()).next() {
+                        answer.text.clone_from(text);
+                    }
+                }
+            }
             Released { error: waits.into_iter().find_map(Result::err), answers, timed_out, then: None }
         }));
     }
@@ -141,11 +159,13 @@ mod tests {
     fn answer(text: &str) -> Vec<Answer> {
         let to = Bytes::from_static(b"r");
         let kind = if text == "duplicate" { AnswerKind::Duplicate } else { AnswerKind::Stored };
-        vec![Answer { account: AccountName::global(), to, text: text.into(), kind }]
+        vec![Answer { account: AccountName::global(), to, text: text.into(), kind, seqs: 1..=1 }]
     }
 
     fn after(copied: oneshot::Receiver<()>) -> Vec<CopyWait> {
-        vec![Box::pin(async move { copied.await.map(|()| Waited::Briefly).map_err(|_| b"refused".to_vec()) })]
+        vec![Box::pin(
+            async move { copied.await.map(|()| Waited::default()).map_err(|_| b"refused".to_vec()) },
+        )]
     }
 
     fn text(answers: Option<Vec<Answer>>) -> Option<String> {
@@ -195,7 +215,11 @@ mod tests {
         let mut route = Router::new().batch();
         let mut held = DeferredAcks::default();
 
-        held.send_after(vec![Box::pin(async { Ok(Waited::UntilTimeout) })], answer("late"), &mut route);
+        held.send_after(
+            vec![Box::pin(async { Ok(Waited { timed_out: true, ..Waited::default() }) })],
+            answer("late"),
+            &mut route,
+        );
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("late"));
         assert!(held.is_bypassing());
 

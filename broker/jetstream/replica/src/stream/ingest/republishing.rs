@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::future::{BoxFuture, FutureExt, TryFutureExt, join_all};
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_meta::directory::Directory;
 use levee_meta::unavailable;
@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::stream::ingest::Ingest;
-use crate::stream::ingest::barrier::{self, Verdict};
-use crate::stream::ingest::compose::republish;
+use crate::stream::ingest::barrier::{self, Copies, Report, Verdict};
+use crate::stream::ingest::compose::copies::republish;
 use crate::stream::refusals::is_routine;
 use crate::stream::{Replica, StreamHost};
 
@@ -41,7 +41,7 @@ const REFUSALS: [u16; 6] = [
     code::INSUFFICIENT_RESOURCES,
 ];
 /// A barrier reports a refusal that came this long before it. It follows its copies at once.
-const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
+pub(super) const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
 /// How long a barrier may take. A destination in zero-loss mode answers within three seconds.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How often a destination that refuses copies is asked whether it still does.
@@ -49,7 +49,7 @@ pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a required confirmation checks whether the destination's leader has changed.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An older copy is no longer held for a leader, so the state of its destination says nothing about it.
-const COPY_LIFETIME: Duration = Duration::from_secs(5);
+pub(super) const COPY_LIFETIME: Duration = Duration::from_secs(5);
 
 /// What one leader knows of the copies that its stream sends and receives. Locked once per block.
 #[derive(Default)]
@@ -145,31 +145,39 @@ impl Republishing {
         self.0.lock().last_refusal = Some((monotonic(), error.clone()));
     }
 
-    /// Waits until a destination has answered the copies of the messages up to `through`. Returns whether it has. Without a
-    /// required confirmation, neither a timeout nor the destination's own limits are an error.
+    /// Waits until a destination has answered these copies, and returns those that it has rejected. Without a required
+    /// confirmation, the destination's own limits are no error, and a timeout returns `None`.
     pub(super) fn copies_stored(
         self: &Arc<Self>,
         host: &Arc<StreamHost>,
         group: GroupId,
         is_required: bool,
-        through: Seq,
-    ) -> BoxFuture<'static, Result<bool, ApiError>> {
-        let verdict = if is_required {
-            confirmation(host, group).left_future()
+        copies: Copies,
+    ) -> BoxFuture<'static, Result<Option<BTreeMap<u64, String>>, ApiError>> {
+        let through = Seq(copies.last);
+        let report = if is_required {
+            confirmation(host, group, copies).left_future()
         } else {
-            verdict(host, group).right_future()
+            verdict(host, group).map_ok(|()| BTreeMap::new()).right_future()
         };
         let (this, host) = (Arc::clone(self), Arc::downgrade(host));
         Box::pin(async move {
-            let Err(error) = verdict.await else { return Ok(true) };
-            if !is_required && concerns_only_confirmed(&error) {
-                return Ok(is_own_limit(&error));
+            match report.await {
+                Ok(rejected) => {
+                    if let Some((last, _)) = rejected.last_key_value() {
+                        this.note_uncopied(Seq(*last));
+                    }
+                    Ok(Some(rejected))
+                }
+                Err(error) if !is_required && concerns_only_confirmed(&error) => {
+                    Ok(is_own_limit(&error).then(BTreeMap::new))
+                }
+                Err(error) => {
+                    this.note_uncopied(through);
+                    this.refuse_until_probed(host, group, error.clone());
+                    Err(error)
+                }
             }
-            this.note_uncopied(through);
-            let name = host.upgrade().and_then(|host| host.server.directory().name(group));
-            let answer = ApiError::republish_unconfirmed(name.unwrap_or_default(), &error.description);
-            this.refuse_until_probed(host, group, error);
-            Err(answer)
         })
     }
 
@@ -347,9 +355,9 @@ impl Ingest {
     }
 
     /// A [`barrier`](Self::barrier) that fails if the stream may have refused copies that came before it, or would now.
-    pub(super) fn barrier_for_copies(self: &Arc<Self>) -> impl Future<Output = Verdict> + use<> {
+    pub(super) fn barrier_for_copies(self: &Arc<Self>, copies: Copies) -> BoxFuture<'static, Report> {
         let (passed, asked_at, ingest) = (self.barrier(), monotonic(), Arc::downgrade(self));
-        async move {
+        Box::pin(async move {
             let ingest =
                 passed.await.ok().and_then(|()| ingest.upgrade()).ok_or_else(ApiError::not_available)?;
             let last_refusal = ingest.republishing.0.lock().last_refusal.clone();
@@ -359,8 +367,10 @@ impl Ingest {
             let replica = ingest.replica.upgrade().ok_or_else(ApiError::not_available)?;
             // The source's task must not wait for a busy stream.
             replica.machine.try_read().and_then(|machine| machine.role_error()).map_or(Ok(()), Err)?;
-            ingest.check_sync_site(&replica, &replica.assignment().config)
-        }
+            ingest.check_sync_site(&replica, &replica.assignment().config)?;
+            let host = ingest.host.upgrade().ok_or_else(ApiError::not_available)?;
+            ingest.report_on_copies(&host, &replica, &copies, asked_at).await
+        })
     }
 
     /// Notices the copies that the stream has rejected. Takes the messages of a block and their replies.
@@ -380,7 +390,7 @@ impl Ingest {
 
     /// Notices the copies among refused messages. Takes the header block and the error of each.
     pub(super) fn note_copies_among<'a, 'e>(&self, refused: impl Iterator<Item = (&'a [u8], &'e ApiError)>) {
-        let (mut refusal, mut dropped) = (None, 0);
+        let (mut refusal, mut rejected) = (None, Vec::new());
         for (header, error) in refused {
             if Sender::of(header) != Sender::Republisher {
                 continue;
@@ -389,14 +399,15 @@ impl Ingest {
                 refusal = Some(error);
             } else if !is_routine(error) {
                 // The copy itself is the cause. No retry would store it, and it must not stop the other messages.
-                dropped += 1;
+                rejected.push((header, error.description.as_str()));
             }
         }
         if let Some(error) = refusal {
             self.republishing.note_refusal(error);
         }
-        if dropped > 0 {
-            metrics::counter!(COPIES_DROPPED).increment(dropped);
+        if !rejected.is_empty() {
+            metrics::counter!(COPIES_DROPPED).increment(rejected.len() as u64);
+            self.copy_reports.note_rejected(rejected);
         }
     }
 }
@@ -458,9 +469,13 @@ pub(super) fn destination(
 }
 
 /// Like [`verdict`], but follows the copies to the destination's next leader.
-fn confirmation(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
+fn confirmation(
+    host: &Arc<StreamHost>,
+    group: GroupId,
+    copies: Copies,
+) -> impl Future<Output = Report> + use<> {
     let (began, host) = (monotonic(), Arc::clone(host));
-    let mut asked = (host.server.directory().leader(group), barrier::request(&host, group));
+    let mut asked = (host.server.directory().leader(group), barrier::request(&host, group, copies.clone()));
     let confirmed = async move {
         loop {
             if let (leader, Some(barrier)) = asked {
@@ -478,6 +493,10 @@ fn confirmation(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = 
                     () = replaced => {}
                 }
             }
+            // Only the former leader knew whether it had passed them on.
+            if !copies.sources.is_empty() && host.server.directory().relays_copies(group) {
+                return Err(ApiError::publish_outcome_unknown());
+            }
             // The next barrier must not overtake copies that the former leader has yet to return.
             loop {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
@@ -485,7 +504,7 @@ fn confirmation(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = 
                     break;
                 }
             }
-            asked = (host.server.directory().leader(group), barrier::request(&host, group));
+            asked = (host.server.directory().leader(group), barrier::request(&host, group, copies.clone()));
         }
     };
     in_time(began, confirmed)
@@ -493,11 +512,14 @@ fn confirmation(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = 
 
 /// Sends a barrier now, and waits for its verdict.
 pub(super) fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
-    let barrier = barrier::request(host, group);
-    in_time(monotonic(), async move { barrier.ok_or_else(ApiError::not_available)?.await })
+    let barrier = barrier::request(host, group, Copies::default());
+    in_time(monotonic(), async move { barrier.ok_or_else(ApiError::not_available)?.await.map(drop) })
 }
 
-async fn in_time(began: Instant, verdict: impl Future<Output = Verdict>) -> Verdict {
+async fn in_time<T>(
+    began: Instant,
+    verdict: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
     tokio::time::timeout_at(began + VERDICT_TIMEOUT, verdict)
         .await
         .unwrap_or_else(|error| Err(unavailable::because("confirming republished copies", error)))
