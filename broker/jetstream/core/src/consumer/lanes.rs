@@ -17,6 +17,7 @@ pub(crate) use self::outlines::Outlines;
 use self::queue::Queue;
 use self::rule::SLOTS_PER_FREE;
 pub(crate) use self::rule::{LaneId, Rule};
+use crate::stream::index::chunked::ChunkedVec;
 use crate::stream::index::seq_set::SeqSet;
 use crate::threshold::Threshold;
 
@@ -29,7 +30,7 @@ pub(crate) const CHOICE: Threshold<u64> = Threshold::new("lanes.choice", 256, 1)
 pub(crate) struct Lanes {
     pub(crate) rule: Rule,
     /// The lanes that have a backlog or a message in flight, and vacant ones.
-    slots: Vec<Lane>,
+    slots: ChunkedVec<Lane>,
     vacant: Vec<u32>,
     by_id: BTreeMap<LaneId, u32>,
     /// The lanes that may deliver, the next one first.
@@ -248,7 +249,7 @@ impl Lanes {
             self.vacant.push(slot);
         }
         if self.by_id.is_empty() {
-            (self.slots, self.vacant) = (Vec::new(), Vec::new());
+            (self.slots, self.vacant) = (ChunkedVec::default(), Vec::new());
         }
     }
 }

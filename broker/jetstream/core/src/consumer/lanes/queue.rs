@@ -13,7 +13,11 @@ pub(super) struct Queue {
     last: Seq,
     len: u64,
     /// The distances, as LEB128.
-    gaps: VecDeque<u8>,
+    #[expect(
+        clippy::box_collection,
+        reason = "most of a million lanes have one message, and so no distance"
+    )]
+    gaps: Option<Box<VecDeque<u8>>>,
 }
 
 impl Queue {
@@ -26,7 +30,7 @@ impl Queue {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Seq> {
-        let mut bytes = self.gaps.iter().copied();
+        let mut bytes = self.gaps.iter().flat_map(|gaps| gaps.iter().copied());
         std::iter::successors(self.first(), move |before| Some(Seq(before.0 + read_gap(|| bytes.next())?)))
     }
 
@@ -40,9 +44,10 @@ impl Queue {
             earlier.extend(self.pop());
         }
         for seq in std::iter::once(seq).chain(earlier.into_iter().rev()) {
-            let before = self.gaps.len();
-            self.write_gap(self.first.0 - seq.0);
-            self.gaps.rotate_right(self.gaps.len() - before);
+            let gaps = self.gaps.get_or_insert_default();
+            let before = gaps.len();
+            write_gap(gaps, self.first.0 - seq.0);
+            gaps.rotate_right(gaps.len() - before);
             (self.first, self.len) = (seq, self.len + 1);
         }
     }
@@ -50,9 +55,11 @@ impl Queue {
     pub(super) fn pop(&mut self) -> Option<Seq> {
         let first = self.first()?;
         self.len -= 1;
-        self.first.0 += read_gap(|| self.gaps.pop_front()).unwrap_or(0);
-        if self.gaps.len() < self.gaps.capacity() / 8 {
-            self.gaps.shrink_to(2 * self.gaps.len());
+        if let Some(gaps) = &mut self.gaps {
+            self.first.0 += read_gap(|| gaps.pop_front()).unwrap_or(0);
+            if gaps.len() < gaps.capacity() / 8 {
+                gaps.shrink_to(2 * gaps.len());
+            }
         }
         Some(first)
     }
@@ -61,18 +68,18 @@ impl Queue {
         if self.len == 0 {
             self.first = seq;
         } else {
-            self.write_gap(seq.0 - self.last.0);
+            write_gap(self.gaps.get_or_insert_default(), seq.0 - self.last.0);
         }
         (self.last, self.len) = (seq, self.len + 1);
     }
+}
 
-    fn write_gap(&mut self, mut gap: u64) {
-        while gap >= u64::from(MORE) {
-            self.gaps.push_back((gap & 0x7f) as u8 | MORE);
-            gap >>= 7;
-        }
-        self.gaps.push_back((gap & 0x7f) as u8);
+fn write_gap(gaps: &mut VecDeque<u8>, mut gap: u64) {
+    while gap >= u64::from(MORE) {
+        gaps.push_back((gap & 0x7f) as u8 | MORE);
+        gap >>= 7;
     }
+    gaps.push_back((gap & 0x7f) as u8);
 }
 
 fn read_gap(mut next: impl FnMut() -> Option<u8>) -> Option<u64> {
