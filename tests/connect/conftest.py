@@ -20,6 +20,7 @@ def kafka(certificates):
 @pytest.fixture(scope="session")
 def postgres(certificates):
     with Postgres(certificates) as server:
+        server.execute(f"CREATE USER secure PASSWORD '{PASSWORD}'")
         yield server
 
 

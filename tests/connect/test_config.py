@@ -48,6 +48,22 @@ def test_a_valid_file_is_checked_without_any_server(tmp_path):
 
 
 @pytest.mark.parametrize(
+    "parameters",
+    [
+        "sslmode=verify-full&sslrootcert=system",
+        "sslmode=require&channel_binding=require&gssencmode=disable",
+        "sslmode=disable&sslrootcert=missing",
+        "schema=public&pgbouncer=true&connection_limit=1",
+        "ssl=true&keepalives_count=3&client_encoding=utf8",
+    ],
+)
+def test_the_usual_parameters_of_a_postgres_url_are_accepted(tmp_path, parameters):
+    result = check(tmp_path, VALID.replace("1/shop", f"1/shop?{parameters}"))
+
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize(
     ("old", "new", "line", "cause"),
     [
         ("5s", "soon", 1, "expected a duration"),
@@ -69,10 +85,20 @@ def test_a_valid_file_is_checked_without_any_server(tmp_path):
         ("    bus: orders\n", "", 15, "either a subject or a bus"),
         ("type:", "Type:", 17, "lower-case"),
         ("1/shop", "port/shop", 19, "expected a URL"),
+        ("1/shop", "1/shop?sslmode=require&sslcrl=hunter2", 19, 'parameter "sslcrl"'),
+        ("1/shop", "1/shop?connect_timeout=hunter2", 19, 'parameter "connect_timeout"'),
+        ("1/shop", "1/shop?gssencmode=require", 19, 'parameter "gssencmode"'),
+        ("1/shop", "1/shop?password=a&hunter2=b", 19, "parameter 2 of the URL"),
+        ("ann:hunter2@", "ann:a@b?hunter2=c@", 19, "parameter 1 of the URL"),
+        ("1/shop", "1/shop?sslrootcert=missing", 19, "read missing"),
+        ("postgres://ann:hunter2@127.0.0.1:1/shop", "host=127.0.0.1 service=a", 19, 'parameter "service"'),
         ("table: outbox", "table: outbox\n      tls: {ca_file: c.yaml}", 21, "no PEM certificate"),
         ("  jobs:", "  rows:", 21, "duplicate"),
         ("  jobs:", "  jobs.eu:", 22, "a name has"),
         ("redis://", "http://", 24, "expected a URL"),
+        ("redis://", "redis+sentinel://", 24, "Sentinel is not supported"),
+        ("1\n      key", "1?password=hunter2\n      key", 24, 'parameter "password"'),
+        ("1\n      key", "1/first\n      key", 24, "database number"),
         ("      key: jobs\n", "", 24, "key"),
     ],
 )

@@ -189,8 +189,7 @@ async def test_notifications_arrive_in_order_and_both_sources_outlast_a_crash(po
 async def test_tls_and_a_rotated_password(postgres, certificates, streams, connect, tmp_path):
     await streams.add()
     table, password = postgres.outbox(), tmp_path / "password"
-    postgres.execute(f"""CREATE USER secure PASSWORD '{PASSWORD}'; GRANT SELECT ON {table} TO secure;
-                         INSERT INTO {table} (payload) VALUES ('hello')""")
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES ('hello'); GRANT SELECT ON {table} TO secure")
     password.write_text("outdated")
     url = postgres.url.replace("postgres@", "secure@") + "?sslmode=verify-full"
 
@@ -205,3 +204,27 @@ async def test_tls_and_a_rotated_password(postgres, certificates, streams, conne
     password.write_text(PASSWORD)
 
     assert await streams.payloads(1) == [b"hello"]
+
+
+async def test_the_url_may_name_the_tls_files(postgres, certificates, streams, connect):
+    await streams.add()
+    table, files = postgres.outbox(), f"sslcert={certificates.cert}&sslkey={certificates.key}"
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES ('hello'); GRANT SELECT ON {table} TO secure")
+    url = postgres.url.replace("postgres@", f"secure:{PASSWORD}@")
+    keywords = f"host=127.0.0.1 port={postgres.port} user = secure dbname=postgres password='{PASSWORD}'"
+    specs = {
+        "file": {"url": f"{url}?sslrootcert={certificates.ca}&{files}&target_session_attrs=primary"},
+        "keywords": {"url": f"{keywords} sslrootcert={certificates.ca} {files.replace('&', ' ')}"},
+        "overridden": {"url": f"{url}?sslrootcert=/missing&{files}", "tls": {"ca_file": certificates.ca}},
+        "system": {"url": f"{url}?sslrootcert=system&{files}"},
+        "untrusted": {"url": f"{url}?sslrootcert={certificates.other_ca}&{files}"},
+    }
+    connectors = {
+        name: {"subject": "in.a", "postgres_outbox": outbox(postgres, table, **spec)}
+        for name, spec in specs.items()
+    }
+
+    instance = connect({"connectors": connectors}, env={"SSL_CERT_FILE": certificates.ca})
+
+    await instance.reaches("failing", "UnknownIssuer", "untrusted")
+    assert await streams.payloads(4) == [b"hello"] * 4

@@ -6,11 +6,10 @@
 mod entry;
 mod group;
 mod position;
+mod url;
 
 use anyhow::{Context as _, ensure};
-use redis::{
-    Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo as _, ProtocolVersion, TlsCertificates,
-};
+use redis::{Client, ClientTlsConfig, ConnectionAddr, ProtocolVersion, TlsCertificates};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
@@ -44,10 +43,7 @@ impl Spec {
     }
 
     fn client(&self) -> anyhow::Result<Client> {
-        let info = check(&self.url, |url| {
-            let info = url.reveal()?.into_connection_info().ok();
-            info.context("expected a URL such as redis://user@host:6379/0, or rediss:// for TLS")
-        })?;
+        let info = check(&self.url, |text| url::parse(&text.reveal()?))?;
         let mut settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP2);
         if let Some(password) = check_optional(self.password.as_ref(), Secret::reveal)? {
             settings = settings.set_password(password);

@@ -256,6 +256,22 @@ pub(crate) fn duration(
     })
 }
 
+/// The error for one of a URL's parameters, which are names and values. It shows no value, and no name that may be a part of a
+/// password whose special characters were not escaped.
+pub(crate) fn refused_parameter(parameters: &[(String, String)], index: usize) -> String {
+    let follows_password = parameters[..index].last().is_some_and(|(name, _)| name == "password");
+    let precedes_host =
+        parameters[index..].iter().any(|(name, value)| name.contains('@') || value.contains('@'));
+    if follows_password || precedes_host {
+        let number = index + 1;
+        format!(
+            "parameter {number} of the URL is not supported, or is a part of a password that is not escaped"
+        )
+    } else {
+        format!("the URL's parameter {:?} is not supported, or not with this value", parameters[index].0)
+    }
+}
+
 /// Names are part of keys, subjects, message ids and metric labels.
 pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));

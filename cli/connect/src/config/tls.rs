@@ -20,6 +20,16 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
+    /// With the authorities and the client certificate of `other`, where these settings have none.
+    pub(crate) fn or(&self, other: Self) -> Self {
+        let ca_file = self.ca_file.clone().or(other.ca_file);
+        if self.cert_file.is_some() || self.key_file.is_some() {
+            Self { ca_file, ..self.clone() }
+        } else {
+            Self { ca_file, ..other }
+        }
+    }
+
     /// Checks that the files are readable. librdkafka parses them itself, and takes encrypted keys too.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         ensure!(

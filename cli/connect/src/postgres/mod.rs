@@ -2,6 +2,7 @@
 
 pub(crate) mod notify;
 pub(crate) mod outbox;
+mod url;
 
 use std::time::Duration;
 
@@ -32,21 +33,7 @@ struct Database<'a> {
 
 impl Database<'_> {
     fn config(&self) -> anyhow::Result<(Config, MakeRustlsConnect)> {
-        let mut config = check(self.url, |url| {
-            // tokio-postgres does not know these modes. With rustls, `require` verifies everything.
-            let url = url.reveal()?.replace("sslmode=verify-full", "sslmode=require");
-            let url = url.replace("sslmode=verify-ca", "sslmode=require");
-            // The cause may quote a part of the password.
-            let config = url.parse::<Config>().ok().filter(|config| {
-                let hosts = config.get_hosts().len();
-                hosts > 0
-                    && [0, 1, hosts].contains(&config.get_ports().len())
-                    && [0, hosts].contains(&config.get_hostaddrs().len())
-            });
-            config.context(
-                "expected a URL such as postgres://user@host:5432/database; TLS files belong under tls",
-            )
-        })?;
+        let (mut config, url_tls) = check(self.url, |text| url::parse(&text.reveal()?))?;
         if let Some(password) = check_optional(self.password, Secret::reveal)? {
             config.password(password);
         }
@@ -54,10 +41,15 @@ impl Database<'_> {
             config.application_name("levee connect");
         }
         // `prefer`, the default, would fail on the self-signed certificate that many installations have.
-        let has_tls = self.tls.is_some() || config.get_ssl_mode() == SslMode::Require;
+        let has_tls = self.tls.is_some() || url_tls.is_some() || config.get_ssl_mode() == SslMode::Require;
         config.ssl_mode(if has_tls { SslMode::Require } else { SslMode::Disable });
-        let tls = check_optional(self.tls, |tls| tls.check().and_then(|()| tls.client_config()))?;
-        Ok((config, MakeRustlsConnect::new(tls.map_or_else(|| Tls::default().client_config(), Ok)?)))
+        let url_tls = url_tls.unwrap_or_default();
+        let load = |tls: Tls| tls.check().and_then(|()| tls.client_config());
+        let tls = match self.tls {
+            Some(tls) => check(tls, |tls| load(tls.or(url_tls)))?,
+            None => check(self.url, |_| load(url_tls).context("sslrootcert, sslcert or sslkey"))?,
+        };
+        Ok((config, MakeRustlsConnect::new(tls)))
     }
 
     /// Connects to the first host that responds in time and is a primary.
